@@ -136,6 +136,16 @@ pub struct Loaded {
     foreign_variables: Vec<String>,
 }
 
+impl Loaded {
+    /// Whether a key is set that only a node with peers needs, even to its default value.
+    pub(crate) fn provides_for_peers(&self) -> bool {
+        let cluster = &self.settings.cluster;
+        cluster.protection().is_some()
+            || !cluster.initial_members.is_empty()
+            || self.given.iter().any(|it| it.path == "cluster.peer_listen")
+    }
+}
+
 /// Loads the configuration. `environment` is that of the process
 /// ([`std::env::vars_os`]) and `default_file` is [`DEFAULT_FILE`], except in tests.
 ///

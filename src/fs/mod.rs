@@ -17,3 +17,7 @@ pub mod other_writers;
 pub mod same_file;
 pub mod shell_quote;
 pub mod sqlite_vfs;
+
+/// What optional files, such as those of a sort, leave free of a volume. The reserve of a node
+/// derives from it (`storage::disk_reserve`).
+pub(crate) const RESERVE_BYTES: u64 = 64 << 20;

@@ -99,6 +99,7 @@ fn router(app: AppState) -> Router {
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))
         .routes(route(routes!(admin::checkpoint_wal), false))
+        .routes(route(routes!(admin::compact::compact), false))
         .routes(route(routes!(admin::snapshot), false))
         .routes(route(routes!(admin::transfer_leadership::transfer), false))
         .routes(route(

@@ -218,6 +218,8 @@ failures! {
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
         NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+    /// Errors of a compaction.
+    CompactErrors = Refused NotYet CheckpointBusy DiskFull Storage;
     /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Unconfirmed
         DiskFull StorageLocked DiskStalled Storage;

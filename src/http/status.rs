@@ -65,6 +65,8 @@ fn body(
             database_bytes: status.sizes.database,
             wal_bytes: status.sizes.wal,
             log_bytes: status.log_bytes,
+            reclaimable_bytes: status.reclaimable_bytes,
+            compaction_bytes: status.compaction_bytes,
         },
         disk_full: status.full,
         storage_locked: status.locked,
@@ -141,6 +143,7 @@ mod tests {
             "last_purged": null, "snapshot": null, "quorum_age_ms": 7,
             "storage": {
                 "backend": "sqlite", "database_bytes": 4096, "wal_bytes": 8192, "log_bytes": 65536,
+                "reclaimable_bytes": 1024, "compaction_bytes": null,
             },
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
             "failed": null,

@@ -66,6 +66,8 @@ pub(super) fn status() -> RaftStatus {
             database: 4096,
             wal: Some(8192),
         },
+        reclaimable_bytes: Some(1024),
+        compaction_bytes: None,
         log_bytes: 65536,
         disk: Some(Free {
             free: 1000,

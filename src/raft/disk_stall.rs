@@ -13,8 +13,8 @@
 //! - While an operation hangs, the node does not stand for election: it could not make its own vote
 //!   durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
-//!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. Full
-//!   disks and locks are logged where they are detected (`apply_blocked`).
+//!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. A wait
+//!   for space or for a lock has its own message (`disk_health`).
 //! - Two other problems are only reported: syncs that are too slow for an election
 //!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
 //!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need
@@ -30,13 +30,12 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
-use super::apply_blocked::{SlowDisk, Stall};
+use super::disk_health::{DiskHealth, SlowDisk, Stall};
 use super::leadership_transfer::{is_leader, transfer_time, try_transfer};
 use super::shared_handles::Context;
 use super::vote_durability::Votes;
 use super::vote_lease::VoteLease;
 use crate::storage::Work;
-use crate::telemetry::events;
 
 /// The minimum stall timeout, however short the election timeout is: even healthy disks sometimes
 /// take a tenth of a second for a sync.
@@ -158,12 +157,25 @@ impl Monitor {
             }
             let is_over =
                 last_hang.is_none_or(|last| now - last > RECOVERY_TIMEOUTS * stall_timeout);
-            self.report_stall(part, waited, hangs, is_over);
-            self.report_slow_disk(reads.waited);
-            condition.update_disk_progress(|disk_progress| {
-                disk_progress.delayed = waited >= stall_timeout / 2;
-                disk_progress.log_delayed = log.waited >= stall_timeout / 2;
-                disk_progress.hangs = hangs;
+            let (health, slow) = (gate.health(), self.slow_disk(reads.waited));
+            let stall = next_stall(
+                &health,
+                Stall {
+                    part,
+                    waited,
+                    hangs,
+                },
+                is_over,
+            );
+            condition.health.update(|health| {
+                // A stall or a full disk explains slow votes and reads, and has its own message.
+                if stall.is_none() && health.exhausted.is_none() {
+                    health.slow = slow;
+                }
+                health.stall = stall;
+                health.delayed = waited >= stall_timeout / 2;
+                health.log_delayed = log.waited >= stall_timeout / 2;
+                health.hangs = hangs;
             });
             let is_stalled = !is_over;
             observed.send_replace(Observation { hangs, is_stalled });
@@ -183,7 +195,7 @@ impl Monitor {
             context.raft.runtime_config().elect(may_campaign);
             if now >= next_transfer
                 && is_leader(&context.raft)
-                && (is_stalled || context.gate.full().is_some())
+                && (is_stalled || context.gate.health().full().is_some())
             {
                 let pause = match try_transfer(context).await {
                     true => transfer_time(context.election_timeout),
@@ -194,82 +206,34 @@ impl Monitor {
         }
     }
 
-    /// Records whether votes or reads are too slow, and logs when that begins and ends.
-    fn report_slow_disk(&self, reads_waited: Duration) {
-        let Context { raft, gate, .. } = &self.context;
-        let (condition, dir) = (&gate.condition, gate.space.dir().display());
-        let previous = condition.disk_progress();
-        // A stall or a full disk explains slow votes and reads, and has its own message.
-        if previous.stall.is_some() || gate.waits_for_space().is_some() {
-            return;
-        }
-        let leader = raft.server_metrics().borrow_watched().current_leader;
+    /// Whether votes or reads are too slow.
+    fn slow_disk(&self, reads_waited: Duration) -> Option<SlowDisk> {
+        let leader = self
+            .context
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .current_leader;
         let votes = self.votes.slow_sync_time(self.context.election_timeout);
         let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
-        let slow = votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)));
-        match (previous.slow, slow) {
-            (None, Some(slow)) => tracing::warn!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_STALLED,
-                ASPEN_DATA_DIR = %dir,
-                "In {dir}, {slow}"
-            ),
-            (Some(_), None) => tracing::info!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_ANSWERS,
-                ASPEN_DATA_DIR = %dir,
-                "The disk no longer delays elections or reads"
-            ),
-            _ => {}
-        }
-        condition.update_disk_progress(|disk_progress| disk_progress.slow = slow);
+        votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)))
     }
+}
 
-    /// Records a stall, and logs when it begins and ends.
-    fn report_stall(&self, part: &'static str, waited: Duration, hangs: bool, is_over: bool) {
-        let gate = &self.context.gate;
-        let (condition, dir) = (&gate.condition, gate.space.dir().display());
-        let previous = condition.disk_progress().stall;
-        let stall = match (&previous, hangs) {
-            (None, false) => return,
-            // A full disk and a lock are logged where they are detected.
-            (None, true) if gate.waits_for_space().is_some() || condition.lock().is_some() => {
-                return;
-            }
-            (None, true) => Some(Stall {
-                part,
-                waited,
-                hangs,
-            }),
-            (Some(_), _) if is_over => None,
-            (Some(stall), false) => Some(Stall {
-                hangs,
-                ..stall.clone()
-            }),
-            (Some(stall), true) => Some(Stall {
-                part,
-                waited: waited.max(stall.waited),
-                hangs,
-            }),
-        };
-        match (&previous, &stall) {
-            (None, Some(stall)) => tracing::warn!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_STALLED,
-                ASPEN_DATA_DIR = %dir,
-                "Writes to {dir} are blocked, and another node leads if one can: {stall}"
-            ),
-            (Some(stall), None) => tracing::info!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_ANSWERS,
-                ASPEN_DATA_DIR = %dir,
-                "The disk answers again; {} had to wait for up to {:.1} s",
-                stall.part,
-                stall.waited.as_secs_f64()
-            ),
-            _ => {}
-        }
-        condition.update_disk_progress(|disk_progress| disk_progress.stall = stall);
+/// The stall that follows that of `health`, after a poll has found the wait `now`.
+fn next_stall(health: &DiskHealth, now: Stall, is_over: bool) -> Option<Stall> {
+    let is_explained = health.exhausted.is_some() || health.lock.is_some();
+    match &health.stall {
+        None => (now.hangs && !is_explained).then_some(now),
+        Some(_) if is_over => None,
+        Some(stall) if now.hangs => Some(Stall {
+            waited: now.waited.max(stall.waited),
+            ..now
+        }),
+        Some(stall) => Some(Stall {
+            hangs: false,
+            ..stall.clone()
+        }),
     }
 }
 

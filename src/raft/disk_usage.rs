@@ -1,6 +1,7 @@
 //! The sizes of the node's files and the free space, for `/status` and `/health`. While the disk
 //! hangs, both endpoints show the last known values.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,10 @@ use tokio::time::timeout;
 
 use super::WriteGate;
 use crate::blocking_pool::SIZES;
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
-use crate::storage::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.
@@ -20,21 +23,22 @@ const ANSWER_TIME: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskUsage {
     pub(super) state_machine: Sizes,
+    pub(super) reclaimable: Option<u64>,
+    /// The copy of the state machine that is being made.
+    pub(super) copy: u64,
     pub(super) log: u64,
     pub(super) free: Option<Free>,
 }
 
 /// Reads the disk usage, and keeps the last result.
 pub(super) struct DiskUsageReader {
-    state_machine: Arc<dyn StateMachine>,
     gate: Arc<WriteGate>,
     last: Arc<Mutex<DiskUsage>>,
 }
 
 impl DiskUsageReader {
-    pub(super) fn of(state_machine: &Arc<dyn StateMachine>, gate: &Arc<WriteGate>) -> Self {
+    pub(super) fn of(gate: &Arc<WriteGate>) -> Self {
         Self {
-            state_machine: Arc::clone(state_machine),
             gate: Arc::clone(gate),
             last: Arc::default(),
         }
@@ -42,7 +46,7 @@ impl DiskUsageReader {
 
     /// The engine of the state machine.
     pub(super) fn backend(&self) -> &'static str {
-        self.state_machine.backend()
+        self.gate.state_machine.backend()
     }
 
     /// The last known values.
@@ -52,15 +56,20 @@ impl DiskUsageReader {
 
     /// Asks the disk, and waits for [`ANSWER_TIME`] at most.
     pub(super) async fn refresh(&self) {
-        let (machine, gate) = (Arc::clone(&self.state_machine), Arc::clone(&self.gate));
-        let last = Arc::clone(&self.last);
+        let (gate, last) = (Arc::clone(&self.gate), Arc::clone(&self.last));
         let asked = SIZES.run(move || {
+            let copy = durable::metadata(&DataDir::new(gate.space.dir()).copy_path());
             let usage = DiskUsage {
-                state_machine: machine.sizes(),
+                state_machine: gate.state_machine.sizes(),
+                copy: copy.map_or(0, |copy| copy.blocks() * 512),
                 log: gate.log.file_bytes(),
                 free: gate.space.free(),
+                ..*last.lock()
             };
             *last.lock() = usage;
+            // On redb this may take longer than the caller waits.
+            let reclaimable = gate.state_machine.reclaimable();
+            last.lock().reclaimable = reclaimable;
         });
         // A late answer is stored for the next caller.
         let _ = timeout(ANSWER_TIME, asked).await;

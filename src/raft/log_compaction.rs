@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
 
 use super::outgoing_snapshots::SnapshotFiles;
 use super::shared_handles::Context;
@@ -16,8 +17,11 @@ use super::types::Types;
 use super::{Raft, RequestError};
 use crate::storage::log::Log;
 
-/// How often the log's size is checked.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// How often the log's size is checked while entries come. The file keeps the largest size that it
+/// ever had, and large values add megabytes to it in this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+/// How often it is checked otherwise: the size to keep may have changed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A snapshot that is not complete after this time is requested again.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
@@ -28,11 +32,12 @@ const SLACK: u64 = 4;
 
 /// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
 /// member then needs the entries that were written meanwhile. Without them it would get another
-/// snapshot, and never catch up. The factor does not apply if disk space is low.
+/// snapshot, and never catch up.
 const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
-/// Starts the compaction task, which keeps the last `keep` bytes of the log. An in-memory state
-/// machine is rebuilt from the whole log at the next start, so its log is never purged.
+/// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
+/// is low. An in-memory state machine is rebuilt from the whole log at the next start, so its log
+/// is never purged.
 pub(super) fn start(
     context: &Context,
     backend: &'static str,
@@ -45,15 +50,18 @@ pub(super) fn start(
         if backend == "memory" {
             return;
         }
-        let mut ticks = tokio::time::interval(INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut changes = raft.data_metrics();
         loop {
-            ticks.tick().await;
-            let keep = match snapshots.is_sending() && gate.space.is_ample() {
+            sleep(BUSY_INTERVAL).await;
+            if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
+                return;
+            }
+            let keep = match snapshots.is_sending() {
                 true => keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
                 false => keep,
             };
-            purge_if_large(&raft, &gate.log, keep).await;
+            let _purging = snapshots.purging.lock().await;
+            purge_if_large(&raft, &gate.log, keep.min(gate.space.most_for_log())).await;
         }
     });
     task.abort_handle()

@@ -6,14 +6,16 @@
 //! - `client`: sends requests to the leader, which may be this node. `reads`: groups reads.
 //! - `network`: requests to peers, over a `tcp_transport`. `server`: requests from peers.
 //!   `outgoing_snapshots`: copies of the state machine, for peers and for backups.
-//! - `apply_blocked`: conditions that block applying. `disk_stall`: detects a hung disk and
+//! - `disk_health`: what is wrong with the disk. `write_gate`: which writes may enter the log.
+//!   `apply_blocked`: conditions that block applying. `disk_stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
 //! - `digest_at_index`: computes digests of all data at a given log entry. `periodic_comparison`:
 //!   checks whether all members hold the same data.
 //! - `start_checks`: the checks before consensus starts. `start_consensus`: starts consensus, and
 //!   forms (`cluster_formation`) or finds the cluster. `force_new_cluster`: founds a cluster on the
 //!   data of another one. `cluster_id`, `raise_feature_level`: the members agree on these two
-//!   values without an operator.
+//!   values without an operator. `accidental_cluster`: bars a member that has lost its data and
+//!   founded a cluster of its own.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
 //!   leader's lease valid while a voter restarts. `vote_durability`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
@@ -36,11 +38,13 @@
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
 //!   full disk is the exception: the node waits for space.
 
+mod accidental_cluster;
 mod apply_blocked;
 mod client;
 mod cluster_formation;
 mod cluster_id;
 mod digest_at_index;
+mod disk_health;
 mod disk_stall;
 mod disk_usage;
 mod election_timing;
@@ -72,23 +76,19 @@ mod tests;
 mod types;
 mod vote_durability;
 mod vote_lease;
+mod write_gate;
 
-use std::fmt;
 use std::fs::File;
-use std::sync::Arc;
 use std::time::Duration;
 
-use self::apply_blocked::ApplyCondition;
+use self::write_gate::WriteGate;
 use crate::blocking_pool::DropInBackground;
 use crate::format::entry::Outcome;
 use crate::format::raft_metadata::LogId;
-use crate::format::write_result::WriteResult;
 use crate::storage::Sizes;
-use crate::storage::disk_reserve::{Free, Space};
-use crate::storage::log::Log;
-use crate::system_resources::sigbus;
+use crate::storage::disk_reserve::Free;
 
-pub use self::apply_blocked::LockReport;
+pub use self::disk_health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
@@ -171,84 +171,6 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// Decides whether a write may enter the log.
-struct WriteGate {
-    /// This node.
-    id: u64,
-    log: Log,
-    condition: Arc<ApplyCondition>,
-    space: Arc<Space>,
-}
-
-impl WriteGate {
-    /// Adds this node's id to a message, because other nodes pass the message on to their clients.
-    fn with_node_id(&self, what: impl fmt::Display) -> String {
-        format!("on node {}, {what}", self.id)
-    }
-
-    /// Why writes are refused for lack of disk space, if they are.
-    fn full(&self) -> Option<String> {
-        let low = || self.space.check().err().map(|full| full.to_string());
-        self.waits_for_space()
-            .or_else(low)
-            .map(|why| self.with_node_id(why))
-    }
-
-    /// Which lock of another process keeps entries from being applied.
-    fn locked(&self) -> Option<String> {
-        self.condition.lock().map(|lock| self.with_node_id(lock))
-    }
-
-    /// Describes a current or recent disk stall, or else a disk that is too slow for votes or
-    /// reads.
-    fn stalled(&self) -> Option<String> {
-        let disk_progress = self.condition.disk_progress();
-        let stall = disk_progress.stall.map(|stall| self.with_node_id(stall));
-        stall.or_else(|| disk_progress.slow.map(|slow| self.with_node_id(slow)))
-    }
-
-    /// Resolves with the reason when applying has been blocked for so long that requests give up.
-    async fn long_blocked(&self) -> RequestError {
-        tokio::select! {
-            lock = self.condition.long_locked() => RequestError::Locked(self.with_node_id(lock)),
-            stall = self.condition.long_stalled() => RequestError::Stalled(self.with_node_id(stall)),
-        }
-    }
-
-    /// Why a write must not enter the log now, if so.
-    fn refusal(&self) -> Option<WriteResult> {
-        let locked = self.condition.long_lock();
-        let locked = locked.map(|lock| WriteResult::Locked(self.with_node_id(lock)));
-        let stalled = || {
-            let stall = self.condition.long_stall();
-            stall.map(|stall| WriteResult::Stalled(self.with_node_id(stall)))
-        };
-        locked
-            .or_else(|| self.full().map(WriteResult::DiskFull))
-            .or_else(stalled)
-    }
-
-    /// Whether this node could lead, as far as its disk is concerned.
-    fn can_lead(&self) -> bool {
-        let disk_progress = self.condition.disk_progress();
-        let is_responsive = !disk_progress.delayed
-            && disk_progress.stall.is_none()
-            && self.condition.lock().is_none();
-        is_responsive && self.waits_for_space().is_none() && self.space.is_ample()
-    }
-
-    /// Whether this node's disk can store the entries that a leader sends.
-    fn can_follow(&self) -> bool {
-        !self.condition.disk_progress().log_delayed && self.full().is_none()
-    }
-
-    /// Describes the operation that waits for disk space, if there is one.
-    fn waits_for_space(&self) -> Option<String> {
-        let full = self.log.stalled().or_else(|| self.condition.full());
-        full.or_else(sigbus::waiting_for_space)
-    }
-}
-
 /// What a Raft snapshot covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotDone {
@@ -326,6 +248,10 @@ pub struct RaftStatus {
     pub backend: &'static str,
     /// The sizes of the state machine.
     pub sizes: Sizes,
+    /// The bytes that a compaction gives back; `None` if that is not known.
+    pub reclaimable_bytes: Option<u64>,
+    /// The bytes that a running compaction has copied.
+    pub compaction_bytes: Option<u64>,
     /// The size of the Raft log, in bytes.
     pub log_bytes: u64,
     /// Free space in the data directory; `None` if it cannot be determined.

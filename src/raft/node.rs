@@ -1,6 +1,7 @@
 //! The node's handle: start, requests, status, stop.
 
 mod admin_commands;
+mod compact;
 mod status;
 mod stop;
 
@@ -14,6 +15,7 @@ use tokio::time::timeout;
 
 use super::apply_blocked::ApplyCondition;
 use super::client::{Confirmation, LeaderClient};
+use super::disk_health::HealthChannel;
 use super::disk_stall::{self, StallMonitor};
 use super::disk_usage::DiskUsageReader;
 use super::log_storage::LogStore;
@@ -32,8 +34,8 @@ use super::types::to_log_id;
 use super::vote_lease::VoteLease;
 use super::{
     AppliedWrite, BackupFile, Consistency, LEADER_WAIT_LIMIT, RecoveryRecord, RequestError,
-    SnapshotDone, WriteGate, log_compaction, membership_watcher, periodic_comparison,
-    report_cluster_changes,
+    SnapshotDone, WriteGate, accidental_cluster, log_compaction, membership_watcher,
+    periodic_comparison, report_cluster_changes,
 };
 use crate::blocking_pool::{Lane, OPERATORS, SCANS, Worker, blocking};
 use crate::certificate::TlsError;
@@ -86,22 +88,53 @@ impl Node {
         state_machine: Arc<dyn StateMachine>,
         options: NodeOptions,
     ) -> Result<Self, StartError> {
-        let mut opened = open(dir, &state_machine, &options).await?;
+        let expects_peers = options.protection.is_some() || !options.members.is_empty();
+        Self::start_with(dir, state_machine, options, expects_peers).await
+    }
+
+    /// Like [`Self::start`]. `expects_peers` says whether the configuration provides for other
+    /// nodes. Even a single node listens for them then: see `accidental_cluster`.
+    pub(crate) async fn start_with(
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        options: NodeOptions,
+        expects_peers: bool,
+    ) -> Result<Self, StartError> {
+        let opened = open(dir, &state_machine, &options).await?;
+        let is_empty_founder = opened.alone && !opened.has_keys && opened.recovery.is_none();
+        let may_be_member = expects_peers && is_empty_founder && !options.names_peers();
+        let node = Self::start_on(opened, dir, state_machine, options, expects_peers).await?;
+        if may_be_member {
+            let (local, timeout) = (
+                node.0.context.peers.local(),
+                node.0.options.election_timeout,
+            );
+            accidental_cluster::wait_for_former_peers(local, timeout).await;
+        }
+        Ok(node)
+    }
+
+    async fn start_on(
+        mut opened: OpenedLog,
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        options: NodeOptions,
+        expects_peers: bool,
+    ) -> Result<Self, StartError> {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
-        let gate = write_gate(dir, &log, &options).await?;
+        let gate = write_gate(dir, &log, &state_machine, &options).await?;
         let store = LogStore::new(log, options.id);
         let votes = store.votes();
         let comparison = ComparisonState::new(&state_machine);
-        let adapter = raft_adapter(dir, &state_machine, &store, &gate, &comparison)?;
+        let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
-        let peers = start_consensus::peers(&options, &opened, dir.raft_log()).await?;
-        let has_peers = options.join || network::has_others(options.members.keys(), options.id);
-        let listener = match has_peers {
-            true => Some(peers.local().listen(options.peer_listen).await?),
-            false => None,
+        let peers = tokio::select! {
+            peers = start_consensus::peers(&options, &opened, dir.raft_log()) => peers?,
+            why = gate.until_exhausted() => return Err(StartError::Full(why)),
         };
+        let listener = server::listen(peers.local(), &options, expects_peers).await?;
         let startup = Startup {
             network: Network {
                 peers: peers.clone(),
@@ -123,7 +156,7 @@ impl Node {
         let client = LeaderClient::new(context.clone());
         let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received_path());
         let service = Arc::new(Service {
-            disk_usage: DiskUsageReader::of(&state_machine, &gate),
+            disk_usage: DiskUsageReader::of(&gate),
             comparison: comparison.clone(),
             raft,
             peers,
@@ -271,8 +304,9 @@ impl Node {
     /// # Errors
     /// When the disk has stalled or is slow, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
-        if let Some(why) = self.0.context.gate.stalled() {
-            return Err(RequestError::Stalled(why));
+        let gate = &self.0.context.gate;
+        if let Some(why) = gate.health().unresponsive() {
+            return Err(RequestError::Stalled(gate.with_node_id(why)));
         }
         let majority = Confirmation::Majority;
         self.0.client.confirm(majority, Duration::ZERO).await
@@ -363,14 +397,17 @@ async fn blocking_step<T: Send + 'static>(
 async fn write_gate(
     dir: &DataDir,
     log: &Log,
+    state_machine: &Arc<dyn StateMachine>,
     options: &NodeOptions,
 ) -> Result<Arc<WriteGate>, StartError> {
-    let dir = dir.path().to_owned();
-    let space = blocking_step(move || Ok(Space::watch(&dir)?)).await?;
+    let health = HealthChannel::new(options.lock_report.clone(), dir.path());
+    let (dir, pages) = (dir.path().to_owned(), state_machine.page_gauge());
+    let space = blocking_step(move || Ok(Space::watch_with(&dir, pages)?)).await?;
     Ok(Arc::new(WriteGate {
         id: options.id,
         log: log.clone(),
-        condition: Arc::new(ApplyCondition::new(options.lock_report.clone())),
+        state_machine: Arc::clone(state_machine),
+        condition: Arc::new(ApplyCondition::new(health)),
         space,
     }))
 }
@@ -378,13 +415,12 @@ async fn write_gate(
 /// Wraps the state machine for openraft, and starts the thread that applies entries.
 fn raft_adapter(
     dir: &DataDir,
-    state_machine: &Arc<dyn StateMachine>,
     store: &LogStore,
     gate: &WriteGate,
     comparison: &ComparisonState,
 ) -> Result<RaftAdapter, StartError> {
     Ok(RaftAdapter {
-        state_machine: Arc::clone(state_machine),
+        state_machine: Arc::clone(&gate.state_machine),
         condition: Arc::clone(&gate.condition),
         log: gate.log.clone(),
         durable: store.durable(),

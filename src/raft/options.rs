@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::apply_blocked::LockReport;
+use super::disk_health::LockReport;
 use super::tcp_transport::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;
@@ -42,4 +42,11 @@ pub struct NodeOptions {
     pub lock_report: LockReport,
     /// The disk that the log uses in place of its file, in a simulation.
     pub disk: Option<Arc<dyn Disk>>,
+}
+
+impl NodeOptions {
+    /// Whether the configuration says that this node is not alone.
+    pub(super) fn names_peers(&self) -> bool {
+        self.join || super::network::has_others(self.members.keys(), self.id)
+    }
 }

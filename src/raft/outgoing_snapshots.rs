@@ -1,11 +1,11 @@
-//! Consistent copies of the state machine, for backups and for peers.
+//! Consistent copies of the state machine, for backups, for peers and for compactions.
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use crate::blocking_pool::{DropInBackground, OPERATORS};
 use crate::format::sqlite;
@@ -28,6 +28,24 @@ pub(super) struct SnapshotFiles {
     path: Arc<Mutex<PathBuf>>,
     /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
     transfers: Arc<()>,
+    /// A compaction holds the only permit.
+    compactions: Arc<Semaphore>,
+    /// Held while the Raft log is purged, and by a compaction, which needs the latest entries.
+    pub(super) purging: Arc<Mutex<()>>,
+}
+
+/// The right to compact: no other copy is made meanwhile, and the Raft log is not purged.
+pub(super) struct CompactionTurn {
+    path: OwnedMutexGuard<PathBuf>,
+    _purging: OwnedMutexGuard<()>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl CompactionTurn {
+    /// Where the copy is made.
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
 }
 
 impl SnapshotFiles {
@@ -36,7 +54,22 @@ impl SnapshotFiles {
             state_machine: Arc::clone(state_machine),
             path: Arc::new(Mutex::new(path)),
             transfers: Arc::default(),
+            compactions: Arc::new(Semaphore::new(1)),
+            purging: Arc::default(),
         }
+    }
+
+    /// Waits for other copies and for a purge. `None` if a compaction is under way.
+    pub(super) async fn begin_compaction(&self) -> Option<CompactionTurn> {
+        Some(CompactionTurn {
+            _permit: Arc::clone(&self.compactions).try_acquire_owned().ok()?,
+            path: Arc::clone(&self.path).lock_owned().await,
+            _purging: Arc::clone(&self.purging).lock_owned().await,
+        })
+    }
+
+    pub(super) fn is_compacting(&self) -> bool {
+        self.compactions.available_permits() == 0
     }
 
     /// Counts a snapshot as on its way to a peer, until the returned handle is dropped.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
@@ -31,9 +30,6 @@ use crate::storage::log::Log;
 use crate::storage::{Applied, Range, StateMachine};
 use crate::telemetry::{events, milliseconds};
 
-/// How often a starting node checks whether one of its operations waits for disk space.
-const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Bytes of entries that are read at once.
 const READ_BYTES: u64 = 1 << 20;
 
@@ -47,6 +43,8 @@ pub(super) struct OpenedLog {
     pub(super) alone: bool,
     /// Whether neither a key nor the cluster's id was ever written.
     pub(super) is_unwritten: bool,
+    /// Whether the state machine holds a key.
+    pub(super) has_keys: bool,
     /// The cluster's id, if the state machine has one.
     pub(super) cluster: Option<String>,
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
@@ -121,9 +119,15 @@ pub(super) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
+    let first_pair = Range {
+        limit: 1,
+        ..Range::default()
+    };
+    let has_keys = !machine.scan(&first_pair)?.pairs.is_empty();
     Ok(OpenedLog {
         recovery: force_new_cluster::recovery(&log)?,
-        is_unwritten: is_unwritten(&log, &applied, machine)?,
+        is_unwritten: !has_keys && is_unwritten(&log, &applied)?,
+        has_keys,
         log,
         recorded,
         alone,
@@ -154,18 +158,10 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
     }
 }
 
-/// Whether neither the state machine nor the log shows that a key or the cluster's id was written.
-fn is_unwritten(
-    log: &Log,
-    applied: &Applied,
-    machine: &dyn StateMachine,
-) -> Result<bool, StartError> {
-    let first_pair = Range {
-        limit: 1,
-        ..Range::default()
-    };
+/// Whether the cluster has no id, and the log shows no write.
+fn is_unwritten(log: &Log, applied: &Applied) -> Result<bool, StartError> {
     let was_purged = log.bounds().last_purged.is_some();
-    if applied.cluster.is_some() || was_purged || !machine.scan(&first_pair)?.pairs.is_empty() {
+    if applied.cluster.is_some() || was_purged {
         return Ok(false);
     }
     // A log without writes is short, so one read returns all of it. A longer log counts as written.
@@ -251,7 +247,7 @@ impl Startup {
         tokio::select! {
             started = &mut starting => started.map_err(StartError::raft)?,
             // No client is served yet, so the node has no reason to wait for space.
-            why = out_of_space(gate) => {
+            why = gate.until_exhausted() => {
                 gate.condition.stop();
                 starting.abort();
                 Err(StartError::Full(why))
@@ -424,15 +420,5 @@ async fn lead_if_only_voter(raft: &Raft, id: u64) -> Result<bool, StartError> {
             }
         }
         changes.changed().await.map_err(StartError::raft)?;
-    }
-}
-
-/// Returns a description of the first operation that has to wait for disk space.
-async fn out_of_space(gate: &WriteGate) -> String {
-    loop {
-        if let Some(why) = gate.waits_for_space() {
-            return why;
-        }
-        tokio::time::sleep(SPACE_POLL_INTERVAL).await;
     }
 }

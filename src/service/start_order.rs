@@ -300,7 +300,9 @@ impl Lifecycle {
         let options = self.node_options();
         let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
-        let mut starting = std::pin::pin!(Node::start(dir, Arc::clone(&state_machine), options));
+        let expects_peers = self.configuration.loaded.provides_for_peers();
+        let starting = Node::start_with(dir, Arc::clone(&state_machine), options, expects_peers);
+        let mut starting = std::pin::pin!(starting);
         let result = loop {
             tokio::select! {
                 started = &mut starting => break started.map(Some),

@@ -1,13 +1,20 @@
-//! Keeps some disk space free, so that every write that enters the Raft log can be completed. When
-//! space is short, a write is refused before it enters the log.
+//! The owner of disk space: decides whether a write may enter the Raft log, and how large the
+//! node's files may grow.
 //!
-//! An entry in the log has to be applied, copied into snapshots and purged, and all of that takes
-//! space. A node that accepted writes until the last block was used could do none of it. So a part
-//! of the disk is reserved.
+//! An entry in the log has to be applied, and the node must still be able to checkpoint, stop and
+//! start. All sizes derive from one [`unit`] of the volume:
+//!
+//! - *The reserve* is one unit, plus what the node's files can still grow by without new data (see
+//!   [`Measurement::of`]). With less free space the disk is full: writes that add data are refused.
+//! - Deletes go on in the reserve. Only a quarter of a unit is kept from them, for a stop and a
+//!   start.
+//! - Every write [claims](Space::claim) the most that it can take, until a measurement has seen its
+//!   effect. So neither a burst nor a large value passes between two measurements.
 //!
 //! A query for free space blocks if the file system hangs. So a background thread repeats the
-//! query, and the checks before a write use its last result.
+//! measurement, and the checks before a write use its last result.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,25 +22,27 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use crate::telemetry::events;
-use crate::telemetry::rate_limit::RateLimit;
+use super::StorageError;
+use crate::format::entry::{Change, Request};
+use crate::format::sqlite::PAGE_BYTES;
+use crate::fs::names::{self, DataDir};
+use crate::fs::{self, durable};
 use crate::threads::{self, NoThread};
 
-/// Maximum size of the reserve. It is enough for some seconds of writing at full speed into the log
-/// and the state machine, which is more than the requests in flight can write.
-pub const RESERVE_BYTES: u64 = 64 << 20;
-/// On a small file system, the reserve is its size divided by this: 5 %, as in ext4.
+/// Twice the largest [`unit`].
+pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
+/// On a small file system, two units are its size divided by this: 5 %, as in ext4.
 pub const RESERVE_DIVISOR: u64 = 20;
-/// How often free space is checked. The writes between two polls use a small part of the reserve.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Shortest time between two messages that writes are refused, or accepted again.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The smallest [`unit`]. The reserve then has room for the largest batch of deletes.
+const MIN_UNIT_BYTES: u64 = 4 << 20;
+/// How often the space is measured.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some space \
-     (df -h), and writes are taken again",
+     (df -h), or delete keys and run `aspenctl compact`, and writes are taken again",
     dir.display()
 )]
 pub struct NoSpace {
@@ -50,27 +59,180 @@ pub struct NoSpace {
 pub struct Free {
     /// Free for users other than root.
     pub free: u64,
-    /// What must stay free: with less, writes are refused.
+    /// What must stay free: with less, writes that add data are refused.
     pub reserved: u64,
     /// The total size.
     pub size: u64,
 }
 
-/// The free space of a directory's file system, as it was a moment ago.
-#[derive(Debug)]
-pub struct Space {
-    dir: PathBuf,
-    /// The last result; `None` if the file system cannot be queried or does not know its size.
-    latest: Mutex<Option<Free>>,
-    messages: Mutex<FullDiskLogState>,
+/// The pages of a state machine as of its last commit, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pages {
+    /// All pages. A checkpoint makes the file this long.
+    pub(super) all: u64,
+    /// The pages that hold nothing, and are used before the file grows.
+    pub(super) unused: u64,
+    /// The pages in the write-ahead log.
+    pub(super) in_wal: u64,
+    /// Set for redb, which writes each changed page to a new place in its file: the pages that the
+    /// latest deletes have added to the file, and that the next ones reuse.
+    pub(super) spare: Option<u64>,
 }
 
-/// Decides when to report that writes are refused, or accepted again.
+/// Reads the current [`Pages`], without access to the disk.
+pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
+
+/// The space that a write may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    bytes: u64,
+    /// Whether it sets a key.
+    pub(super) adds: bool,
+}
+
+impl Demand {
+    pub(crate) fn of(request: &Request) -> Self {
+        let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
+        // The bytes go into the Raft log, whose pages may be twice as large, and twice into the
+        // state machine. Each key changes a page of the table and a page of the index.
+        let pages = 2 * (set + deleted) as u64;
+        Self {
+            bytes: 4 * request.bytes() as u64 + pages * u64::from(PAGE_BYTES),
+            adds: set > 0,
+        }
+    }
+}
+
+/// How many keys a change sets, and how many it deletes.
+fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) -> (usize, usize) {
+    match change {
+        Change::Set { .. } | Change::CompareAndSet { .. } => (1, 0),
+        Change::SetMulti { pairs } => (pairs.len(), 0),
+        Change::Delete { .. } => (0, 1),
+        Change::Batch { set, delete } => (set.len(), delete.len()),
+        Change::Idempotent(wrapped) => of_wrapped(wrapped),
+        Change::Name { .. } | Change::Level { .. } => (0, 0),
+    }
+}
+
+/// Why a write gets no space now.
 #[derive(Debug)]
-struct FullDiskLogState {
-    limit: RateLimit,
-    /// Whether the last message said that writes are refused.
-    reported_full: bool,
+pub(crate) enum Lack {
+    /// It will not fit until an operator acts.
+    Full(NoSpace),
+    /// It fits once the writes under way are measured.
+    Claimed(NoSpace),
+    /// It fits once SQLite's write-ahead log is empty.
+    InWal(NoSpace),
+}
+
+/// The space of writes that are under way. Drop it once they are applied.
+pub(crate) struct Claim<'a> {
+    space: &'a Space,
+    bytes: u64,
+    /// How many of the writes it is for, from the first on.
+    pub(crate) writes: usize,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut ledger = self.space.ledger.lock();
+        ledger.claimed -= self.bytes;
+        ledger.unmeasured += self.bytes;
+    }
+}
+
+/// The volume and the node's files at one moment.
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    space: Free,
+    /// What new writes can take without keeping the node from a checkpoint, a stop or a start.
+    room: u64,
+    in_wal: u64,
+    /// The disk usage of the Raft log's file.
+    log: u64,
+}
+
+impl Measurement {
+    fn take(dir: &DataDir, pages: Pages) -> Option<Self> {
+        let metadata = |path: &Path| durable::metadata(path).ok();
+        let length = |path: &Path| metadata(path).map_or(0, |metadata| metadata.len());
+        let (database, log) = (dir.sqlite(), dir.raft_log());
+        let [wal, ..] = names::sqlite_companions(&database);
+        let files = Files {
+            database: length(&database),
+            wal: length(&wal),
+            log: metadata(&log).map_or(0, |metadata| metadata.blocks() * 512),
+            log_wal: length(&names::raft_log_wal(&log)),
+        };
+        let (free, size) = volume(dir.path())?;
+        Some(Self::of(free, size, files, pages))
+    }
+
+    /// The files can still grow by this much:
+    ///
+    /// - SQLite's write-ahead log, up to the unit at which a checkpoint begins. In its place redb
+    ///   needs new pages for two batches of deletes, before it reuses those of the first.
+    /// - The state machine, by what that checkpoint adds, less the pages that it can reuse.
+    /// - The Raft log, by the content of its own write-ahead log.
+    fn of(free: u64, size: u64, files: Files, pages: Pages) -> Self {
+        let unit = unit(size);
+        let pending = pages.all.saturating_sub(files.database);
+        let (scratch, scratch_limit) = match pages.spare {
+            None => (files.wal, unit),
+            Some(spare) => (spare, unit.max(3 * MIN_UNIT_BYTES)),
+        };
+        let growth = scratch_limit.saturating_sub(scratch)
+            + pending.max(unit.saturating_sub(pages.unused))
+            + files.log_wal;
+        let usable = free + scratch.saturating_sub(pages.in_wal);
+        Self {
+            space: Free {
+                free,
+                reserved: unit + growth,
+                size,
+            },
+            room: usable.saturating_sub(pending + files.log_wal + floor(size)),
+            in_wal: pages.in_wal,
+            log: files.log,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.space.free < self.space.reserved
+    }
+
+    /// What a write must leave of the room: one that adds data leaves a unit for deletes.
+    fn left_by(&self, adds: bool) -> u64 {
+        u64::from(adds) * unit(self.space.size)
+    }
+}
+
+/// The sizes of the node's files.
+#[derive(Clone, Copy, Default)]
+struct Files {
+    database: u64,
+    wal: u64,
+    log: u64,
+    log_wal: u64,
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    /// `None` if the file system cannot be queried or does not know its size. Every write is then
+    /// allowed: if the file system is broken, it fails with a more precise error.
+    latest: Option<Measurement>,
+    /// The claims of the writes that are under way.
+    claimed: u64,
+    /// The claims that have ended since the latest measurement began.
+    unmeasured: u64,
+}
+
+/// The space of a data directory's file system, as it was a moment ago.
+#[derive(Debug)]
+pub struct Space {
+    dir: DataDir,
+    ledger: Mutex<Ledger>,
 }
 
 impl Space {
@@ -79,57 +241,121 @@ impl Space {
     /// # Errors
     /// When the thread cannot be started.
     pub fn watch(dir: &Path) -> Result<Arc<Self>, NoThread> {
+        Self::watch_with(dir, Box::new(Pages::default))
+    }
+
+    /// Like [`Self::watch`], for a state machine with these `pages`.
+    pub(crate) fn watch_with(dir: &Path, pages: PageGauge) -> Result<Arc<Self>, NoThread> {
         let space = Arc::new(Self {
-            dir: dir.to_owned(),
-            latest: Mutex::new(free(dir)),
-            messages: Mutex::new(FullDiskLogState {
-                limit: RateLimit::new(LOG_INTERVAL),
-                reported_full: false,
-            }),
+            dir: DataDir::new(dir),
+            ledger: Mutex::default(),
         });
+        space.measure(&pages);
         let watched = Arc::downgrade(&space);
         threads::start("space", move || {
-            while let Some(space) = watched.upgrade() {
-                space.refresh();
-                drop(space);
+            loop {
                 std::thread::sleep(POLL_INTERVAL);
+                match watched.upgrade() {
+                    Some(space) => space.measure(&pages),
+                    None => return,
+                }
             }
         })?;
         Ok(space)
     }
 
-    fn refresh(&self) {
-        let space = free(&self.dir);
-        *self.latest.lock() = space;
-        self.log_change(self.check().as_ref().err());
+    fn measure(&self, pages: &PageGauge) {
+        let ended = self.ledger.lock().unmeasured;
+        let latest = Measurement::take(&self.dir, pages());
+        let mut ledger = self.ledger.lock();
+        ledger.latest = latest;
+        ledger.unmeasured -= ended;
     }
 
-    /// Checks whether a write may enter the Raft log.
+    /// Checks whether writes that add data may enter the Raft log.
     ///
     /// # Errors
     /// When the file system has less than its reserve free.
     pub fn check(&self) -> Result<(), NoSpace> {
-        // If the free space is unknown, the write is allowed. If the file system is broken, the
-        // write then fails with a more precise error.
-        match self.free() {
-            Some(space) if space.free < space.reserved => Err(NoSpace {
-                dir: self.dir.clone(),
-                free: space.free,
-                needed: space.reserved,
-            }),
+        match self.ledger.lock().latest {
+            Some(now) if now.is_full() => Err(self.no_space(&now, now.space.reserved)),
             _ => Ok(()),
         }
+    }
+
+    fn no_space(&self, now: &Measurement, needed: u64) -> NoSpace {
+        NoSpace {
+            dir: self.dir().to_owned(),
+            free: now.space.free,
+            needed,
+        }
+    }
+
+    /// Claims space for as many of the writes as fit, from the first on. Fails if that is none.
+    pub(crate) fn claim(&self, demands: &[Demand]) -> Result<Claim<'_>, Lack> {
+        let mut ledger = self.ledger.lock();
+        let (mut bytes, mut writes) = (0, 0);
+        for demand in demands {
+            let taken = ledger.claimed + ledger.unmeasured + bytes;
+            match ledger
+                .latest
+                .and_then(|now| self.lack(&now, *demand, taken))
+            {
+                None => (bytes, writes) = (bytes + demand.bytes, writes + 1),
+                Some(lack) if writes == 0 => return Err(lack),
+                Some(_) => break,
+            }
+        }
+        ledger.claimed += bytes;
+        Ok(Claim {
+            space: self,
+            bytes,
+            writes,
+        })
+    }
+
+    fn lack(&self, now: &Measurement, demand: Demand, taken: u64) -> Option<Lack> {
+        if demand.adds && now.is_full() {
+            return Some(Lack::Full(self.no_space(now, now.space.reserved)));
+        }
+        let needed = demand.bytes + now.left_by(demand.adds);
+        let missing = (taken + needed).checked_sub(now.room)?;
+        let full = self.no_space(now, now.space.free + missing);
+        Some(match needed {
+            needed if needed < now.room => Lack::Claimed(full),
+            needed if needed < now.room + now.in_wal => Lack::InWal(full),
+            _ => Lack::Full(full),
+        })
+    }
+
+    /// Whether a follower may take these writes now; if so, they count until the next measurement.
+    /// The leader has accepted them, so their size alone must not keep them out for ever.
+    pub(crate) fn admit_replicated(&self, demands: &[Demand]) -> bool {
+        let mut ledger = self.ledger.lock();
+        let adds = demands.iter().any(|demand| demand.adds);
+        let has_room = |now: Measurement| ledger.unmeasured + now.left_by(adds) < now.room;
+        let is_admitted = demands.is_empty() || ledger.latest.is_none_or(has_room);
+        if is_admitted {
+            ledger.unmeasured += demands.iter().map(|demand| demand.bytes).sum::<u64>();
+        }
+        is_admitted
+    }
+
+    /// The most that the Raft log should keep: a quarter of the free space. Its file does not
+    /// shrink, so a quarter of that file stays in any case.
+    pub(crate) fn most_for_log(&self) -> u64 {
+        let latest = self.ledger.lock().latest;
+        latest.map_or(u64::MAX, |now| now.space.free.max(now.log) / 4)
     }
 
     /// The directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.path()
     }
 
     /// Whether at least twice the reserve is free; also true if the free space is unknown. A node
-    /// needs this margin to take over as leader, or to keep a longer Raft log while it sends a
-    /// snapshot. With less, it would soon have to refuse writes.
+    /// needs this margin to take over as leader. With less, it would soon have to refuse writes.
     #[must_use]
     pub fn is_ample(&self) -> bool {
         self.free()
@@ -140,98 +366,46 @@ impl Space {
     /// its size.
     #[must_use]
     pub fn free(&self) -> Option<Free> {
-        *self.latest.lock()
-    }
-
-    /// Logs that writes are refused, or accepted again, when that changes. Free space may cross the
-    /// limit again and again, so there is at most one message per `LOG_INTERVAL`.
-    fn log_change(&self, full: Option<&NoSpace>) {
-        let mut messages = self.messages.lock();
-        if messages.reported_full == full.is_some() || messages.limit.allow().is_none() {
-            return;
-        }
-        messages.reported_full = full.is_some();
-        match full {
-            Some(full) => tracing::error!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_FULL,
-                "No write is taken: {full}"
-            ),
-            None => tracing::info!(
-                target: "aspen::storage",
-                MESSAGE_ID = events::DISK_RECOVERED,
-                "There is space again in {}: writes are taken",
-                self.dir.display()
-            ),
-        }
+        self.ledger.lock().latest.map(|now| now.space)
     }
 }
 
-/// The space of the file system that holds `dir`; `None` where it cannot be asked or does not know
-/// its size.
-pub(super) fn free(dir: &Path) -> Option<Free> {
+/// The free bytes and the size of the file system that holds `dir`; `None` where it cannot be asked
+/// or does not know its size.
+fn volume(dir: &Path) -> Option<(u64, u64)> {
     let stat = statvfs(dir).ok().filter(|stat| stat.blocks() > 0)?;
-    let size = stat.blocks() * stat.fragment_size();
-    Some(Free {
-        free: stat.blocks_available() * stat.fragment_size(),
-        reserved: reserve(size),
-        size,
-    })
+    let block = stat.fragment_size();
+    Some((stat.blocks_available() * block, stat.blocks() * block))
 }
 
-/// What must stay free of a file system of `total` bytes.
-fn reserve(total: u64) -> u64 {
-    RESERVE_BYTES.min(total / RESERVE_DIVISOR)
+/// The unit of a volume of `size` bytes: 2.5 %, from 4 to 32 MiB.
+fn unit(size: u64) -> u64 {
+    (RESERVE_BYTES.min(size / RESERVE_DIVISOR) / 2).max(MIN_UNIT_BYTES)
+}
+
+/// What a stop and a start need, with a margin.
+fn floor(size: u64) -> u64 {
+    unit(size) / 4
+}
+
+/// The length at which SQLite's write-ahead log in `dir` is checkpointed. On a large volume, it is
+/// long enough that a page that is written again and again is copied once, and short enough to be
+/// read quickly after a crash.
+pub(super) fn checkpoint_threshold(dir: &Path) -> u64 {
+    unit(volume(dir).map_or(u64::MAX, |(_, size)| size))
+}
+
+/// Fails unless `bytes` can be written to the file `path`, and the node can still stop and start.
+pub(super) fn require_room(path: &Path, bytes: u64) -> Result<(), StorageError> {
+    match volume(durable::parent(path)) {
+        Some((free, size)) if free < bytes + floor(size) => Err(StorageError::NoRoom {
+            dir: durable::parent(path).to_owned(),
+            needed: bytes + floor(size),
+            free,
+        }),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn the_reserve_is_5_percent_and_no_more_than_64_mib() {
-        assert_eq!(reserve(100 << 20), 5 << 20);
-        assert_eq!(reserve(1 << 40), 64 << 20);
-    }
-
-    #[test]
-    fn a_directory_with_space_takes_writes_and_a_missing_one_is_not_called_full() {
-        let dir = tempfile::tempdir().unwrap();
-        let free = crate::fs::durable::free_space(dir.path()).unwrap().unwrap();
-        let space = Space::watch(dir.path()).unwrap();
-        assert_eq!(space.check().is_ok(), free >= RESERVE_BYTES);
-        let missing = Space::watch(&dir.path().join("none")).unwrap();
-        assert_eq!(missing.check(), Ok(()));
-    }
-
-    #[test]
-    fn a_full_disk_is_checked_again_automatically() {
-        let dir = tempfile::tempdir().unwrap();
-        let space = Space::watch(dir.path()).unwrap();
-        let full = Free {
-            free: 1,
-            reserved: 2,
-            size: 40,
-        };
-        *space.latest.lock() = Some(full);
-        let again = (0..60_000).any(|_| {
-            std::thread::sleep(Duration::from_millis(1));
-            space.free() != Some(full)
-        });
-        assert!(again, "it was never looked at again");
-    }
-
-    #[test]
-    fn the_message_names_directory_and_numbers() {
-        let full = NoSpace {
-            dir: "/var/lib/aspen".into(),
-            free: 1,
-            needed: 2,
-        };
-        let text = full.to_string();
-        for part in ["/var/lib/aspen", "1 bytes are free", "2 must stay free"] {
-            assert!(text.contains(part), "{text}");
-        }
-    }
-}
+mod tests;

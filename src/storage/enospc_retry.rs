@@ -17,19 +17,15 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::system_resources::Exhausted;
-use crate::telemetry::{Chain, events};
+use crate::telemetry::Chain;
 
 /// Pause between two attempts on a full disk. It is short, so that an operator who frees space
 /// notices no delay.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// State shared by the threads that wait for space and the threads that ask why they wait.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EnospcRetry {
-    /// For the journal: says which work stops while there is no space.
-    stalled_text: &'static str,
-    /// For the journal: says which work resumes when there is space again.
-    resumed_text: &'static str,
     state: Mutex<RetryState>,
     changed: Condvar,
 }
@@ -50,31 +46,9 @@ impl EnospcRetry {
     /// For the Raft log. Only threads that have called
     /// [`register_thread`](Self::register_thread) wait.
     pub(super) fn for_log() -> Self {
-        let (stalled_text, resumed_text) =
-            ("No write is confirmed", "the Raft log goes on writing");
-        let threads = Some(Vec::new());
-        Self::new(stalled_text, resumed_text, threads)
-    }
-
-    /// For the threads that apply entries.
-    pub(crate) fn for_apply() -> Self {
-        Self::new("No entry is applied", "entries are applied", None)
-    }
-
-    fn new(
-        stalled_text: &'static str,
-        resumed_text: &'static str,
-        threads: Option<Vec<ThreadId>>,
-    ) -> Self {
-        Self {
-            stalled_text,
-            resumed_text,
-            state: Mutex::new(RetryState {
-                threads,
-                ..RetryState::default()
-            }),
-            changed: Condvar::new(),
-        }
+        let retry = Self::default();
+        retry.state.lock().threads = Some(Vec::new());
+        retry
     }
 
     /// From now on, the calling thread waits for space when the disk is full.
@@ -119,19 +93,12 @@ impl EnospcRetry {
             // Another call may need more space than this one, and still wait.
             if state.waiting_calls == 0 {
                 state.reason = None;
-                if result.is_ok() {
-                    tracing::info!(
-                        MESSAGE_ID = events::DISK_RECOVERED,
-                        "There is space again: {}",
-                        self.resumed_text
-                    );
-                }
             }
         }
         result
     }
 
-    /// Records the reason, logs it on the first call, and waits for up to `PAUSE`. Returns false at
+    /// Records the reason, and waits for up to `PAUSE`. Returns false at
     /// once if this thread must not wait for space.
     fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
         let mut state = self.state.lock();
@@ -140,14 +107,7 @@ impl EnospcRetry {
             return false;
         }
         let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
-        if !has_waited {
-            state.waiting_calls += 1;
-            tracing::error!(
-                MESSAGE_ID = events::DISK_FULL,
-                "{}: {reason}",
-                self.stalled_text
-            );
-        }
+        state.waiting_calls += usize::from(!has_waited);
         state.reason = Some(reason);
         self.changed.wait_for(&mut state, PAUSE);
         true
@@ -165,7 +125,7 @@ mod tests {
     /// nothing.
     #[test]
     fn the_reason_is_reported_while_any_caller_waits() {
-        let space = EnospcRetry::for_apply();
+        let space = EnospcRetry::default();
         let full = || Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull));
         let (mut tries, mut waits) = (0, Vec::new());
         let work = || {

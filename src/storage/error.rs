@@ -133,6 +133,24 @@ pub enum StorageError {
     /// The node is stopping.
     #[error("the state machine is closed; the node is stopping")]
     Closed,
+    /// The file system has too little free space for a copy or a transaction; nothing was written.
+    #[error(
+        "no room in {}: {needed} bytes are needed and {free} are free, so {} bytes are missing; \
+         free some space (df -h), or delete more keys",
+        dir.display(),
+        needed - free
+    )]
+    NoRoom {
+        /// The directory.
+        dir: PathBuf,
+        /// Bytes that must be free.
+        needed: u64,
+        /// Bytes free.
+        free: u64,
+    },
+    /// The copy of a compaction cannot get the writes that came while it was made.
+    #[error("the compaction has changed nothing, because {0}; try again")]
+    Behind(String),
 }
 
 impl StorageError {
@@ -173,7 +191,10 @@ impl StorageError {
     /// The resource that was used up, for an error that [`is_full`](Self::is_full).
     #[must_use]
     pub fn exhausted(&self) -> Exhausted {
-        let of_io = self.io().and_then(Exhausted::of);
+        let of_io = match self {
+            Self::NoRoom { .. } => Some(Exhausted::Disk),
+            _ => self.io().and_then(Exhausted::of),
+        };
         of_io.unwrap_or_else(Exhausted::last_sqlite_shortage)
     }
 
@@ -184,6 +205,7 @@ impl StorageError {
             Self::Open(OpenError::Sqlite { source, .. })
             | Self::Sqlite { source, .. }
             | Self::Copy(TargetError::Sqlite { source, .. }) => sqlite::is_full(source),
+            Self::NoRoom { .. } => true,
             _ => self.io().is_some_and(durable::is_full),
         }
     }
@@ -210,12 +232,12 @@ impl StorageError {
             // node. A restarted node might find no data, and start empty.
             Self::Replaced(_) | Self::Overwritten(_) => Exit::NoInput,
             Self::Mounted(_) => Exit::Config,
-            Self::Sqlite { .. } => Exit::Io,
+            Self::Sqlite { .. } | Self::NoRoom { .. } => Exit::Io,
             Self::File { source, .. } => Exit::of_io(source),
             Self::Durable(error) => error.exit(),
             Self::Source(error) => error.exit(),
             Self::Copy(error) => error.exit(),
-            Self::Locked { .. } | Self::Pinned { .. } => Exit::TemporaryFailure,
+            Self::Locked { .. } | Self::Pinned { .. } | Self::Behind(_) => Exit::TemporaryFailure,
             Self::ForeignSnapshot { .. } | Self::NoTable { .. } | Self::Record(_) => Exit::Data,
             Self::Closed => Exit::Software,
         }

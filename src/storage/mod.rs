@@ -18,6 +18,7 @@ pub mod disk_reserve;
 pub mod log;
 
 mod apply;
+mod compaction;
 mod digest;
 pub(crate) mod enospc_retry;
 mod error;
@@ -34,7 +35,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
+use self::log::Log;
 pub use self::snapshot_file::inspect_snapshot;
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
@@ -184,7 +187,7 @@ pub trait StateMachine: Send + Sync {
     /// When the disk fails or is full.
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
 
-    /// Writes a snapshot into the empty file at `to`, as a closed SQLite database, whatever the
+    /// Writes the live data into the empty file at `to`, as a closed SQLite database, whatever the
     /// engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
     /// applied state of the snapshot.
     ///
@@ -224,8 +227,30 @@ pub trait StateMachine: Send + Sync {
         Ok(None)
     }
 
+    /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
+    /// Reading and applying continue meanwhile, apart from a moment at the end. `log` must not be
+    /// purged during the call. Returns false for an engine without a file.
+    ///
+    /// # Errors
+    /// When the disk fails or has no room for the copy, or another program uses the file. The
+    /// content stays the same in any case. The caller must remove the file at `to`, if it is left.
+    fn compact(&self, _to: &Path, _log: &Log) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
     /// The current sizes of its files.
     fn sizes(&self) -> Sizes;
+
+    /// The bytes in its file that hold nothing, and that [`compact`](Self::compact) gives back;
+    /// `None` if that is not known.
+    fn reclaimable(&self) -> Option<u64> {
+        None
+    }
+
+    /// Tells [`disk_reserve`] by how much its files can still grow.
+    fn page_gauge(&self) -> PageGauge {
+        Box::new(Pages::default)
+    }
 
     /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
     /// fail afterwards. The memory engine saves nothing, and still answers `get` and `scan`.

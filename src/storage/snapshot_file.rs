@@ -76,7 +76,7 @@ pub(super) fn write(
 
 /// Switches a closed database from WAL mode to a rollback journal. SQLite can then read it without
 /// creating files beside it, for example in a read-only directory.
-pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
+fn disable_wal(path: &Path) -> Result<(), StorageError> {
     let failed = |source| StorageError::sqlite("finish the snapshot", path, source);
     // The file has no other user. With an exclusive lock, SQLite needs no `-shm` file.
     let connection = open_exclusive(path).map_err(failed)?;

@@ -192,6 +192,8 @@ events! {
     DISK_ANSWERS = "d9f73b15991bbd0a4c1894e19e865503" [ASPEN_DATA_DIR];
     /// SQLite's write-ahead log was checkpointed; routine checkpoints are reported as totals.
     WAL_CHECKPOINT = "e8d50e25128147e495f54a9ee757d080" [ASPEN_PAGES, ASPEN_WAL_BYTES, ASPEN_DURATION_MS];
+    /// The state machine was rewritten with its live data only.
+    COMPACTED = "078b33bf4e3046ce9c9cc56b1c5544d5" [ASPEN_BYTES, ASPEN_DURATION_MS];
     /// SQLite's write-ahead log grows, because a read transaction stays open, or checkpoints fail.
     WAL_LARGE = "fefce159299040448f1b24ef1de781d5" [ASPEN_PATH, ASPEN_WAL_BYTES];
     /// The database in use holds a table that is not Aspen's: the next start will refuse it.

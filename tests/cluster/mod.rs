@@ -1,6 +1,7 @@
 //! Nodes as processes that form a cluster, and the commands for it.
 
 mod aspenctl;
+mod emptied_founder;
 mod fake_peer;
 mod legacy_clusters;
 mod man_in_the_middle;

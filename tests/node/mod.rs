@@ -4,6 +4,7 @@
 mod acknowledged;
 mod admin;
 mod api;
+mod compaction;
 mod configuration;
 mod failed_syncs;
 mod foreign_locks;
@@ -18,6 +19,7 @@ mod little_memory;
 mod log_events;
 mod lost_lines;
 pub(crate) mod metrics;
+mod own_files;
 mod permissions;
 mod proxies;
 mod reads;

@@ -82,6 +82,36 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
     node.stop().with(0);
 }
 
+/// Regression: the node recorded its count only after a checkpoint of its own had reset the
+/// write-ahead log. But any commit resets it once all pages are copied, here by another program.
+#[test]
+fn an_older_database_is_refused_whoever_has_reset_the_log() {
+    let dir = scratch();
+    let (database, older) = (dir.join(DATABASE), dir.join("older.db"));
+    write_all_keys(&dir, "old");
+    copy(&database, &older);
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    for n in 0..KEYS {
+        put(address, &format!("{n}"), "new");
+    }
+    let other = rusqlite::Connection::open(&database).unwrap();
+    other
+        .busy_timeout(std::time::Duration::from_secs(60))
+        .unwrap();
+    common::client::eventually("all pages are copied", || {
+        let blocked = other.query_row("PRAGMA wal_checkpoint(RESTART)", [], |row| row.get(0));
+        blocked == Ok(false)
+    });
+    drop(other);
+    put(address, "other", "newest");
+    node.signal(Signal::SIGKILL);
+    node.end().killed();
+    std::fs::rename(&older, &database).unwrap();
+    let message = assert_start_refused(&dir).log;
+    assert!(message.contains("belongs to another state"), "{message}");
+}
+
 /// A write-ahead log can be left over after its checkpoint. It is then older than the database.
 #[test]
 fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole() {

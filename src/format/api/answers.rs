@@ -294,6 +294,22 @@ pub(crate) struct Storage {
     pub(crate) wal_bytes: Option<u64>,
     /// Size of the Raft log.
     pub(crate) log_bytes: u64,
+    /// Space in the state machine that holds nothing, and that a compaction gives back; null if it
+    /// is not known.
+    #[serde(default)]
+    pub(crate) reclaimable_bytes: Option<u64>,
+    /// How much of the live data a running compaction has copied; null if none runs.
+    #[serde(default)]
+    pub(crate) compaction_bytes: Option<u64>,
+}
+
+/// The result of a compaction.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct Compacted {
+    /// False with the `memory` engine, which has no file.
+    pub(crate) compacted: bool,
+    pub(crate) database_bytes_before: u64,
+    pub(crate) database_bytes_after: u64,
 }
 
 /// A migration that was done.

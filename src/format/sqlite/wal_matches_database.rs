@@ -5,20 +5,21 @@
 //! state of a database is identified by a *count*: the number of Raft entries that were applied to
 //! it. The count only grows.
 //!
-//! The first commit of each WAL records the count from before that commit. It uses `user_version`,
-//! a field of the database header that SQLite keeps for applications
-//! (<https://sqlite.org/fileformat2.html>). A WAL begins when the database is at that count, and
-//! checkpoints only move the database forward. So if the two files belong together:
+//! Every commit records the count from before that commit, because any commit may begin a new WAL:
+//! SQLite starts one once a checkpoint of any program has copied all pages. The count is in
+//! `user_version`, a field of the database header that SQLite keeps for applications
+//! (<https://sqlite.org/fileformat2.html>). A WAL begins when the database is at the count of its
+//! first commit, and checkpoints only move the database forward. So if the two files belong
+//! together:
 //!
 //! count at the beginning of the WAL <= count of the database alone <= count of database and WAL
 //!
 //! The header is on the first page, and SQLite writes the pages of a commit in their order. So the
 //! recorded count is at a known offset in the WAL. The count is written in the same commit as the
 //! first entries. A separate commit could leave a WAL that has the count but no last applied entry,
-//! and such a WAL would not show which state it ends in. Later commits leave the field unchanged,
-//! so that they need not write the first page.
+//! and such a WAL would not show which state it ends in.
 //!
-//! The first page may hold an older count, or none (0), if another program or a release before 0.2
+//! The first page may hold an older count, or none (0), if another program or a release before 0.3
 //! began the WAL. Then less is known about that WAL, which is not an error. The same is true if the
 //! first commit was larger than the page cache: such a commit begins with other pages.
 

@@ -1,5 +1,6 @@
 //! `/admin`: operators' commands for the node and the cluster.
 
+pub(super) mod compact;
 pub(super) mod members;
 pub(super) mod migration;
 pub(super) mod transfer_leadership;

@@ -176,6 +176,11 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
     for (name, help, bytes) in [
         ("storage_database", "Size of the state machine", database),
         ("storage_wal", "Size of SQLite's write-ahead log", wal),
+        (
+            "storage_reclaimable",
+            "Space in the state machine that a compaction gives back",
+            status.reclaimable_bytes,
+        ),
         ("log", "Size of the Raft log with its write-ahead log", log),
         (
             "disk_free",
@@ -184,7 +189,7 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
         ),
         (
             "disk_reserved",
-            "Writes are refused if less than this is free",
+            "Writes that add data are refused if less than this is free",
             disk.map(|disk| disk.reserved),
         ),
         (

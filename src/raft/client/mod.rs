@@ -195,6 +195,7 @@ impl LeaderClient {
         members.nodes().all(|(id, _)| *id == metrics.id)
             && metrics.last_applied >= *members.log_id()
             && is_established_leader(&metrics)
+            && self.context.peers.local().barred().is_none()
     }
 
     /// Records that a majority confirmed the round that began at `began`, and its index is applied
@@ -281,6 +282,8 @@ impl LeaderClient {
         let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
+            // A barred node that is alone would go on leading.
+            _ if self.context.peers.local().barred().is_some() => KnownLeader::Unknown,
             None => KnownLeader::Unknown,
             Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {

@@ -8,13 +8,15 @@ use futures_util::StreamExt as _;
 use openraft::errors::ClientWriteError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
 use crate::format::peer::{Answer, Call};
 use crate::format::write_result::WriteResult;
 use crate::raft::REQUEST_TIME;
+use crate::raft::write_gate::SPACE_TIME;
+use crate::storage::disk_reserve::Demand;
 use crate::telemetry::Chain;
 
 /// The maximum number of writes in one message.
@@ -82,6 +84,28 @@ impl LeaderClient {
         if let Some(result) = self.write_refusal() {
             return vec![result; count];
         }
+        if !matches!(self.known_leader(), KnownLeader::Me) {
+            return vec![WriteResult::NotLeader; count];
+        }
+        let demands: Vec<_> = requests.iter().map(Demand::of).collect();
+        let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
+        let deadline = Instant::now() + SPACE_TIME;
+        // One round, unless the disk is nearly full.
+        while let Some(demands @ [_, ..]) = demands.get(results.len()..) {
+            match self.context.gate.claim(demands, deadline).await {
+                Ok(claim) => {
+                    let admitted = requests.by_ref().take(claim.writes).collect();
+                    results.append(&mut self.propose(admitted).await);
+                }
+                Err(refusal) => results.extend(requests.next().map(|_| refusal)),
+            }
+        }
+        results
+    }
+
+    /// Appends writes to the log, and returns their results once they are applied.
+    async fn propose(&self, requests: Vec<Request>) -> Vec<WriteResult> {
+        let count = requests.len();
         let mut results = Vec::with_capacity(count);
         let proposed = async {
             let mut written = self.context.raft.client_write_many(requests).await.ok()?;

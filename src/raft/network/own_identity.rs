@@ -264,7 +264,7 @@ impl LocalNode {
         state.members.get(&id).cloned().unwrap_or_default()
     }
 
-    pub(super) fn member_ids(&self) -> Vec<u64> {
+    pub(in crate::raft) fn member_ids(&self) -> Vec<u64> {
         self.state.read().members.keys().copied().collect()
     }
 

@@ -21,6 +21,7 @@ impl Node {
         let lost_majority =
             leadership_transfer::time_without_majority(&metrics, election_timeout).is_some();
         let local = node.context.peers.local();
+        let (gate, health) = (&node.context.gate, node.context.gate.health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
             _ if local.barred().is_some() => "barred",
@@ -69,11 +70,16 @@ impl Node {
             },
             backend: node.state_machine.backend(),
             sizes: disk_usage.state_machine,
+            reclaimable_bytes: disk_usage.reclaimable,
+            compaction_bytes: node
+                .snapshot_files
+                .is_compacting()
+                .then_some(disk_usage.copy),
             log_bytes: disk_usage.log,
             disk: disk_usage.free,
-            full: node.context.gate.full(),
-            locked: node.context.gate.locked(),
-            stalled: node.context.gate.stalled(),
+            full: health.full().map(|why| gate.with_node_id(why)),
+            locked: health.lock.as_ref().map(|lock| gate.with_node_id(lock)),
+            stalled: health.unresponsive().map(|why| gate.with_node_id(why)),
             peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
             recovery: node.recovery.clone(),

@@ -88,7 +88,7 @@ impl Node {
         loop {
             condition.until_hung().await;
             sleep(CLOSE_TIME).await;
-            if condition.disk_progress().hangs {
+            if condition.health.now().hangs {
                 break;
             }
         }

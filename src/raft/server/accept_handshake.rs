@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::format::compatibility;
 use crate::format::peer::{Hello, Process, Purpose, Verdict};
+use crate::raft::accidental_cluster;
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, rejected, sanitize, write,
 };
@@ -36,6 +37,10 @@ where
     let local = peers.local();
     let hello: Hello = read(stream).await?;
     let verdict = match check_hello(&hello, local, certificates) {
+        Err(refusal @ Verdict::OtherCluster(_)) => {
+            accidental_cluster::bar_if_listed(local, &hello).await;
+            local.barred().map_or(refusal, Verdict::Refused)
+        }
         Err(refusal) => refusal,
         Ok(common) => match &hello.purpose {
             Purpose::Requests => classify_and_accept(stream, &hello, common, peers).await?,

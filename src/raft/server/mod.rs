@@ -26,7 +26,8 @@ pub use self::answer_while_migrating::announce_migration;
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
-use super::network::has_others;
+use super::network::{LocalNode, has_others};
+use super::{NodeOptions, StartError};
 use crate::lingering_close::LingeringClose;
 use crate::raft::tcp_transport::Listener;
 use crate::telemetry::{Chain, events};
@@ -45,8 +46,22 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long until an address that could not be listened on is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Serves until the node stops. Dropping the future closes every connection. `listener` is `None`
-/// if the configuration shows no peers: the node then listens once the membership has another node.
+/// The listener that a start opens. A single node that only `expects_peers` does without one if its
+/// address is taken.
+pub(super) async fn listen(
+    local: &LocalNode,
+    options: &NodeOptions,
+    expects_peers: bool,
+) -> Result<Option<Box<dyn Listener>>, StartError> {
+    match (options.names_peers(), expects_peers) {
+        (true, _) => local.listen(options.peer_listen).await.map(Some),
+        (false, true) => Ok(local.listen(options.peer_listen).await.ok()),
+        (false, false) => Ok(None),
+    }
+}
+
+/// Serves until the node stops. Dropping the future closes every connection. Without a
+/// `listener`, the node listens once the membership has another node.
 pub(super) async fn serve(
     listener: Option<Box<dyn Listener>>,
     address: SocketAddr,

@@ -18,7 +18,7 @@ const IDENTITY: &str = "identity";
 /// encoded like the other log ids.
 const INSTALLING: &str = "installing_snapshot";
 
-/// Key of the reason why this node is barred after a start that found a state machine but no log.
+/// Key of the reason why this node is barred at every start: its log, or all its data, was lost.
 const ORPHANED: &str = "orphaned";
 
 /// Key of the incarnation, 16 bytes, little-endian: see
@@ -200,6 +200,11 @@ pub(in crate::raft) fn installing(log: &Log) -> Result<Option<LogId>, StartError
 /// the reason `why`, until a new cluster is founded on the data.
 pub(in crate::raft) fn record_orphaned(log: &Log, why: &str) -> Result<(), StartError> {
     Ok(log.set_meta(ORPHANED, why.as_bytes())?)
+}
+
+/// Like [`record_orphaned`], but does not wait for the disk.
+pub(in crate::raft) fn save_orphaned(log: &Log, why: &str) {
+    log.save_meta(ORPHANED, why.as_bytes(), Box::new(drop));
 }
 
 /// The reason that [`record_orphaned`] has recorded, if any.

@@ -12,7 +12,8 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
-use crate::raft::apply_blocked::{ApplyCondition, LockReport};
+use crate::raft::apply_blocked::ApplyCondition;
+use crate::raft::disk_health::{HealthChannel, LockReport};
 use crate::raft::log_storage::LogStore;
 use crate::raft::state_machine::RaftAdapter;
 use crate::raft::types::Types;
@@ -33,7 +34,10 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
         let machine = RaftAdapter {
             barrier: Arc::default(),
             state_machine,
-            condition: Arc::new(ApplyCondition::new(LockReport::default())),
+            condition: Arc::new(ApplyCondition::new(HealthChannel::new(
+                LockReport::default(),
+                dir.path(),
+            ))),
             worker: Worker::start("apply").unwrap(),
             log: file,
             // The suite applies entries that are in no log.

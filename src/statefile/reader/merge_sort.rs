@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
-use crate::fs::{attributes_and_quota, durable};
+use crate::fs::{RESERVE_BYTES, attributes_and_quota, durable};
 use crate::system_resources::memory;
 use crate::threads;
 
@@ -44,9 +44,6 @@ const LENGTH_BYTES: usize = 4;
 
 /// Bytes that a group of one row needs in addition to its key and its value.
 pub(super) const ROW_OVERHEAD_BYTES: u64 = (HEADER_BYTES + 2 * LENGTH_BYTES) as u64;
-
-/// Bytes that sorting leaves free for other users of the disk.
-const RESERVE_BYTES: u64 = 64 << 20;
 
 /// The size of a run, if the process may use `memory` bytes. Two runs are in memory at once: one is
 /// written while the next is buffered. The merge also uses twice this size, for the read buffers of

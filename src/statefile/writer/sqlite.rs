@@ -29,7 +29,7 @@ use crate::statefile::reader::Metadata;
 /// cache makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
 /// Bytes at the end of the file where SQLite may still have pages to write: twice its page cache.
-const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
+pub(crate) const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
 /// SQLite instructions between two checks of the stop flag: about a millisecond.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;
 
@@ -70,7 +70,7 @@ fn flags() -> OpenFlags {
 }
 
 /// Sets up the connection for fast writing without a journal, and creates the tables.
-fn prepare(connection: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
     connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     sqlite::without_journal(connection)?;

@@ -1,11 +1,13 @@
 //! Estimates the size in bytes of the entries from any index to the end of the log. It keeps a
-//! running total (a `Point`) for every 1024th entry, and interpolates between these points.
+//! running total (a `Point`) at regular intervals, and interpolates between these points.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The number of entries between two points. Each point takes 16 bytes of memory.
+/// The most entries between two points. Each point takes 16 bytes of memory.
 const STEP: u64 = 1024;
+/// A point also follows after this many bytes, so that a few large entries are not averaged away.
+const STEP_BYTES: u64 = 1 << 20;
 
 /// Running totals of bytes for the indexes `points[0].index..end.index`.
 pub(super) struct EntrySizes {
@@ -34,8 +36,8 @@ impl EntrySizes {
 
     /// Adds an entry at the end.
     pub(super) fn push(&mut self, bytes: u64) {
-        let last = self.points.back().map_or(0, |point| point.index);
-        if self.end.index >= last + STEP {
+        let last = self.points.back().unwrap_or(&self.end);
+        if self.end.index >= last.index + STEP || self.end.bytes >= last.bytes + STEP_BYTES {
             self.points.push_back(self.end);
         }
         self.end.index += 1;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
 use super::error::{cannot_open, damaged, missing};
-use super::recent_entries::ENTRY_OVERHEAD;
+use super::recent_entries::size_in_file;
 use super::tables::{ENTRIES, META, decode};
 use super::wal::{FLUSHED, MARK};
 use super::{Bounds, LogError};
@@ -157,7 +157,7 @@ fn sample(
             continue;
         };
         let entry = entries.get(index)?;
-        bytes += ENTRY_OVERHEAD + entry.as_ref().map_or(0, |entry| entry.value().len() as u64);
+        bytes += size_in_file(entry.as_ref().map_or(0, |entry| entry.value().len()));
         slot.insert(match &entry {
             Some(entry) => decode(path, index, entry.value()).map(|entry| entry.log_id),
             None => Err(missing(path, index)),

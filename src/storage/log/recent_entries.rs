@@ -22,7 +22,9 @@ use crate::format::raft_metadata::LogId;
 /// normal operation, so that they do not read the file.
 pub(super) const RECENT_BYTES: u64 = 32 << 20;
 /// The approximate overhead of an entry in bytes, in memory and in the file.
-pub(super) const ENTRY_OVERHEAD: u64 = 32;
+const ENTRY_OVERHEAD: u64 = 32;
+/// The size of redb's pages. A larger entry gets a page of its own, whose size is a power of two.
+const PAGE_BYTES: u64 = 4096;
 
 /// An entry's bytes as they are in the file.
 pub(super) type Encoded = Arc<[u8]>;
@@ -100,7 +102,7 @@ impl RecentEntries {
         self.bounds.last = Some(id);
         let size = size_with_overhead(&bytes);
         self.bytes += size;
-        self.sizes.push(size);
+        self.sizes.push(size_in_file(bytes.len()));
         self.entries.push_back(Recent { bytes, operation });
     }
 
@@ -220,4 +222,12 @@ impl RecentEntries {
 
 fn size_with_overhead(bytes: &Encoded) -> u64 {
     bytes.len() as u64 + ENTRY_OVERHEAD
+}
+
+/// The space that an entry of `length` bytes takes in the file.
+pub(super) fn size_in_file(length: usize) -> u64 {
+    match length as u64 + ENTRY_OVERHEAD {
+        size if size > PAGE_BYTES => size.next_power_of_two(),
+        size => size,
+    }
 }

@@ -8,12 +8,11 @@
 //!   then opens the database again and finds what was committed, unless a sync has failed
 //!   (`sync_failed`). A full disk should not cause such a failure: free space is checked before a
 //!   transaction begins.
-//! - A snapshot is installed as a new file. That file is opened before it gets its final name, so
-//!   that the engine has an open database after the rename, which is the commit point.
 //! - Before the engine replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
 pub(super) mod check_and_open;
+mod replace;
 mod scan;
 mod write;
 
@@ -21,17 +20,20 @@ use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use self::check_and_open::{Opened, commit_empty, contained, missing_table};
-use self::scan::{Row, each_row, metadata_records};
-use self::write::RedbRows;
-use super::apply::{self, MetadataChange};
+use self::replace::PageCount;
+use self::scan::{Row, each_row, metadata_records, send_rows};
+use self::write::apply_rows;
+use super::apply::MetadataChange;
 use super::digest::Digesting;
+use super::disk_reserve::{Demand, PageGauge, Pages};
+use super::log::Log;
 use super::pagination::{self, Collector};
 use super::{
     Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
@@ -41,12 +43,9 @@ use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
 use crate::format::redb_tables;
+use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
-use crate::fs::{durable, names};
-use crate::statefile::copy_rows;
-use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
-use crate::statefile::writer;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(redb_tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(redb_tables::META);
@@ -59,11 +58,6 @@ const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
 
 /// Memory for cached pages; redb's default is 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
-/// Space that must be free before a transaction begins: for the tree's pages that a batch of small
-/// writes changes, and for the growth of the file. On a small file system, half of the reserve of
-/// `disk_reserve` is required instead, if that is less. So the node refuses new writes first, and
-/// can still apply the entries that are already in the log.
-const RESERVE_BYTES: u64 = 16 << 20;
 /// Space that a row needs, as a multiple of its length: its page is written anew.
 const GROWTH: u64 = 2;
 /// At a start, a file up to this size is dropped from the page cache and read again from the disk.
@@ -78,7 +72,7 @@ pub(super) struct RedbEngine {
     state: RwLock<DatabaseState>,
     applied: RwLock<Applied>,
     /// Locked for reading while a snapshot or a digest is made, and for writing while
-    /// `install_snapshot` replaces the file.
+    /// the file is replaced.
     snapshots: RwLock<()>,
     stop: Arc<AtomicBool>,
     /// Set when a commit did not reach the disk. This process must then not reopen the file: it
@@ -91,6 +85,9 @@ pub(super) struct RedbEngine {
     /// The outcomes of a batch whose commit has failed, until the engine knows whether the file
     /// holds that commit.
     in_doubt: Mutex<Option<Vec<Outcome>>>,
+    page_count: Mutex<Option<PageCount>>,
+    /// See [`Pages::spare`].
+    spare: Arc<AtomicU64>,
 }
 
 enum DatabaseState {
@@ -121,6 +118,8 @@ impl RedbEngine {
             sync_failed: AtomicBool::new(false),
             needs_empty_commit: AtomicBool::new(false),
             in_doubt: Mutex::new(None),
+            page_count: Mutex::new(None),
+            spare: Arc::default(),
         })
     }
 
@@ -216,19 +215,16 @@ impl RedbEngine {
     /// Fails if the disk is nearly full. This is checked first, because after a failed write redb
     /// would have to be opened again.
     fn require_space(&self, entries: &[Entry]) -> Result<(), StorageError> {
-        let Some(space) = disk_reserve::free(durable::parent(&self.path)) else {
-            return Ok(());
-        };
         let bytes = |entry: &Entry| match &entry.payload {
             Payload::Normal(request) => request.bytes() as u64,
             Payload::Blank | Payload::Membership(_) => 0,
         };
         let row_bytes = GROWTH * entries.iter().map(bytes).sum::<u64>();
-        if space.free >= RESERVE_BYTES.min(space.reserved / 2) + row_bytes {
-            return Ok(());
+        // Entries without data are covered by the space that is kept for a start.
+        match row_bytes {
+            0 => Ok(()),
+            bytes => disk_reserve::require_room(&self.path, bytes),
         }
-        let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
-        Err(self.failed("write", redb::Error::Io(full)))
     }
 }
 
@@ -326,18 +322,16 @@ impl StateMachine for RedbEngine {
         }
         let records = metadata_change.records()?;
         self.require_space(entries)?;
+        let adds =
+            |entry: &Entry| matches!(&entry.payload, Payload::Normal(it) if Demand::of(it).adds);
+        let size_before_deletes = (!entries.iter().any(adds)).then(|| self.file_bytes());
         let mut outcomes = Vec::new();
         let written = self.with("write", |database| {
             if self.needs_empty_commit.swap(false, Ordering::AcqRel) {
                 self.record_commit(commit_empty(database))?;
             }
             let write = database.begin_write()?;
-            outcomes = apply::apply(&mut RedbRows::of(&write)?, entries)?;
-            let mut meta = write.open_table(META)?;
-            for (name, bytes) in &records {
-                meta.insert(*name, bytes.as_slice())?;
-            }
-            drop(meta);
+            outcomes = apply_rows(&write, entries, &records)?;
             self.record_commit(write.commit().map_err(redb::Error::from))
         });
         if let Err(error) = written {
@@ -351,6 +345,10 @@ impl StateMachine for RedbEngine {
             let resolved = self.resolve_doubt(metadata_change.last());
             return resolved.ok().flatten().ok_or(error);
         }
+        let spare = size_before_deletes.map_or(0, |before| {
+            (self.spare.load(Ordering::Relaxed) + self.file_bytes()).saturating_sub(before)
+        });
+        self.spare.store(spare, Ordering::Relaxed);
         let mut applied = self.applied.write();
         metadata_change.update(&mut applied);
         Ok(outcomes)
@@ -362,20 +360,11 @@ impl StateMachine for RedbEngine {
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
-        let read = self.with("read", |database| Ok(database.begin_read()?))?;
-        let failed = |source| self.failed("read", source);
-        let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
-        let applied = Applied::from(&metadata);
+        let (read, metadata) = self.view_for_copy(to)?;
         snapshot_file::write(to, &metadata, &self.stop, |sender| {
-            let take = |row: Row<'_>| match row {
-                Row::Pair(key, value) => sender.row(key, value).is_ok(),
-                Row::Idempotent(index, key, record) => {
-                    sender.idempotent(index, key, record).is_ok()
-                }
-            };
-            each_row(&read, take).map_err(failed)
+            send_rows(&read, sender).map_err(|source| self.failed("read", source))
         })?;
-        Ok(applied)
+        Ok(Applied::from(&metadata))
     }
 
     fn digest(
@@ -401,43 +390,23 @@ impl StateMachine for RedbEngine {
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        let (mut source, metadata) = snapshot_file::check(from, &self.stop)?;
-        // Use a temporary name that differs from that of a migration's copy. If a crash leaves a
-        // file under this name, the next start always removes it, whatever it holds.
-        let temporary = names::temporary_backup(&self.path);
-        durable::remove(&temporary)?;
-        let file = durable::create_new(&temporary)?;
-        let rows = source.rows()?;
-        let control = CopyControl::unwatched(&self.stop);
-        let built = copy_rows::stream(&mut source, rows, &control, |feed| {
-            writer::redb::build(&temporary, &file, feed, &metadata, &self.stop)
-        });
-        drop(source);
-        let installed = built.map_err(StorageError::from).and_then(|_| {
-            durable::fsync(&file, &temporary)?;
-            let _snapshots = self.snapshots.write();
-            let (new, file) = open(&temporary, check_and_open::open)?;
-            let mut state = self.state.write();
-            if matches!(*state, DatabaseState::Closed) {
-                return Err(StorageError::Closed);
-            }
-            let mut old = self.file.lock();
-            if !old.replace_and_unlink(&self.path, &temporary)? {
-                return Err(StorageError::Replaced(self.path.clone()));
-            }
-            *old = file;
-            *state = DatabaseState::Open(new);
-            self.set_applied(Applied::from(&metadata));
-            Ok(())
-        });
-        if let Err(error) = installed {
-            // The original error matters more than an error of the clean-up.
-            let _ = durable::remove(&temporary);
-            return Err(error);
-        }
-        durable::remove(from)?;
-        durable::fsync_parent(&self.path)?;
-        Ok(Applied::from(&metadata))
+        self.install(from)
+    }
+
+    fn compact(&self, to: &Path, log: &Log) -> Result<bool, StorageError> {
+        self.compact_into(to, log).map(|()| true)
+    }
+
+    fn reclaimable(&self) -> Option<u64> {
+        self.unused_bytes()
+    }
+
+    fn page_gauge(&self) -> PageGauge {
+        let spare = Arc::clone(&self.spare);
+        Box::new(move || Pages {
+            spare: Some(spare.load(Ordering::Relaxed)),
+            ..Pages::default()
+        })
     }
 
     fn sizes(&self) -> Sizes {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::format::entry::Request;
 use crate::format::redb_header::Header;
+use crate::statefile::writer;
 
 /// The offset of the flags in the file's header.
 const FLAGS: usize = 9;

@@ -2,13 +2,29 @@
 
 use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
 
-use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV};
+use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV, META};
+use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::RecordError;
 use crate::storage::apply;
+use crate::storage::compaction::Records;
+
+/// Applies entries and sets metadata records, in the transaction `write`.
+pub(super) fn apply_rows(
+    write: &WriteTransaction,
+    entries: &[Entry],
+    records: &Records,
+) -> Result<Vec<Outcome>, redb::Error> {
+    let outcomes = apply::apply(&mut RedbRows::of(write)?, entries)?;
+    let mut meta = write.open_table(META)?;
+    for (name, bytes) in records {
+        meta.insert(*name, bytes.as_slice())?;
+    }
+    Ok(outcomes)
+}
 
 /// The tables of one transaction.
-pub(super) struct RedbRows<'a> {
+struct RedbRows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
     /// `None` until first used. Opening these tables creates them if they do not exist.
@@ -21,7 +37,7 @@ struct IdempotencyTables<'a> {
 }
 
 impl<'a> RedbRows<'a> {
-    pub(super) fn of(write: &'a WriteTransaction) -> Result<Self, redb::Error> {
+    fn of(write: &'a WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
             write,
             pairs: write.open_table(KV)?,

@@ -40,15 +40,11 @@ use crate::storage::{Checkpoint, Sizes, StorageError};
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{counters, events, milliseconds};
 
-/// The log's length at which a checkpoint begins: long enough that a page that
-/// is written again and again is copied once, short enough to be read quickly
-/// after a crash.
-pub(super) const THRESHOLD_BYTES: u64 = 32 << 20;
 /// The passes end when at most this much of the log remains to be copied. The last step copies and
 /// syncs that amount in a few milliseconds.
 const REST_BYTES: u64 = 1 << 20;
 /// A manual checkpoint writes the database to the disk in this many pieces, with pauses. If a log
-/// of [`THRESHOLD_BYTES`] changed pages all over the database, a piece has 128 KiB to write, which
+/// of 32 MiB changed pages all over the database, a piece has 128 KiB to write, which
 /// takes a fraction of a millisecond.
 const PIECES: u64 = 256;
 /// A piece that took no longer than this had nothing to write, and needs no pause.
@@ -206,9 +202,6 @@ impl SharedDatabase {
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.record_reset();
-                    if let Some(writer) = writer.as_ref() {
-                        writer.wal_was_reset();
-                    }
                     pass.copied = pass.pages;
                 }
                 writer_waited = locked_at.elapsed();

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::snapshot::Copying;
+use super::copy::Copying;
 use super::{SharedDatabase, read_applied};
 use crate::format::sqlite::{self, Access};
 use crate::statefile::reader::SourceError;

@@ -15,6 +15,7 @@
 //!   before it resets the write-ahead log.
 
 mod checkpoint;
+mod copy;
 mod detect_overwrite;
 mod digest;
 mod lock_holders;
@@ -40,6 +41,8 @@ use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::SqliteWriter;
 use super::apply::MetadataChange;
+use super::disk_reserve::{self, PageGauge};
+use super::log::Log;
 use super::pagination::{self, Collector};
 use super::{
     Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
@@ -57,7 +60,7 @@ use crate::threads;
 const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
-/// multiple of the checkpoint threshold: 6 x 32 MiB = 192 MiB. The pause grows to [`LONGEST_PAUSE`]
+/// multiple of the checkpoint threshold: 192 MiB at most. The pause grows to [`LONGEST_PAUSE`]
 /// at twice that length. The aim is to keep the write-ahead log below 500 MB: above that,
 /// `/health` reports the node as unhealthy.
 const THROTTLE_FACTOR: u64 = 6;
@@ -97,7 +100,8 @@ struct SharedDatabase {
 
 impl SqliteEngine {
     pub(super) fn open(path: &Path, pool_size: u32) -> Result<Self, StorageError> {
-        Self::with_threshold(path, pool_size, checkpoint::THRESHOLD_BYTES)
+        let threshold = disk_reserve::checkpoint_threshold(durable::parent(path));
+        Self::with_threshold(path, pool_size, threshold)
     }
 
     fn with_threshold(path: &Path, pool_size: u32, threshold: u64) -> Result<Self, StorageError> {
@@ -372,8 +376,21 @@ impl StateMachine for SqliteEngine {
         self.database.checkpoint().map(Some)
     }
 
+    fn compact(&self, to: &Path, log: &Log) -> Result<bool, StorageError> {
+        self.database.compact(to, log).map(|()| true)
+    }
+
     fn sizes(&self) -> Sizes {
         self.database.sizes()
+    }
+
+    fn reclaimable(&self) -> Option<u64> {
+        Some(self.database.wal_monitor.pages().unused)
+    }
+
+    fn page_gauge(&self) -> PageGauge {
+        let wal_monitor = Arc::clone(&self.database.wal_monitor);
+        Box::new(move || wal_monitor.pages())
     }
 
     fn close(&self) -> Result<(), StorageError> {

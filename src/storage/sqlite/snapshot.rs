@@ -1,11 +1,4 @@
-//! Copying the database while it is in use, and exchanging it for a copy.
-//!
-//! SQLite's backup interface makes the copy, from a connection that holds a read transaction from
-//! the first page to the last. So all pages belong to one commit, and the copy never has to
-//! restart. Writers are not blocked. But the write-ahead log cannot be reset meanwhile, and grows
-//! with every write. Above a certain length, applying slows down until the copy is done.
-//!
-//! Exchanging, in this order:
+//! Exchanges the database for a snapshot or a compacted copy, in this order:
 //!
 //! 1. Check the new file, carry over the record of the migration, sync it. The database in use is
 //!    not changed yet.
@@ -23,22 +16,17 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
-use rusqlite::backup::{Backup, StepResult};
 
+use super::SharedDatabase;
 use super::checkpoint::{Checkpointer, TRUNCATE};
 use super::write::SqliteWriter;
-use super::{SharedDatabase, read_applied};
-use crate::format::sqlite::{self, Access, schema};
-use crate::fs::durable::{self, WriteBehind};
+use crate::format::sqlite;
 use crate::fs::same_file::ExaminedFile;
-use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
-use crate::fs::{names, other_writers};
+use crate::fs::{durable, names, other_writers};
 use crate::storage::{Applied, StorageError, snapshot_file};
-use crate::system_resources::memory;
 
 /// How long an exchange is tried while another program has the database open. Many have it only for
 /// a moment, such as a child process between `fork` and `exec`.
@@ -47,104 +35,62 @@ const EXCHANGE_TIME: Duration = Duration::from_secs(1);
 /// attempt is long only if the other program is in a transaction.
 const EXCHANGE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The bytes that are copied between two checks for a stop request.
-const STEP_BYTES: u64 = 2 << 20;
-
 impl SharedDatabase {
-    /// Copies the database into the empty file `to`. Returns what was applied to the copy.
-    pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let _blocks_install = self.snapshots.read();
-        if self.wal_monitor.stopped() {
-            return Err(StorageError::Closed);
-        }
-        let _copying = Copying::begin(&self.copying);
-        let source = sqlite::open(&self.path, Access::Read)?;
-        let failed = |source| self.failed("copy", source);
-        source.execute_batch("BEGIN").map_err(failed)?;
-        // The first read fixes the view: from here on, all reads see the same commit.
-        let applied = read_applied(&source).map_err(failed)??;
-        let cached_bytes = memory::total() / 4;
-        let mut write_behind = durable::open(to)
-            .ok()
-            .map(|to| WriteBehind::new(to, cached_bytes));
-        let mut target = snapshot_file::open_exclusive(to).map_err(failed)?;
-        sqlite::without_journal(&target).map_err(failed)?;
-        with_large_reads(|| self.copy_pages(&source, &mut target, write_behind.as_mut()))?;
-        // Other nodes would refuse a copy with an index that an operator has created on this node.
-        schema::strip(&target).map_err(failed)?;
-        target.close().map_err(|(_, error)| failed(error))?;
-        snapshot_file::disable_wal(to)?;
-        Ok(applied)
-    }
-
-    fn copy_pages(
-        &self,
-        source: &Connection,
-        target: &mut Connection,
-        mut write_behind: Option<&mut WriteBehind>,
-    ) -> Result<(), StorageError> {
-        let failed = |source| self.failed("copy", source);
-        let page_bytes = self.wal_monitor.page_bytes().max(512);
-        let pages = i32::try_from(STEP_BYTES / page_bytes).unwrap_or(1).max(1);
-        let backup = Backup::new(source, target).map_err(failed)?;
-        loop {
-            let step = match backup.progress().remaining > pages {
-                true => with_large_writes(|| backup.step(pages)),
-                // This step may be the last, which commits.
-                false => backup.step(pages),
-            };
-            // A step can also report `Busy` or `Locked`. That is not expected here: the source
-            // already holds its read transaction, and no other connection uses the target.
-            if matches!(step.map_err(failed)?, StepResult::Done) {
-                return Ok(());
-            }
-            if self.wal_monitor.stopped() {
-                return Err(StorageError::Closed);
-            }
-            if let Some(write_behind) = &mut write_behind {
-                let progress = backup.progress();
-                let copied = u64::try_from(progress.pagecount - progress.remaining).unwrap_or(0);
-                // The last step's pages may still be in SQLite's cache.
-                write_behind.reach((copied * page_bytes).saturating_sub(STEP_BYTES));
-            }
-        }
-    }
-
     /// Replaces the database with the copy at `from`.
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
         let (source, metadata) = snapshot_file::check(from, &self.stop)?;
         drop(source);
         let applied = Applied::from(&metadata);
         self.copy_migration_records(from)?;
-        let deadline = Instant::now() + EXCHANGE_TIME;
+        self.replace_with(from, || Ok(applied.clone()))?;
+        Ok(applied)
+    }
+
+    /// Steps 2 to 5. `finish` runs while no entry is applied, maybe more than once. It leaves the
+    /// file at `from` durable and closed, and returns what that file has applied.
+    pub(super) fn replace_with(
+        &self,
+        from: &Path,
+        mut finish: impl FnMut() -> Result<Applied, StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut deadline = None;
         loop {
-            match self.exchange_and_reopen(from, &applied) {
+            let result = self.exchange_and_reopen(from, &mut finish);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + EXCHANGE_TIME);
+            match result {
                 Err(StorageError::Pinned { .. }) if Instant::now() < deadline => {
                     std::thread::sleep(EXCHANGE_PAUSE);
                 }
-                result => return result.map(|()| applied),
+                result => return result,
             }
         }
     }
 
-    /// Steps 2 to 5. `applied` describes the copy at `from`.
-    fn exchange_and_reopen(&self, from: &Path, applied: &Applied) -> Result<(), StorageError> {
+    fn exchange_and_reopen(
+        &self,
+        from: &Path,
+        finish: &mut dyn FnMut() -> Result<Applied, StorageError>,
+    ) -> Result<(), StorageError> {
+        // Dropped after the locks: closing the old file frees its blocks, which takes a while.
+        let mut _retired = None;
         let _snapshots = self.snapshots.write();
         let mut checkpointer = self.checkpointer.lock();
         let mut writer = self.writer.lock();
         if writer.is_none() {
             return Err(StorageError::Closed);
         }
+        let applied = finish()?;
         self.pool.pause();
         let exchanged = self.exchange(from, &mut checkpointer, &mut writer);
         if matches!(exchanged, Err(StorageError::Replaced(_))) {
             // Another program has put a file at the path. It must not be read as the state machine.
             self.pool.close();
-            return exchanged;
+            return exchanged.map(drop);
         }
         // After the rename, the file has the new content even if the sync fails.
-        let exchanged = exchanged.and_then(|()| {
-            *self.applied.write() = applied.clone();
+        let exchanged = exchanged.and_then(|old| {
+            _retired = Some(old);
+            *self.applied.write() = applied;
             Ok(durable::fsync_parent(&self.path)?)
         });
         let reopened = match writer.is_some() {
@@ -183,13 +129,13 @@ impl SharedDatabase {
         Ok(durable::fsync(&file, from)?)
     }
 
-    /// Steps 3 and 4, without the last sync of the directory.
+    /// Steps 3 and 4, without the last sync of the directory. Returns the old file.
     fn exchange(
         &self,
         from: &Path,
         checkpointer: &mut Option<Checkpointer>,
         writer: &mut Option<SqliteWriter>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<ExaminedFile, StorageError> {
         let Some(old) = writer.as_ref() else {
             return Err(StorageError::Closed);
         };
@@ -226,7 +172,7 @@ impl SharedDatabase {
         if !old.replace_and_unlink(&self.path, from)? {
             return Err(StorageError::Replaced(self.path.clone()));
         }
-        Ok(())
+        Ok(old)
     }
 
     fn reopen(
@@ -238,22 +184,6 @@ impl SharedDatabase {
         *checkpointer = Some(Checkpointer::open(&self.path, &opened)?);
         *writer = Some(opened);
         Ok(())
-    }
-}
-
-/// Counts a running snapshot or digest in `SharedDatabase::copying`, until this guard is dropped.
-pub(super) struct Copying<'a>(&'a AtomicU64);
-
-impl<'a> Copying<'a> {
-    pub(super) fn begin(copies: &'a AtomicU64) -> Self {
-        copies.fetch_add(1, Ordering::Relaxed);
-        Self(copies)
-    }
-}
-
-impl Drop for Copying<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

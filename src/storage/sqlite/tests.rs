@@ -13,6 +13,9 @@ use crate::statefile::writer::sqlite::create_empty;
 
 mod crashes;
 
+/// No test fills a write-ahead log of this length.
+const LARGE_THRESHOLD: u64 = 32 << 20;
+
 fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
@@ -77,7 +80,7 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
 /// applied twice, or never.
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let outside = |sql: &str| {
@@ -99,7 +102,7 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
 /// operator adds must not keep other nodes from getting a snapshot.
 #[test]
 fn a_copy_has_none_of_what_an_operator_added_and_a_trigger_does_nothing() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     let shell = Connection::open(dir.path().join("state-machine.db")).unwrap();
     let added = "CREATE INDEX i ON state_machine_kv(value); CREATE TABLE notes(a UNIQUE);\
          CREATE TRIGGER t AFTER INSERT ON state_machine_kv \
@@ -129,7 +132,7 @@ fn load(store: &SqliteEngine, indexes: std::ops::Range<u64>) {
 
 #[test]
 fn a_checkpoint_empties_the_wal_and_reports_what_it_moved() {
-    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (_dir, store) = fixture(LARGE_THRESHOLD);
     load(&store, 1..300);
     let before = store.sizes();
     let report = store.checkpoint().unwrap().unwrap();
@@ -150,7 +153,7 @@ fn a_checkpoint_empties_the_wal_and_reports_what_it_moved() {
 /// The client of a write waits for them.
 #[test]
 fn a_new_value_adds_its_page_and_that_of_the_position_to_the_log() {
-    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (_dir, store) = fixture(LARGE_THRESHOLD);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.sizes().wal.unwrap();
     store.apply(&[entry(2, "a", "2")]).unwrap();
@@ -220,7 +223,7 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
     let count = "SELECT count(*) FROM state_machine_kv";
     let rows: i64 = reader.query_row(count, [], |row| row.get(0)).unwrap();
     assert_eq!(rows, 0);
-    let copying = snapshot::Copying::begin(&store.database.copying);
+    let copying = copy::Copying::begin(&store.database.copying);
     load(&store, 1..2);
     assert!(store.pause().is_zero(), "the log is short");
     let mut pauses = Vec::new();
@@ -256,7 +259,7 @@ fn a_digest_holds_the_log_as_a_copy_does() {
 
 #[test]
 fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
-    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (_dir, store) = fixture(LARGE_THRESHOLD);
     load(&store, 1..20);
     // SQLite's own limit: the same error, at the same places.
     let limit = |pages: i64| {
@@ -286,7 +289,7 @@ fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
 
 /// The snapshot of a node with 99 keys.
 fn snapshot_in(dir: &TempDir) -> PathBuf {
-    let (_dir, node) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (_dir, node) = fixture(LARGE_THRESHOLD);
     load(&node, 1..100);
     let snapshot = dir.path().join("snapshot");
     std::fs::File::create(&snapshot).unwrap();
@@ -298,7 +301,7 @@ fn snapshot_in(dir: &TempDir) -> PathBuf {
 /// the new file, nor may closing that connection remove the new log.
 #[test]
 fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     let path = dir.path().join("state-machine.db");
     let record = "INSERT INTO aspen_migrations VALUES ('id', 'then', 'fingerprint', '{}')";
     let tool = Connection::open(&path).unwrap();
@@ -335,7 +338,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
 /// The node tries again until the lock is gone.
 #[test]
 fn a_snapshot_that_a_lock_of_others_keeps_out_is_installed_afterwards() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     let snapshot = snapshot_in(&dir);
     let path = dir.path().join("state-machine.db");
     // It has no lock and no log yet. It would find the new log, and move that into the old file.
@@ -387,7 +390,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
 
 #[test]
 fn closing_ends_a_snapshot_that_is_being_made() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     load(&store, 1..2000);
     store.database.stop.store(true, Ordering::Relaxed);
     store.database.wal_monitor.stop();

@@ -1,10 +1,12 @@
-//! The state that the writer reports to the checkpointing thread. In this module, "the log" is
-//! SQLite's write-ahead log.
+//! The state that the writer reports to the checkpointing thread and to `disk_reserve`. In this
+//! module, "the log" is SQLite's write-ahead log.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+
+use crate::storage::disk_reserve::Pages;
 
 /// How many times the checkpointing thread is woken while the log grows from empty to the
 /// threshold.
@@ -16,6 +18,8 @@ pub(super) struct WalMonitor {
     page_bytes: AtomicU64,
     /// Pages in the log, whether or not they are in the database as well.
     pages: AtomicU64,
+    /// The number of all pages of the database, and of its unused ones.
+    database_pages: Mutex<(u32, u32)>,
     /// The number of commits so far. While it does not change, the node is idle.
     commits: AtomicU64,
     stop: Mutex<bool>,
@@ -56,6 +60,25 @@ impl WalMonitor {
             let _stop = self.stop.lock();
             self.changed.notify_all();
         }
+    }
+
+    pub(super) fn record_database(&self, all_and_unused_pages: (u32, u32)) {
+        *self.database_pages.lock() = all_and_unused_pages;
+    }
+
+    pub(super) fn pages(&self) -> Pages {
+        let (all, unused) = *self.database_pages.lock();
+        Pages {
+            all: u64::from(all) * self.page_bytes(),
+            unused: u64::from(unused) * self.page_bytes(),
+            in_wal: self.bytes(),
+            spare: None,
+        }
+    }
+
+    /// The length of the log at which a checkpoint begins.
+    pub(super) fn threshold(&self) -> u64 {
+        self.threshold_bytes
     }
 
     /// Records that the log was reset. The caller blocks commits meanwhile.

@@ -5,7 +5,6 @@
 //! applied again. SQLite verifies the checksums in the write-ahead log and uses only complete
 //! commits, so no transaction is recovered in part.
 
-use std::cell::Cell;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -25,13 +24,12 @@ use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
 use crate::storage::apply::{self, Rows};
+use crate::storage::compaction::Records;
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
 /// writes to random keys seldom read the file. It is the largest part of a node's memory budget of
 /// 256 MiB.
 const CACHE_KIB: i64 = 48 * 1024;
-/// The size to which the write-ahead log's file is truncated after it had to grow.
-const WAL_KEPT_BYTES: i64 = 64 << 20;
 
 /// How long a statement waits for the lock of another process before it fails: longer than most
 /// processes hold it. The caller of `apply` then retries, unless the node stops.
@@ -45,9 +43,7 @@ pub(super) struct SqliteWriter {
     pub(super) database: Arc<File>,
     /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
-    /// Whether the next commit may be the first commit in the write-ahead log. That commit must
-    /// record the count of applied entries: see [`wal_matches_database`].
-    begins_wal: Cell<bool>,
+    wal_monitor: Arc<WalMonitor>,
 }
 
 impl SqliteWriter {
@@ -66,7 +62,11 @@ impl SqliteWriter {
             connection.busy_timeout(LOCK_WAIT)?;
             connection.pragma_update(None, "synchronous", "NORMAL")?;
             connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
-            connection.pragma_update(None, "journal_size_limit", WAL_KEPT_BYTES)?;
+            // The size to which the write-ahead log's file is truncated after it had to grow.
+            let wal_kept = wal_monitor.threshold().saturating_mul(2);
+            let wal_kept = i64::try_from(wal_kept).unwrap_or(i64::MAX);
+            connection.pragma_update(None, "journal_size_limit", wal_kept)?;
+            wal_monitor.record_database(count_pages(&connection)?);
             connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
             connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))
         })();
@@ -83,7 +83,7 @@ impl SqliteWriter {
             expected: Arc::new(ExpectedContents::new(path, &database, &connection)),
             connection,
             database,
-            begins_wal: Cell::new(true),
+            wal_monitor: Arc::clone(wal_monitor),
         };
         let listener = Arc::clone(wal_monitor);
         wal_monitor.record_open(page_bytes.into());
@@ -106,7 +106,7 @@ impl SqliteWriter {
         &self,
         last_applied: Option<LogId>,
         entries: &[Entry],
-        records: &[(&'static str, Vec<u8>)],
+        records: &Records,
     ) -> rusqlite::Result<Result<Vec<Outcome>, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
@@ -114,22 +114,12 @@ impl SqliteWriter {
             if let Err(overwritten) = self.expected.check(&self.connection, last_applied) {
                 return Ok(Err(overwritten));
             }
-            if self.begins_wal.get() {
-                self.expected
-                    .allow(wal_matches_database::record_count_in_transaction(
-                        &self.connection,
-                    )?);
-            }
-            let outcomes = apply::apply(&mut Statements::prepare(&self.connection)?, entries)?;
-            let mut set = self.connection.prepare_cached(
-                "INSERT INTO state_machine_meta VALUES (?1, ?2) \
-                 ON CONFLICT (key) DO UPDATE SET value = excluded.value",
-            )?;
-            for record in records {
-                set.execute((record.0, &record.1))?;
-            }
+            let count = wal_matches_database::record_count_in_transaction(&self.connection)?;
+            self.expected.allow(count);
+            let outcomes = apply_rows(&self.connection, entries, records)?;
+            let pages = count_pages(&self.connection)?;
             run("COMMIT")?;
-            self.begins_wal.set(false);
+            self.wal_monitor.record_database(pages);
             Ok(Ok(outcomes))
         })();
         if !self.connection.is_autocommit() {
@@ -138,12 +128,6 @@ impl SqliteWriter {
             run("ROLLBACK")?;
         }
         applied
-    }
-
-    /// Notes that a checkpoint has copied the whole write-ahead log into the database. The next
-    /// commit begins a new write-ahead log.
-    pub(super) fn wal_was_reset(&self) {
-        self.begins_wal.set(true);
     }
 
     /// Does one read right after a commit. The first reader after a commit must write a read mark
@@ -157,6 +141,33 @@ impl SqliteWriter {
         // The commit is valid even if this read fails.
         let _ = read.and_then(|mut read| read.exists([]));
     }
+}
+
+/// Applies entries and sets metadata records, in the open transaction.
+pub(super) fn apply_rows(
+    connection: &Connection,
+    entries: &[Entry],
+    records: &Records,
+) -> rusqlite::Result<Vec<Outcome>> {
+    let outcomes = apply::apply(&mut Statements::prepare(connection)?, entries)?;
+    let mut set = connection.prepare_cached(
+        "INSERT INTO state_machine_meta VALUES (?1, ?2) \
+         ON CONFLICT (key) DO UPDATE SET value = excluded.value",
+    )?;
+    for record in records {
+        set.execute((record.0, &record.1))?;
+    }
+    Ok(outcomes)
+}
+
+/// The number of all pages of the database, and of its unused ones.
+fn count_pages(connection: &Connection) -> rusqlite::Result<(u32, u32)> {
+    let count = |sql| {
+        connection
+            .prepare_cached(sql)?
+            .query_row([], |row| row.get(0))
+    };
+    Ok((count("PRAGMA page_count")?, count("PRAGMA freelist_count")?))
 }
 
 /// Makes SQLite read the write-ahead log from the disk, and copy all of it at the next checkpoint.

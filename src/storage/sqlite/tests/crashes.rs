@@ -8,7 +8,7 @@ use super::*;
 /// died of that. The index outlives it while another program has the database open.
 #[test]
 fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_copied() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     let path = dir.path().join("state-machine.db");
     let shell = Connection::open(&path).unwrap();
     store.apply(&[entry(1, "a", "1")]).unwrap();
@@ -121,7 +121,7 @@ fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
 /// from.
 #[test]
 fn each_log_begins_with_a_note_of_what_was_applied_before_it() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(LARGE_THRESHOLD);
     let log = dir.path().join("state-machine.db-wal");
     // Nobody has locks on this file, which closing it would drop.
     let noted =

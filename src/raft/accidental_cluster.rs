@@ -1,0 +1,67 @@
+//! Keeps a member that has lost its data from serving as a cluster of its own.
+//!
+//! The first node of a cluster that has grown is configured as a single node. With an empty data
+//! directory, it knows nothing of the other members, and founds a new cluster. Only they can tell
+//! it: they keep connecting to its address. So a single node that is configured for peers listens
+//! for them, and is barred if a node of another cluster lists it as a member. While it holds no
+//! key, it also waits for such a call before it serves.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::network::handshake::sanitize;
+use super::network::{CONNECT_TIME, LocalNode};
+use super::start_checks::identity_records;
+use crate::blocking_pool::blocking;
+use crate::format::peer::Hello;
+
+/// How often a waiting node checks whether it is barred.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits for as long as a running cluster needs to call: its leader reconnects within
+/// [`CONNECT_TIME`], and without a leader, each voter asks for votes within two election timeouts.
+pub(super) async fn wait_for_former_peers(local: &LocalNode, election_timeout: Duration) {
+    let time = CONNECT_TIME.max(2 * election_timeout);
+    tracing::info!("This node is alone and has no keys: waiting {time:?} for former members");
+    let deadline = Instant::now() + time;
+    while local.barred().is_none() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Takes a `hello` from another cluster. Bars this node, also at every later start, if it is alone
+/// and that cluster lists it as a member. A node on which an operator has founded a cluster on
+/// purpose is not barred: the nodes of its old cluster may still call.
+pub(super) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
+    let (own, from) = (local.id(), hello.from);
+    let [_, own_address] = &hello.addresses;
+    let is_listed = !hello.provisional && !own_address.is_empty();
+    let Some((log, path)) = local.log_and_path.clone() else {
+        return;
+    };
+    if !is_listed || local.member_ids() != [own] {
+        return;
+    }
+    let why = format!(
+        "node {from} lists node {own} as a member of cluster {}, but the data directory of node \
+         {own} was emptied or replaced: remove the node (aspenctl members remove {own}), and add \
+         one with an id that was never used, an empty data directory and cluster.join = true. Only \
+         if that cluster is given up, keep this node on its own: stop it, and run aspenctl \
+         new-cluster",
+        sanitize(&hello.cluster)
+    );
+    let reason = why.clone();
+    let is_accident = blocking(move || {
+        let identity = identity_records::recorded(&log, &path).ok().flatten();
+        let is_accident = identity.is_some_and(|identity| identity.since.is_none());
+        if is_accident {
+            // The record may have to wait for disk space, and the bar must not.
+            identity_records::save_orphaned(&log, &reason);
+        }
+        is_accident
+    });
+    if is_accident.await.unwrap_or(false) {
+        local.bar(&why);
+    }
+}

@@ -1,0 +1,65 @@
+//! An operator's compaction of the state machine: see `storage::compaction`.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::{Node, request_error};
+use crate::blocking_pool::OPERATORS;
+use crate::format::api::answers::Compacted;
+use crate::format::sqlite::OpenError;
+use crate::fs::durable;
+use crate::raft::{CommandError, RequestError};
+use crate::storage::log::Log;
+use crate::storage::{self, StateMachine, StorageError};
+use crate::telemetry::{events, milliseconds};
+
+impl Node {
+    /// Replaces the state machine's file with one that holds the live data only, while serving.
+    pub(crate) async fn compact(&self) -> Result<Compacted, CommandError> {
+        let Some(turn) = self.0.snapshot_files.begin_compaction().await else {
+            let why = "a compaction is under way; /status shows its progress";
+            return Err(CommandError::NotYet(why.to_owned()));
+        };
+        let machine = Arc::clone(&self.0.state_machine);
+        let log = self.0.context.gate.log.clone();
+        // The thread keeps the turn, even if the caller no longer waits for the result.
+        let compacting = OPERATORS.run(move || compact(machine.as_ref(), turn.path(), &log));
+        match compacting.await.map_err(|_| RequestError::Stopping)? {
+            Ok(done) => Ok(done),
+            Err(StorageError::Open(OpenError::Foreign { found, cure, .. })) => Err(
+                CommandError::Refused(format!("a compaction would lose {found}; {cure}")),
+            ),
+            Err(error @ StorageError::Behind(_)) => Err(CommandError::NotYet(error.to_string())),
+            Err(error) => Err(request_error(error).into()),
+        }
+    }
+}
+
+fn compact(machine: &dyn StateMachine, to: &Path, log: &Log) -> Result<Compacted, StorageError> {
+    // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
+    // of the write-ahead log, and fails before any work is done if another program reads.
+    machine.checkpoint()?;
+    let (began, before) = (Instant::now(), machine.sizes().database);
+    // Closed at once: closing it later would drop SQLite's locks on the new state machine.
+    drop(durable::create_new(to)?);
+    let compacted = machine.compact(to, log);
+    let discarded = storage::discard_snapshot(to);
+    let (compacted, after) = (compacted?, machine.sizes().database);
+    discarded?;
+    if compacted {
+        let milliseconds = milliseconds(began.elapsed());
+        tracing::info!(
+            target: "aspen::storage",
+            MESSAGE_ID = events::COMPACTED,
+            ASPEN_BYTES = after,
+            ASPEN_DURATION_MS = milliseconds,
+            "Compacted the state machine in {milliseconds} ms: {before} -> {after} bytes"
+        );
+    }
+    Ok(Compacted {
+        compacted,
+        database_bytes_before: before,
+        database_bytes_after: after,
+    })
+}

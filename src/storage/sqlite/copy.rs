@@ -1,0 +1,160 @@
+//! Copies the live data of the database while it is in use: for a backup, a peer or a compaction.
+//!
+//! The rows go into new tables, so the copy has no free page and no rest of a deleted value. One
+//! read transaction covers all tables, and does not block the writer. But the write-ahead log cannot
+//! be reset meanwhile, and grows with every write. Above a certain length, applying slows down
+//! until the copy is done.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OpenFlags};
+
+use super::write::apply_rows;
+use super::{SharedDatabase, read_applied};
+use crate::format::raft_metadata::LogId;
+use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, schema};
+use crate::fs::durable::{self, WriteBehind};
+use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
+use crate::statefile::writer;
+use crate::storage::compaction::Follower;
+use crate::storage::log::Log;
+use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
+use crate::system_resources::memory;
+
+/// SQLite instructions between two checks for a stop request: about 50 rows, however large.
+const INSTRUCTIONS_PER_CHECK: std::ffi::c_int = 256;
+
+impl SharedDatabase {
+    /// Copies the database into the empty file `to`. Returns what was applied to the copy.
+    pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        let _blocks_install = self.snapshots.read();
+        if self.wal_monitor.stopped() {
+            return Err(StorageError::Closed);
+        }
+        let pages = self.wal_monitor.pages();
+        disk_reserve::require_room(to, pages.all.saturating_sub(pages.unused))?;
+        let _copying = Copying::begin(&self.copying);
+        let copied = (|| {
+            let mut copy = sqlite::connect(to, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            writer::sqlite::prepare(&copy)?;
+            self.watch_copy(&mut copy, to)?;
+            copy_tables(&copy, &self.path)?;
+            let applied = read_applied(&copy)?;
+            copy.close().map_err(|(_, error)| error)?;
+            Ok(applied)
+        })();
+        match copied {
+            Err(_) if self.stop.load(Ordering::Relaxed) => Err(StorageError::Closed),
+            copied => Ok(copied.map_err(|source| self.failed("copy", source))??),
+        }
+    }
+
+    /// Has the file `to` written to the disk as it grows, and ends the copy if the node stops.
+    fn watch_copy(&self, copy: &mut Connection, to: &Path) -> rusqlite::Result<()> {
+        let cached_bytes = memory::total() / 4;
+        let write_behind = durable::open(to).and_then(|file| {
+            let write_behind = WriteBehind::new(file.try_clone()?, cached_bytes);
+            Ok((file, Mutex::new(write_behind)))
+        });
+        let (write_behind, stop) = (write_behind.ok(), Arc::clone(&self.stop));
+        let on_progress = move || {
+            if let Some((file, write_behind)) = &write_behind {
+                let length = file.metadata().map_or(0, |metadata| metadata.len());
+                let written = length.saturating_sub(writer::sqlite::DIRTY_TAIL_BYTES);
+                write_behind.lock().reach(written);
+            }
+            stop.load(Ordering::Relaxed)
+        };
+        copy.progress_handler(INSTRUCTIONS_PER_CHECK, Some(on_progress))
+    }
+
+    /// Replaces the database with a copy of its live data, made in the empty file `to`: see
+    /// [`compaction`](crate::storage::compaction).
+    pub(super) fn compact(&self, to: &Path, log: &Log) -> Result<(), StorageError> {
+        // The copy would lose a table that an operator has added.
+        self.pool.read(|it| Ok(schema::check(it, &self.path)))??;
+        let mut follower = Follower {
+            applied: self.write_snapshot(to)?,
+            log,
+            stop: &self.stop,
+        };
+        let last_applied = || self.applied.read().last_applied;
+        follower.approach(|follower| catch_up(to, follower, last_applied()))?;
+        // The exchange empties the write-ahead log while the writer waits, so shorten it first.
+        self.checkpoint()?;
+        catch_up(to, &mut follower, last_applied())?;
+        self.replace_with(to, || {
+            catch_up(to, &mut follower, last_applied())?;
+            Ok(follower.applied.clone())
+        })
+    }
+}
+
+/// Fills the empty tables of `copy` from the database at `source`. Into an empty table of the same
+/// definition, SQLite copies rows and index without decoding or sorting them. Tables and indexes
+/// that an operator has added are left out, because other nodes would refuse them. So are the
+/// snapshots of a legacy node, which hold old values.
+fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
+    // An attached database would inherit the exclusive lock.
+    copy.pragma_update(None, "locking_mode", "NORMAL")?;
+    let source = sqlite::file_name(source);
+    let source = ValueRef::Text(source.as_os_str().as_bytes());
+    copy.execute("ATTACH ?1 AS source", [source])?;
+    copy.execute_batch("BEGIN")?;
+    // The first read fixes the view: from here on, all reads see the same commit.
+    let tables: Vec<String> = copy
+        .prepare("SELECT name FROM source.sqlite_schema WHERE type = 'table'")?
+        .query_map([], |row| row.get(0))?
+        .collect::<rusqlite::Result<_>>()?;
+    for table in [KV, META, MIGRATIONS, IDEMPOTENCY] {
+        // A legacy node's file lacks the last two.
+        if [KV, META].contains(&table) || tables.iter().any(|name| name == table) {
+            let insert = format!("INSERT INTO main.{table} SELECT * FROM source.{table}");
+            with_large_reads(|| with_large_writes(|| copy.execute_batch(&insert)))?;
+        }
+    }
+    copy.execute_batch("COMMIT; DETACH source")
+}
+
+/// Applies the entries up to `last` to the copy at `path`, and syncs it. Returns their bytes.
+fn catch_up(
+    path: &Path,
+    follower: &mut Follower<'_>,
+    last: Option<LogId>,
+) -> Result<usize, StorageError> {
+    let failed = |source| StorageError::sqlite("write", path, source);
+    let mut copy = snapshot_file::open_exclusive(path).map_err(failed)?;
+    sqlite::without_journal(&copy).map_err(failed)?;
+    let bytes = follower.catch_up(last, |entries, records| {
+        let transaction = copy.transaction().map_err(failed)?;
+        apply_rows(&transaction, entries, records).map_err(failed)?;
+        transaction.commit().map_err(failed)
+    })?;
+    let wal_mode = copy.pragma_update(None, "journal_mode", "WAL");
+    wal_mode.map_err(failed)?;
+    copy.close().map_err(|(_, error)| failed(error))?;
+    let file = durable::open(path).map_err(|source| StorageError::file(path, source))?;
+    durable::fsync(&file, path)?;
+    Ok(bytes)
+}
+
+/// Counts a running copy or digest in `SharedDatabase::copying`, until this guard is dropped.
+pub(super) struct Copying<'a>(&'a AtomicU64);
+
+impl<'a> Copying<'a> {
+    pub(super) fn begin(copies: &'a AtomicU64) -> Self {
+        copies.fetch_add(1, Ordering::Relaxed);
+        Self(copies)
+    }
+}
+
+impl Drop for Copying<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

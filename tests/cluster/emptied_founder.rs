@@ -1,0 +1,112 @@
+//! A cluster has grown from one node. That node comes back with an empty data directory, and its
+//! configuration still describes a single node.
+//!
+//! Regression: it founded a second cluster, and took writes that the others never got.
+
+use serde_json::json;
+
+use common::client::{ask, put, until, value};
+use common::cluster::Cluster;
+use common::finished;
+use common::node::{Node, get};
+use common::paths::ctl_program;
+use std::net::SocketAddr;
+use std::process::Command;
+
+/// Starts node `id` as the manual says for growing: no node has initial members.
+fn start(cluster: &Cluster, id: u64) -> (Node, SocketAddr) {
+    let joins = (id != 1).to_string();
+    let launch = cluster.launch(id, &[]).env("ASPEN_CLUSTER__JOIN", joins);
+    let mut node = launch.start();
+    let address = node.ready();
+    (node, address)
+}
+
+fn ctl(arguments: &[&str]) {
+    let run = finished(
+        &Command::new(ctl_program())
+            .args(arguments)
+            .output()
+            .unwrap(),
+    );
+    assert_eq!(run.code, 0, "{run:?}");
+}
+
+/// Grows node 1 to three nodes, and then loses it with its data. Returns the other two.
+fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
+    let (founder, address) = start(cluster, 1);
+    put(address, "key", "of the cluster");
+    let others = [2, 3].map(|id| {
+        let started = start(cluster, id);
+        let (endpoint, peer) = (format!("http://{address}"), cluster.peer_address(id));
+        ctl(&[
+            "--endpoint",
+            &endpoint,
+            "members",
+            "add",
+            &id.to_string(),
+            &peer,
+        ]);
+        started
+    });
+    founder.stop().with(0);
+    std::fs::remove_dir_all(cluster.data(1)).unwrap();
+    others
+}
+
+fn assert_barred(address: SocketAddr) {
+    let status = get(address, "/status").json();
+    assert_eq!(status["membership"], "barred", "{status}");
+    let why = status["barred"].as_str().unwrap();
+    assert!(why.contains("aspenctl members remove 1"), "{why}");
+    let write = ask(
+        address,
+        "PUT",
+        "/api/kv/key",
+        Some(&json!({ "value": "v" })),
+    );
+    for refused in [
+        write,
+        get(address, "/api/kv/key"),
+        get(address, "/admin/backup"),
+    ] {
+        assert_eq!(refused.error_code(), "not_member", "{refused:?}");
+    }
+}
+
+#[test]
+fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
+    // The node waits for a call for two election timeouts: long enough on a busy machine.
+    let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
+    let others = grow_and_lose_the_founder(&cluster);
+    let (emptied, address) = start(&cluster, 1);
+    assert_barred(address);
+    assert_eq!(value(others[0].1, "key").as_deref(), Some("of the cluster"));
+    drop(others);
+    emptied.stop().with(0);
+    let (_emptied, address) = start(&cluster, 1);
+    assert_barred(address);
+}
+
+#[test]
+fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpose() {
+    let cluster = Cluster::new(&["sqlite"; 3]);
+    drop(grow_and_lose_the_founder(&cluster));
+    let (emptied, address) = start(&cluster, 1);
+    put(address, "key", "of the single node");
+    let _others = [2, 3].map(|id| start(&cluster, id));
+    until(
+        || get(address, "/status"),
+        |status| status.json()["membership"] == "barred",
+    );
+    assert_barred(address);
+
+    emptied.stop().with(0);
+    let data = cluster.data(1);
+    ctl(&["new-cluster", "--yes", "--data-dir", data.to_str().unwrap()]);
+    let (_kept, address) = start(&cluster, 1);
+    common::client::eventually("the old cluster has called again", || {
+        cluster.logged(1, "does not list node") > 0
+    });
+    assert_eq!(value(address, "key").as_deref(), Some("of the single node"));
+}
