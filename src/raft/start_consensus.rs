@@ -186,6 +186,9 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
         // follower's state machine for minutes, so the channel is large. If it were full, openraft
         // would stop acknowledging entries.
         state_machine_channel_size: Some(1 << 17),
+        // A slow peer gets few appends, so each must have room for its share of a backlog.
+        // `log_storage` limits their bytes.
+        max_payload_entries: 4096,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // The monitor in `raft::disk_stall` enables elections later.

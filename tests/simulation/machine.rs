@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
+use aspen::format::entry::Request;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::progress::Control;
@@ -16,7 +17,7 @@ use aspen::storage::{self, StateDigests, StateMachine};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep};
 
 use crate::clients::Clients;
 use crate::disk::SimulatedDisk;
@@ -54,6 +55,8 @@ pub(crate) enum Command {
     Digest,
     /// Measure the latency of reads, with this many concurrent clients.
     TimeReads(u64),
+    /// From now on, begin a small write every millisecond, however long the answers take.
+    WriteEvenly,
 }
 
 pub(crate) struct Machine {
@@ -75,6 +78,7 @@ struct State {
     done: u64,
     contents: Option<StateDigests>,
     times: Vec<Duration>,
+    acknowledged: u64,
 }
 
 pub(crate) fn address(id: u64) -> Ipv4Addr {
@@ -145,6 +149,11 @@ impl Machine {
     /// How long the reads took that were timed last.
     pub(crate) fn times(&self) -> Vec<Duration> {
         self.state().times.clone()
+    }
+
+    /// The highest log index that a write of [`Command::WriteEvenly`] was answered with.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.state().acknowledged
     }
 
     /// Marks the machine as off: it serves no clients, and its queued commands are dropped.
@@ -223,7 +232,7 @@ impl Machine {
         }
     }
 
-    async fn carry_out(&self, node: &Node, command: Command) {
+    async fn carry_out(self: &Arc<Self>, node: &Node, command: Command) {
         match command {
             Command::Transfer => drop(node.transfer_leadership(None).await),
             // Both changes of membership continue where they stopped when they are retried.
@@ -250,7 +259,23 @@ impl Machine {
                 let times = join_all(clients).await.concat();
                 self.state().times = times;
             }
+            Command::WriteEvenly => drop(tokio::spawn(Arc::clone(self).write_evenly())),
             Command::Stop => {}
+        }
+    }
+
+    async fn write_evenly(self: Arc<Self>) {
+        let mut ticks = interval(Duration::from_millis(1));
+        while let Some(node) = self.node() {
+            let machine = Arc::clone(&self);
+            tokio::spawn(async move {
+                let (key, value) = ("even".to_owned(), "load".to_owned());
+                if let Ok(written) = node.write(Request::Set { key, value }).await {
+                    let mut state = machine.state();
+                    state.acknowledged = state.acknowledged.max(written.index);
+                }
+            });
+            ticks.tick().await;
         }
     }
 }

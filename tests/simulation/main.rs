@@ -26,6 +26,7 @@ mod machine;
 mod network;
 mod random;
 mod run;
+mod slow_member;
 
 use std::process::{Command, Output};
 use std::sync::Mutex;

@@ -53,7 +53,7 @@ pub(crate) struct World {
 }
 
 /// Runs `body` on a simulated cluster in this process. Everything follows from `seed`.
-fn simulate(seed: u64, run: Run, body: impl FnOnce(&mut World) + Send + 'static) {
+pub(crate) fn simulate(seed: u64, run: Run, body: impl FnOnce(&mut World) + Send + 'static) {
     // A new thread has not seeded any random generator yet.
     let running = std::thread::spawn(move || {
         random::set_seed(seed);
@@ -172,9 +172,7 @@ pub(crate) fn read_times(seed: u64, one_way: Duration) -> [Duration; 3] {
     };
     simulate(seed, three, move |world| {
         // Only what is timed goes on.
-        world.clients.stop.store(true, Ordering::Relaxed);
-        let clients = Arc::clone(&world.clients);
-        world.until("a request is never answered", |_| clients.are_idle());
+        world.stop_clients();
         let ids = world.ids();
         for (at, a) in ids.iter().enumerate() {
             for b in &ids[at + 1..] {
@@ -310,6 +308,14 @@ impl World {
         self.until(timeout_message, |_| machine.has_done(number));
     }
 
+    /// Returns once the clients have their last answers.
+    pub(crate) fn stop_clients(&mut self) {
+        self.clients.stop.store(true, Ordering::Relaxed);
+        self.until("a request is never answered", |world| {
+            world.clients.are_idle()
+        });
+    }
+
     fn inject_faults(&mut self, first: Vec<Fault>, time: Duration) -> BTreeMap<&'static str, u32> {
         let mut injected = BTreeMap::new();
         let end = self.sim.elapsed() + time;
@@ -335,9 +341,8 @@ impl World {
         self.until("no write is acknowledged", |world| {
             world.clients.history.acknowledged() > before + 20
         });
-        self.clients.stop.store(true, Ordering::Relaxed);
+        self.stop_clients();
         let clients = Arc::clone(&self.clients);
-        self.until("a request is never answered", |_| clients.are_idle());
         clients.record_unanswered();
         for id in self.ids() {
             self.execute(id, Command::ReadAll, "a read is never answered");

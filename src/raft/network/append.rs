@@ -4,6 +4,11 @@
 //! unanswered. It does not wait for the peer to accept the stream, either. So a heartbeat, which
 //! opens a stream of its own, takes only one round trip.
 //!
+//! openraft makes an append of whatever entries are there when the stream asks for one. Under an
+//! even load that is one append for each write, but openraft's follower reads only 64 ahead of its
+//! answers: it would store 64 entries for each sync, however many wait. So the leader's end paces
+//! the appends to a peer that answers slowly ([`AppendSender::pause`]), and they grow instead.
+//!
 //! The leader's end runs in openraft's task, not in a task of its own. So once openraft drops the
 //! stream, no further append is taken from the input, and the next attempt gets the remaining ones.
 
@@ -38,6 +43,11 @@ use crate::raft::types::{
 pub(in crate::raft) type Results<'s> =
     BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
+/// So many unanswered appends are sent at once. Further ones are paced, to about as many in the time
+/// that an answer takes. An answer may take two syncs, and a backlog must clear: so this is well
+/// below the 64 that a follower reads ahead.
+const UNPACED_APPENDS: u32 = 16;
+
 /// The peer's answers.
 enum AppendAnswers {
     /// The peer has not accepted the stream yet; appends may already be in flight.
@@ -67,6 +77,7 @@ struct Pending {
     /// The last entry of the append, or `prev` if it has no entries.
     last: Option<LogId>,
     bytes: usize,
+    sent: Instant,
 }
 
 /// The leader's end.
@@ -123,13 +134,14 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             let deadline = self.last_progress + APPEND_TIME;
             let waiting = !self.pending.is_empty();
             let window_open = !waiting || self.pending_bytes < WINDOW_BYTES;
+            let pause = self.pause();
             tokio::select! {
                 biased;
                 answer = self.answers.next(&self.link) => match self.handle_answer(answer).transpose() {
                     Some(Ok(Ok(upto))) if self.next_also_ends_at(upto.as_ref()) => {}
                     reply => return reply,
                 },
-                next = next_append(&mut self.input), if window_open && self.input.is_some() => {
+                next = next_append(&mut self.input, pause), if window_open && self.input.is_some() => {
                     if let Err(error) = self.send(next) {
                         return Some(Err(error));
                     }
@@ -137,6 +149,16 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 () = sleep_until(deadline), if waiting => return Some(Err(self.link.timeout())),
             }
         }
+    }
+
+    /// Until when the next append waits, unless an answer comes first.
+    ///
+    /// A mere limit on their number would send the appends in a burst, and then make entries wait
+    /// for a whole round trip. Pacing delays an entry by a small part of one.
+    fn pause(&self) -> Option<Instant> {
+        let (oldest, newest) = (self.pending.front()?.sent, self.pending.back()?.sent);
+        let is_paced = self.pending.len() >= UNPACED_APPENDS as usize;
+        is_paced.then(|| newest + (newest - oldest) / UNPACED_APPENDS)
     }
 
     fn send(
@@ -155,8 +177,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         };
         let message = encode_for(self.link.id(), &append)?;
         let last = append.entries.last().map(|entry| entry.log_id);
+        let sent = Instant::now();
         if self.pending.is_empty() {
-            self.last_progress = Instant::now();
+            self.last_progress = sent;
         }
         self.pending_bytes += message.len();
         self.pending.push_back(Pending {
@@ -164,6 +187,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             prev: append.prev,
             last: last.or(append.prev),
             bytes: message.len(),
+            sent,
         });
         permit.send(message);
         Ok(())
@@ -221,10 +245,16 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     }
 }
 
-/// The next append, once the channel has room for it. Until then the append stays in the input.
+/// The next append, once `pause` is over and the channel has room for it. Until then the entries
+/// stay in the input.
 async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     input: &mut Option<(S, mpsc::Sender<Bytes>)>,
+    pause: Option<Instant>,
 ) -> Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)> {
+    // Even a timer that is already due may wait for its next millisecond.
+    if let Some(end) = pause.filter(|end| *end > Instant::now()) {
+        sleep_until(end).await;
+    }
     let (input, sender) = input.as_mut()?;
     let permit = sender.clone().reserve_owned().await.ok()?;
     Some((input.next().await?, permit))
