@@ -78,6 +78,7 @@ pub(super) fn status() -> RaftStatus {
         locked: None,
         stalled: None,
         difference: None,
+        behind: None,
         peer_errors: Vec::new(),
         recovery: None,
         failed: None,

@@ -10,7 +10,7 @@
 //!   `apply_blocked`: conditions that block applying. `disk_stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
 //! - `digest_at_index`: computes digests of all data at a given log entry. `periodic_comparison`:
-//!   checks whether all members hold the same data.
+//!   checks whether all members hold the same data. `own_lag`: whether this node is behind.
 //! - `start_checks`: the checks before consensus starts. `start_consensus`: starts consensus, and
 //!   forms (`cluster_formation`) or finds the cluster. `force_new_cluster`: founds a cluster on the
 //!   data of another one. `cluster_id`, `raise_feature_level`: the members agree on these two
@@ -61,6 +61,7 @@ mod network_factory;
 mod node;
 mod options;
 mod outgoing_snapshots;
+mod own_lag;
 mod periodic_comparison;
 mod raise_feature_level;
 mod reads;
@@ -265,6 +266,8 @@ pub struct RaftStatus {
     pub stalled: Option<String>,
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,
+    /// How far this node is behind its cluster, if entries wait for seconds to be applied.
+    pub(crate) behind: Option<String>,
     /// One error for each member to which the last connection attempt failed.
     pub peer_errors: Vec<String>,
     /// How this node's cluster was founded, if it was founded on the data of another cluster.

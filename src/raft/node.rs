@@ -23,6 +23,7 @@ use super::network::{self, Receiver};
 use super::network_factory::Network;
 use super::options::NodeOptions;
 use super::outgoing_snapshots::SnapshotFiles;
+use super::own_lag::OwnLag;
 use super::periodic_comparison::ComparisonState;
 use super::reads::{Reads, report_storage_failure};
 use super::server::{self, Service};
@@ -65,7 +66,8 @@ struct RunningNode {
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
-    maintenance_tasks: [AbortHandle; 3],
+    maintenance_tasks: [AbortHandle; 4],
+    lag: OwnLag,
     service: Arc<Service>,
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
@@ -174,6 +176,8 @@ impl Node {
         let change_reporter = report_cluster_changes::start(&context);
         let comparing = periodic_comparison::start(&context, &comparison, options.compare);
         let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
+        let lag = OwnLag::default();
+        let measuring = lag.watch(&context.raft);
         Ok(Self(Arc::new(RunningNode {
             options,
             context,
@@ -182,7 +186,8 @@ impl Node {
             reads,
             snapshot_files,
             recovery,
-            maintenance_tasks: [compaction, comparing, membership_watcher],
+            maintenance_tasks: [compaction, comparing, membership_watcher, measuring],
+            lag,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
             change_reporter,

@@ -3,6 +3,7 @@
 mod aspenctl;
 mod emptied_founder;
 mod fake_peer;
+mod lagging_members;
 mod legacy_clusters;
 mod man_in_the_middle;
 mod members_differ;

@@ -126,6 +126,9 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
         let help = "Time since a majority last answered this leader";
         raft.register_with_unit("quorum_age", help, Unit::Seconds, seconds);
     }
+    let behind = ConstGauge::new(u64::from(status.behind.is_some()));
+    let help = "Whether this node applies committed entries seconds late";
+    raft.register("behind", help, behind);
     members(raft, status);
 }
 

@@ -82,6 +82,7 @@ impl Node {
             stalled: health.unresponsive().map(|why| gate.with_node_id(why)),
             peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
+            behind: node.lag.behind(),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),
         }
