@@ -56,6 +56,7 @@ use super::build_answer::HoldsMemory;
 use super::error::Code;
 use super::request_guard::RequestGuard;
 use crate::lingering_close::{Drain, LINGER_TIME};
+use crate::telemetry::Chain;
 
 /// Maximum bytes of a request's line and headers together, as in most servers.
 pub(super) const MAX_HEAD: usize = 16 * 1024;
@@ -144,7 +145,7 @@ pub(super) async fn drive<S>(
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
                 if let Err(error) = ended {
                     count_refusal(&error);
-                    tracing::debug!("A connection ended: {error}");
+                    tracing::debug!("A connection ended: {}", Chain(&error));
                 }
                 return Poll::Ready(());
             }

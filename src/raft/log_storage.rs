@@ -27,7 +27,7 @@ use super::vote_durability::Votes;
 use crate::blocking_pool::blocking;
 use crate::format::entry::Entry;
 use crate::storage::log::{Done, Log};
-use crate::telemetry::events;
+use crate::telemetry::{Chain, events};
 
 /// The maximum size of the entries in one message to a peer. It is large enough that a peer that is
 /// far behind catches up at the speed of the network. It is small enough that one message does not
@@ -234,7 +234,8 @@ impl RaftLogStorage<Types> for LogStore {
             if let Err(error) = result {
                 tracing::error!(
                     MESSAGE_ID = events::STORAGE_FAILED,
-                    "The Raft log could not be purged: {error}"
+                    "The Raft log could not be purged: {}",
+                    Chain(&error)
                 );
             }
         };

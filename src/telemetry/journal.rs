@@ -4,23 +4,20 @@
 //! sending blocks while the journal's queue is full: a stalled `systemd-journald` would stop the
 //! node. So each event is captured, and an output thread passes it to `tracing-journald`.
 
-use std::fmt;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::sync::{Arc, OnceLock};
 
-use tracing::field::{Field, Value, Visit};
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Event, Subscriber};
 use tracing_journald::{Priority, PriorityMappings};
 use tracing_subscriber::Registry;
 use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt as _};
 
+use super::captured::CapturedEvent;
 use super::queue::Queue;
 
 /// Where the journal listens.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// The maximum number of fields of an event that are sent; further fields are dropped.
-const MAX_FIELDS: usize = 32;
 
 /// Whether standard error is the stream that systemd connected to the journal.
 ///
@@ -95,11 +92,11 @@ impl JournalLayer {
 impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let (captured, subscriber) = (CapturedEvent::of(event), Arc::clone(&self.subscriber));
-        self.queue.push_work(captured.bytes(), move || {
+        self.queue.push_work(captured.bytes, move || {
             match connect_once(&subscriber) {
                 // `tracing-journald` does not report that the journal is not listening.
                 Some(subscriber) if may_listen() => {
-                    captured.emit_to(subscriber);
+                    captured.emit(|event| subscriber.event(event));
                     true
                 }
                 _ => false,
@@ -116,55 +113,13 @@ fn connect_once(subscriber: &OnceLock<JournalSubscriber>) -> Option<&JournalSubs
     subscriber.get()
 }
 
-/// A copy of an event that another thread can emit later.
-struct CapturedEvent {
-    metadata: &'static Metadata<'static>,
-    values: Vec<(Field, String)>,
-}
-
-impl CapturedEvent {
-    fn of(event: &Event<'_>) -> Self {
-        let mut captured = Self {
-            metadata: event.metadata(),
-            values: Vec::with_capacity(8),
-        };
-        event.record(&mut captured);
-        captured
-    }
-
-    /// The approximate size in memory.
-    fn bytes(&self) -> usize {
-        let values = self.values.iter().map(|(_, value)| value.len());
-        size_of::<Self>() + values.sum::<usize>()
-    }
-
-    fn emit_to(&self, subscriber: &impl Subscriber) {
-        let Some((first, _)) = self.values.first() else {
-            return;
-        };
-        let mut values: [(&Field, Option<&dyn Value>); MAX_FIELDS] = [(first, None); MAX_FIELDS];
-        for (slot, (field, value)) in values.iter_mut().zip(&self.values) {
-            *slot = (field, Some(value as &dyn Value));
-        }
-        let values = self.metadata.fields().value_set(&values);
-        subscriber.event(&Event::new(self.metadata, &values));
-    }
-}
-
-impl Visit for CapturedEvent {
-    fn record_str(&mut self, field: &Field, value: &str) {
-        self.values.push((field.clone(), value.to_owned()));
-    }
-
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.values.push((field.clone(), format!("{value:?}")));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::fmt::Debug;
     use std::sync::Mutex;
+
+    use tracing::field::Field;
 
     use super::*;
 
@@ -178,44 +133,41 @@ mod tests {
         }
     }
 
-    /// Every event that a subscriber gets, as text.
-    struct Received(Arc<Mutex<Vec<String>>>);
+    /// The copy of every event, as text.
+    struct Received(Arc<Mutex<String>>);
 
     impl<S: Subscriber> Layer<S> for Received {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            let captured = CapturedEvent::of(event);
-            let fields = captured.values.iter();
-            let fields: String = fields.map(|(f, value)| format!("{f}={value} ")).collect();
-            let (level, target) = (captured.metadata.level(), captured.metadata.target());
-            self.0
-                .lock()
-                .unwrap()
-                .push(format!("{level} {target} {fields}"));
+            let mut text = self.0.lock().unwrap();
+            CapturedEvent::of(event).emit(|copy| {
+                *text += &format!("{} {} ", copy.metadata().level(), copy.metadata().target());
+                copy.record(&mut |field: &Field, value: &dyn Debug| {
+                    *text += &format!("{field}={value:?} ");
+                });
+            });
         }
+    }
+
+    fn received(emit: impl FnOnce()) -> String {
+        let text = Arc::<Mutex<String>>::default();
+        let subscriber = tracing_subscriber::registry().with(Received(Arc::clone(&text)));
+        tracing::subscriber::with_default(subscriber, emit);
+        text.lock().unwrap().clone()
+    }
+
+    #[test]
+    fn an_error_is_kept_with_what_caused_it() {
+        let text = received(super::super::tests::log_error_with_source);
+        assert!(text.contains(": the reason\" "), "{text}");
     }
 
     #[test]
     fn an_event_that_was_kept_is_emitted_as_it_was() {
-        struct Again(Received);
-        impl<S: Subscriber> Layer<S> for Again {
-            fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-                let received = Received(Arc::clone(&self.0.0));
-                CapturedEvent::of(event).emit_to(&tracing_subscriber::registry().with(received));
-            }
-        }
-        let received = Arc::<Mutex<Vec<String>>>::default();
-        let both = tracing_subscriber::registry()
-            .with(Received(Arc::clone(&received)))
-            .with(Again(Received(Arc::clone(&received))));
-        tracing::subscriber::with_default(both, || {
+        let text = received(|| {
             let none: Option<u64> = None;
             tracing::warn!(target: "aspen::x", A_TEXT = "a b", A_NUMBER = 7, NONE = none, "Hello {}", 1);
         });
-        let received = received.lock().unwrap();
-        assert_eq!(
-            received[0],
-            "WARN aspen::x message=Hello 1 A_TEXT=a b A_NUMBER=7 "
-        );
-        assert_eq!(received[0], received[1]);
+        let expected = r#"WARN aspen::x message="Hello 1" A_TEXT="a b" A_NUMBER=7 "#;
+        assert_eq!(text, expected);
     }
 }

@@ -9,6 +9,7 @@
 //! written is lost and counted. A warning reports the count once the output accepts lines again.
 //! Call [`flush`] before the process ends.
 
+mod captured;
 pub mod counters;
 pub mod events;
 mod file;
@@ -390,6 +391,7 @@ where
 {
     lines::layer()
         .json()
+        .map_event_format(captured::FormatCaptured)
         .with_writer(writer)
         .log_internal_errors(false)
         .boxed()

@@ -22,7 +22,7 @@ pub struct RecentEvent {
     pub at: SystemTime,
     /// Its severity.
     pub level: Level,
-    /// The log message, without its fields.
+    /// The log message and its errors, without its other fields.
     pub message: String,
 }
 
@@ -70,7 +70,7 @@ impl Visit for ShouldKeep {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::captured;
+    use super::super::tests::{captured, log_error_with_source};
     use super::*;
 
     #[test]
@@ -81,8 +81,11 @@ mod tests {
                 tracing::warn!("a line");
                 tracing::info!(MESSAGE_ID = events::WAL_CHECKPOINT, "a line");
             }
+            log_error_with_source();
         });
         let recent = recent();
+        let has_cause = |event: &RecentEvent| event.message.ends_with(": the reason");
+        assert!(recent.iter().any(has_cause), "{recent:?}");
         assert_eq!(recent.len(), MAX_EVENTS);
         assert!(recent.iter().any(|event| event.message == "the event 19"));
         assert!(recent.iter().all(|event| event.message != "a line"));

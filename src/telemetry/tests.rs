@@ -112,6 +112,30 @@ fn json_is_one_object_a_line_with_every_field() {
     assert_eq!(objects[1]["fields"]["ASPEN_KEYS"], 7);
 }
 
+/// Logs an error that has a source, as a field.
+pub(super) fn log_error_with_source() {
+    let error = TelemetryError::File {
+        path: "node.log".into(),
+        source: io::Error::other("the reason"),
+    };
+    let error: &dyn Error = &error;
+    tracing::warn!(target: "aspen", MESSAGE_ID = "0", error, is_kept = true, "Failed");
+}
+
+#[test]
+fn json_has_an_error_with_what_caused_it() {
+    let kept = Buffer::default();
+    let writer = kept.clone();
+    let subscriber = tracing_subscriber::registry()
+        .with(reload::Layer::new(log_filter::parse("info").unwrap()).0)
+        .with(json_output(move || writer.clone()));
+    tracing::subscriber::with_default(subscriber, log_error_with_source);
+    let line: serde_json::Value = serde_json::from_str(&kept.text()).unwrap();
+    let error = line["fields"]["error"].as_str().unwrap();
+    assert!(error.ends_with(": the reason"), "{error}");
+    assert_eq!(line["fields"]["is_kept"], true);
+}
+
 #[test]
 fn the_file_gets_the_same_lines_as_the_main_output_without_colours() {
     let dir = tempfile::tempdir().unwrap();

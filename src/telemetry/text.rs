@@ -82,11 +82,11 @@ pub(super) fn line(severity: Level, target: &str, message: &str) -> String {
     text
 }
 
-/// The message of an event, without its fields.
+/// The message of an event and its errors, without its other fields.
 pub(super) fn message(event: &Event<'_>) -> String {
     let mut text = EventText::default();
     event.record(&mut text);
-    text.message
+    text.message + &text.errors
 }
 
 fn timestamp(line: &mut Writer<'_>) -> fmt::Result {
@@ -118,6 +118,8 @@ struct EventText {
     message: String,
     /// `name=value` pairs, separated by a space.
     fields: String,
+    /// The fields that are errors, each after a colon.
+    errors: String,
     /// The target of an event that came through the `log` crate, where the
     /// target of its metadata is only `log`.
     log_target: Option<String>,
@@ -165,7 +167,9 @@ impl Visit for EventText {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
-        self.record(field, format_args!("{}", super::Chain(value)));
+        let error = super::Chain(value);
+        let _ = write!(Escaped(&mut self.errors), ": {error}");
+        self.record(field, format_args!("{error}"));
     }
 }
 

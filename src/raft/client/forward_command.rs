@@ -137,7 +137,7 @@ impl LeaderClient {
             Ok(Some(_)) => Err(Refusal::Unconfirmed),
             Ok(None) => Err(Refusal::NotLeader),
             Err(error) => {
-                tracing::debug!("A command is unconfirmed: {error}");
+                tracing::debug!("A command is unconfirmed: {}", Chain(&error));
                 Err(Refusal::Unconfirmed)
             }
         }

@@ -37,6 +37,7 @@ use crate::raft::election_timing::READERS_LEASE;
 use crate::raft::network::{CONNECT_TIME, Link};
 use crate::raft::types::{to_log_id, to_vote};
 use crate::raft::{REQUEST_TIME, RequestError};
+use crate::telemetry::Chain;
 
 /// How long a read on the leader waits for a heartbeat's answer before the voters are queried:
 /// longer than a round trip in a local network, where heartbeats are enough, and much shorter than
@@ -207,7 +208,7 @@ impl LeaderClient {
             Ok(_) => Ok(None),
             // The request changes nothing, so it may be retried.
             Err(error) => {
-                tracing::debug!("No read index: {error}");
+                tracing::debug!("No read index: {}", Chain(&error));
                 Ok(None)
             }
         }
