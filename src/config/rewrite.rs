@@ -3,6 +3,10 @@
 //! The file belongs to the operator: comments, order, white space, line ends, mode, owner,
 //! attributes and a symbolic link to it stay as they are. It is replaced atomically, and only when
 //! something in it has to change.
+//!
+//! A new file cannot get an owner, a group or an access list that this process may not give away, or
+//! that its user namespace does not map (`PrivateUsers=yes`). Then the new file only stands in while
+//! the original is rewritten under a second name, and the original takes its place again.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -25,6 +29,8 @@ mod tests;
 /// The suffix of the temporary file that replaces the configuration file. If a killed run leaves a
 /// temporary file behind, the next run removes it.
 const TEMPORARY_SUFFIX: &str = ".aspen-tmp";
+/// The suffix of the original's second name. If a killed run leaves it, the next run goes on there.
+const ORIGINAL_SUFFIX: &str = ".original.aspen-tmp";
 /// The extended attribute that holds the access control list. A new file may inherit one from its
 /// directory.
 const ACCESS_LIST: &str = "system.posix_acl_access";
@@ -179,9 +185,17 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFa
         path: path.clone(),
         source,
     };
-    let temporary = temporary_beside(&path);
+    let [temporary, original] = [TEMPORARY_SUFFIX, ORIGINAL_SUFFIX].map(|end| beside(&path, end));
     if durable::exists(&temporary) {
         durable::remove(&temporary).map_err(replace_error)?;
+    }
+    let put_original_back = || {
+        let (stand_in, text) = read(&path)?;
+        let put_back = stand_in.give_way_to(&path, &original, text.as_bytes());
+        put_back.map_err(replace_error)
+    };
+    if durable::exists(&original) {
+        put_original_back()?;
     }
 
     let (old, text) = read(&path)?;
@@ -190,18 +204,50 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFa
         return Ok(RewriteOutcome::Unchanged);
     }
     check_writable(&path, old.file())?;
-    let copy_old_metadata = |new: &File| copy_metadata(new, old.file());
-    match old.replace_content(&path, &temporary, new_text.as_bytes(), copy_old_metadata) {
+    let (bytes, mut is_refused) = (new_text.as_bytes(), false);
+    let is_linked = old.link_count().is_ok_and(|names| names > 1);
+    let mut replaced = old.replace_content(&path, &temporary, bytes, |new| {
+        let copied = copy_metadata(new, old.file()).inspect_err(|_| is_refused = true);
+        copied.map_err(|error| explain_refusal(&error, is_linked))
+    });
+    // Another hard link may be the operator's backup, which must not change.
+    if is_refused && !is_linked && old.link(&original).is_ok() {
+        durable::fsync_parent(&original).map_err(replace_error)?;
+        replaced = old.replace_content(&path, &temporary, bytes, |_| Ok(()));
+        match replaced {
+            // The file that another process has saved stays as that process made it.
+            Ok(false) => durable::remove(&original)
+                .map(drop)
+                .map_err(replace_error)?,
+            Ok(true) | Err(_) => put_original_back()?,
+        }
+    }
+    match replaced {
         Ok(true) => Ok(RewriteOutcome::Written),
         Ok(false) => Err(RewriteFailure::Changed { path }),
         Err(error) => Err(replace_error(error)),
     }
 }
 
-fn temporary_beside(path: &Path) -> PathBuf {
+/// Says why a new file cannot be like the old one, and why the old one is not rewritten instead.
+fn explain_refusal(error: &io::Error, is_linked: bool) -> io::Error {
+    let why = match error.raw_os_error() {
+        Some(nix::libc::EINVAL) => "the file's owner, group or access list names an id that the \
+                                    sandbox of this process does not map (PrivateUsers=yes)"
+            .to_owned(),
+        _ => error.to_string(),
+    };
+    let links = match is_linked {
+        true => "; the file is not rewritten in place, because it has another hard link",
+        false => "",
+    };
+    io::Error::new(error.kind(), why + links)
+}
+
+fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(".");
     name.push(path.file_name().unwrap_or_default());
-    name.push(TEMPORARY_SUFFIX);
+    name.push(suffix);
     path.with_file_name(name)
 }
 

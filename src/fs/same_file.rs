@@ -188,9 +188,40 @@ impl ExaminedFile {
         prepare: impl FnOnce(&File) -> io::Result<()>,
     ) -> Result<bool, DurableError> {
         self.replace_with(path, temporary, |mut file| {
-            context(prepare(file), "set owner and mode of", temporary)?;
+            context(
+                prepare(file),
+                "copy the owner and the permissions to",
+                temporary,
+            )?;
             context(file.write_all(bytes), "write", temporary)
         })
+    }
+
+    /// Lets the file `original` take the place of this file at `path`, with this file's content,
+    /// `bytes`. `original` is written in place, so it keeps its owner and its attributes, and `path`
+    /// is whole at any time. If `original` has a further name, or another program has saved `path`
+    /// meanwhile, only the name `original` is removed.
+    ///
+    /// # Errors
+    /// When any step fails. The call can then be repeated.
+    pub(crate) fn give_way_to(
+        &self,
+        path: &Path,
+        original: &Path,
+        bytes: &[u8],
+    ) -> Result<(), DurableError> {
+        let mut file = context(durable::open_to_write(original), "open", original)?;
+        if context(file.metadata(), "read the metadata of", original)?.nlink() == 1 {
+            crash_point("write", original);
+            context(file.write_all(bytes), "write", original)?;
+            context(file.set_len(bytes.len() as u64), "write", original)?;
+            durable::fsync(&file, original)?;
+            if context(self.is_unchanged(), "read the metadata of", path)? {
+                self.replace(path, original)?;
+            }
+        }
+        durable::remove(original)?;
+        durable::fsync_parent(path)
     }
 
     /// Replaces the file `path` with a copy, durably, so that later writes do not affect the file's

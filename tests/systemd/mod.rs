@@ -1,5 +1,6 @@
 //! Nodes on machines with a real systemd.
 
+mod configuration;
 mod journal;
 mod majority_lost;
 mod power_cuts;

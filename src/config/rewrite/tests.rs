@@ -131,23 +131,45 @@ fn is_denied(error: &RewriteError) -> bool {
 }
 
 #[test]
-fn a_file_whose_owner_could_not_be_kept_stays_as_it_was() {
+fn a_file_whose_owner_a_new_file_cannot_get_is_rewritten_itself() {
     let (dir, path) = file(CONFIG);
     set_mode_and_owner(dir.path(), 0o755, USER);
     set_mode_and_owner(&path, 0o666, 0);
-    let Some(error) = unprivileged(USER, || failure(&path)) else {
+    if unprivileged(USER, || record_migration(&path, &migrated()).unwrap()).is_none() {
         return;
-    };
-    let source = error.source().unwrap().source().unwrap();
-    assert!(
-        source
-            .to_string()
-            .starts_with("cannot set owner and mode of "),
-        "{source}"
-    );
-    assert!(is_denied(&error), "{error:?}");
-    assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
-    assert_eq!(path.metadata().unwrap().uid(), 0);
+    }
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), expected());
+    let after = path.metadata().unwrap();
+    assert_eq!((after.uid(), after.mode() & 0o7777), (0, 0o666));
+    assert_eq!(names(dir.path()), ["config.toml"]);
+}
+
+#[test]
+fn a_rewrite_of_the_file_itself_is_finished_after_a_kill() {
+    for has_stand_in in [false, true] {
+        let (dir, path) = file(CONFIG);
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o640)).unwrap();
+        let original = dir.path().join(".config.toml.original.aspen-tmp");
+        std::fs::hard_link(&path, &original).unwrap();
+        if has_stand_in {
+            std::fs::remove_file(&path).unwrap();
+            std::fs::write(&path, expected()).unwrap();
+            std::fs::write(&original, "torn".repeat(1000)).unwrap();
+        }
+        record_migration(&path, &migrated()).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), expected());
+        assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o640);
+        assert_eq!(names(dir.path()), ["config.toml"]);
+    }
+}
+
+#[test]
+fn a_link_that_is_planted_as_the_original_is_not_written_to() {
+    let (dir, path) = file(CONFIG);
+    let (_other_dir, other) = file("of somebody else");
+    std::fs::hard_link(&other, dir.path().join(".config.toml.original.aspen-tmp")).unwrap();
+    record_migration(&path, &migrated()).unwrap();
+    assert_eq!(std::fs::read_to_string(&other).unwrap(), "of somebody else");
     assert_eq!(names(dir.path()), ["config.toml"]);
 }
 
