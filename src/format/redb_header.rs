@@ -402,8 +402,8 @@ impl Header {
 
     /// Identifies the content without reading it: the commit slots hold the checksum of the whole
     /// tree. Only the primary flag is included, because it selects the commit. The other flags are
-    /// left out, because they change even when a process opens the file and closes it without
-    /// writing.
+    /// left out, because they change as soon as a process opens the file for writing. redb 4 also
+    /// commits when it closes such a file: that changes the fingerprint, although no row changes.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let mut bytes = self.bytes;

@@ -136,7 +136,7 @@ fn a_file_that_ends_before_its_last_page_was_cut_short() {
 }
 
 #[test]
-fn the_fingerprint_ignores_open_and_close_and_nothing_else() {
+fn the_fingerprint_ignores_the_flag_of_an_open_file_and_nothing_else() {
     let clean = header(0, [7, 6]);
     assert_eq!(
         clean.fingerprint(),
