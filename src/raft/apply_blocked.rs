@@ -178,3 +178,37 @@ impl ApplyCondition {
         self.space.end();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::raft::LockReport;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_waits_for_a_brief_lock_and_not_for_a_long_one() {
+        let just_brief = LOCK_TIME - Duration::from_millis(1);
+        for (lasts, is_brief) in [(just_brief, true), (LOCK_TIME, false)] {
+            let health = HealthChannel::new(LockReport::default(), "/data".as_ref());
+            let condition = ApplyCondition::new(health);
+            let lock = Lock {
+                since: Instant::now(),
+                database: "/data/state-machine.db".into(),
+                description: String::new(),
+            };
+            condition.health.update(|it| it.lock = Some(lock.clone()));
+            let mut write = std::pin::pin!(condition.unlocked());
+            assert!((&mut write).now_or_never().is_none());
+            tokio::time::advance(lasts).await;
+            assert_eq!(condition.is_long(&lock), !is_brief);
+            if is_brief {
+                assert!((&mut write).now_or_never().is_none());
+                condition.health.update(|it| it.lock = None);
+            }
+            assert_eq!(write.await.is_ok(), is_brief);
+        }
+    }
+}

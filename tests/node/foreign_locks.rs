@@ -156,32 +156,31 @@ fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
     cluster.stop(follower);
 }
 
+/// A machine that pauses makes any lock long, so the node's own measure of it counts. How long a
+/// write waits is tested in `raft::apply_blocked`, with a clock that the test moves.
 #[test]
 fn no_write_fails_because_of_a_brief_lock() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    let mut was_brief = false;
-    // If the machine pauses, the lock is held for too long. Then try again.
-    for _ in 0..10 {
-        let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
-        let since = Instant::now();
-        let first = spawn(move || put(address, "first"));
-        until_locked(address);
-        let second = spawn(move || put(address, "second"));
-        sleep(Duration::from_millis(200));
-        lock.execute_batch("COMMIT").unwrap();
-        was_brief = since.elapsed() < SHORT;
-        for write in [first, second] {
-            let answer = write.join().unwrap();
-            assert!(answer.status == 200 || !was_brief, "{answer:?}");
-        }
-        if was_brief {
-            break;
-        }
+    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
+    let first = spawn(move || put(address, "first"));
+    until_locked(address);
+    let second = spawn(move || put(address, "second"));
+    wait_for("both writes wait", || {
+        let metrics = get(address, "/metrics").body;
+        metrics.contains("\naspen_http_requests_in_flight 2\n") || first.is_finished()
+    });
+    lock.execute_batch("COMMIT").unwrap();
+    let answers = [first, second].map(|write| write.join().unwrap());
+    wait_for("healthy", || get(address, "/health").status == 200);
+    let log = node.stop().with(0).log;
+    let (_, rest) = log.split_once("The lock is gone after ").unwrap();
+    let lasted = Duration::from_millis(rest.split(' ').next().unwrap().parse().unwrap());
+    println!("the lock lasted {lasted:?}");
+    for answer in answers {
+        assert!(answer.status == 200 || lasted > SHORT, "{answer:?}");
     }
-    assert!(was_brief);
-    node.stop().with(0);
 }
 
 #[test]
