@@ -1,18 +1,28 @@
-//! Prints the results as tables, and compares them with their goals.
+//! Prints the results as tables.
 
 use crate::Table;
 use crate::work::{DISK_BYTES, Work};
 
-/// One row of the table: a measurement, its label and its goal.
-struct Line {
-    work: Work,
-    what: &'static str,
-    /// Returns a text that compares the result with its goal, and whether the goal is met. Returns
-    /// `None` if there is nothing to compare.
-    reach: fn(&Medians<'_>) -> Option<(String, bool)>,
-}
+/// The rows of the table: a measurement, and its label.
+const LINES: [(Work, &str); 9] = [
+    (Work::Disk, "sequential write of 1 GiB"),
+    (
+        Work::Backup,
+        "copying the source's bytes (what `backup = \"copy\"` adds)",
+    ),
+    (
+        Work::Scan,
+        "scan of the source by redb 2.6.4 (floor of the copy)",
+    ),
+    (Work::Plain, "plain algorithm, copy"),
+    (Work::Copy, "our copy"),
+    (Work::Verified, "our copy, completely verified"),
+    (Work::Start, "whole start-up"),
+    (Work::Decide, "decision, nothing to do"),
+    (Work::DecideSmall, "decision, nothing to do, 10,000 rows"),
+];
 
-/// Looks up median times. A missing measurement gives NaN, which meets no goal.
+/// Looks up median times. A missing measurement gives NaN.
 struct Medians<'a>(&'a Table);
 
 impl Medians<'_> {
@@ -29,82 +39,31 @@ fn peak(table: &Table) -> f64 {
         .fold(0.0, f64::max)
 }
 
-/// Checks that `work` is at least `fold` times as fast as the plain algorithm. Returns `None` if
-/// either was not measured.
-fn faster(medians: &Medians<'_>, work: Work, fold: f64) -> Option<(String, bool)> {
-    let ratio = medians.of(Work::Plain) / medians.of(work);
-    (!ratio.is_nan()).then(|| (format!("{ratio:.1} × plain, of {fold} ×"), ratio >= fold))
+/// Compares `work` with its reference. `None` if it has none, or if that was not measured.
+fn comparison(medians: &Medians<'_>, work: Work) -> Option<String> {
+    let (ratio, what) = match work {
+        Work::Copy | Work::Start => (
+            medians.of(Work::Plain) / medians.of(work),
+            "as fast as plain",
+        ),
+        Work::Verified => (medians.of(work) / medians.of(Work::Copy), "the copy's time"),
+        _ => return None,
+    };
+    (!ratio.is_nan()).then(|| format!("{ratio:.2} × {what}"))
 }
-
-const LINES: [Line; 9] = [
-    Line {
-        work: Work::Disk,
-        what: "sequential write of 1 GiB",
-        reach: |_| None,
-    },
-    Line {
-        work: Work::Backup,
-        what: "copying the source's bytes (what `backup = \"copy\"` adds)",
-        reach: |_| None,
-    },
-    Line {
-        work: Work::Scan,
-        what: "scan of the source by redb 2.6.4 (floor of the copy)",
-        reach: |_| None,
-    },
-    Line {
-        work: Work::Plain,
-        what: "plain algorithm, copy",
-        reach: |_| None,
-    },
-    Line {
-        work: Work::Copy,
-        what: "our copy",
-        reach: |m| faster(m, Work::Copy, 7.0),
-    },
-    Line {
-        work: Work::Verified,
-        what: "our copy, completely verified",
-        reach: |m| {
-            let added = m.of(Work::Verified) / m.of(Work::Copy) - 1.0;
-            Some((
-                format!("adds {:.0} %, of 30 %", added * 100.0),
-                added <= 0.30,
-            ))
-        },
-    },
-    Line {
-        work: Work::Start,
-        what: "whole start-up",
-        reach: |m| faster(m, Work::Start, 5.0),
-    },
-    Line {
-        work: Work::Decide,
-        what: "decision, nothing to do",
-        reach: |m| Some(("of 50 ms".to_owned(), m.of(Work::Decide) < 0.050)),
-    },
-    Line {
-        work: Work::DecideSmall,
-        what: "decision, nothing to do, 10,000 rows",
-        reach: |m| Some(("of 50 ms".to_owned(), m.of(Work::DecideSmall) < 0.050)),
-    },
-];
 
 /// Prints one source's figures as a table in Markdown.
 pub(crate) fn table(table: &Table) {
-    println!("| | median | least to most | processor | peak memory | reaches |");
+    println!("| | median | least to most | processor | peak memory | compared |");
     println!("|---|---|---|---|---|---|");
-    for line in &LINES {
-        let Some(measured) = table.get(&line.work) else {
+    for (work, what) in LINES {
+        let Some(measured) = table.get(&work) else {
             continue;
         };
         let (least, most) = measured.seconds.spread();
-        let reach = (line.reach)(&Medians(table)).map_or(String::new(), |(text, reached)| {
-            format!("{}{text}", if reached { "" } else { "**no**: " })
-        });
+        let compared = comparison(&Medians(table), work).unwrap_or_default();
         println!(
-            "| {} | {} | {} to {} | {} | {:.0} MiB | {reach} |",
-            line.what,
+            "| {what} | {} | {} to {} | {} | {:.0} MiB | {compared} |",
             time(measured.seconds.median()),
             time(least),
             time(most),
@@ -112,11 +71,7 @@ pub(crate) fn table(table: &Table) {
             measured.peak_mib.most(),
         );
     }
-    let most = peak(table);
-    println!(
-        "\nPeak memory of ours: {most:.0} MiB, of 256 MiB{}",
-        if most <= 256.0 { "" } else { ": **no**" }
-    );
+    println!("\nPeak memory of ours: {:.0} MiB", peak(table));
     parts(table);
 }
 

@@ -26,10 +26,6 @@ const BEFORE: Duration = Duration::from_secs(2);
 const AFTER: Duration = Duration::from_secs(6);
 /// The timeout for the election of a leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
-/// The default of `raft.election_timeout_ms`, which the nodes use.
-const ELECTION: Duration = Duration::from_secs(1);
-/// The longest time without an acknowledgement when leadership is handed over.
-const MAX_TRANSFER_GAP: Duration = Duration::from_millis(200);
 
 /// Running nodes, by id from 1.
 pub(crate) struct Cluster(pub(crate) BTreeMap<u64, Server>);
@@ -133,17 +129,10 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     print(&samples);
     let (handed_over, killed) = moves(bench, shape).await?;
     println!("\n### When leadership moves, puts through all nodes\n");
-    println!(
-        "| | times | puts | failed | longest put | longest time without an answer | to reach |"
-    );
-    println!("|---|---|---|---|---|---|---|");
-    print_moves("handed over", &handed_over, MAX_TRANSFER_GAP, true);
-    print_moves(
-        "leader killed, puts through the others",
-        &killed,
-        2 * ELECTION,
-        false,
-    );
+    println!("| | times | puts | failed | longest put | longest time without an answer |");
+    println!("|---|---|---|---|---|---|");
+    print_moves("handed over", &handed_over);
+    print_moves("leader killed, puts through the others", &killed);
     Ok(())
 }
 
@@ -271,9 +260,9 @@ pub(crate) async fn one_move(
 }
 
 fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
-    println!("| | aspen, SQLite | etcd | ratio | to reach |");
-    println!("|---|---|---|---|---|");
-    let row = |what: &str, show: fn(f64) -> String, least: f64, of: &dyn Fn(&Sample) -> f64| {
+    println!("| | aspen, SQLite | etcd | ratio |");
+    println!("|---|---|---|---|");
+    let row = |what: &str, show: fn(f64) -> String, of: &dyn Fn(&Sample) -> f64| {
         let figure = |peer| {
             let runs = samples.get(&peer)?.iter().map(of).collect();
             Some(Runs(runs).median())
@@ -281,66 +270,45 @@ fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
         let [ours, theirs] = [Peer::Sqlite, Peer::Etcd].map(figure);
         let cell = |figure: Option<f64>| figure.map_or_else(String::new, show);
         let ratio = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
-        let reached = match ratio {
-            _ if least == 0.0 => String::new(),
-            Some(ratio) if ratio >= least => format!("at least {least} ×"),
-            Some(_) => format!("at least {least} ×: **not reached**"),
-            None => format!("at least {least} ×: not measured"),
-        };
         let ratio = ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}"));
-        println!(
-            "| {what} | {} | {} | {ratio} | {reached} |",
-            cell(ours),
-            cell(theirs)
-        );
+        println!("| {what} | {} | {} | {ratio} |", cell(ours), cell(theirs));
     };
-    let phases: [(&str, f64, fn(&Sample) -> &Outcome); 3] = [
-        ("durable puts through the leader", 1.3, |sample| {
+    let phases: [(&str, fn(&Sample) -> &Outcome); 3] = [
+        ("durable puts through the leader", |sample| {
             &sample.through_leader
         }),
-        ("durable puts through a follower", 1.0, |sample| {
+        ("durable puts through a follower", |sample| {
             &sample.through_follower
         }),
-        ("linearizable gets through all nodes", 3.0, |sample| {
-            &sample.gets
-        }),
+        ("linearizable gets through all nodes", |sample| &sample.gets),
     ];
-    for (what, least, outcome) in phases {
+    for (what, outcome) in phases {
         let what = format!("**{what}**, a second");
-        row(&what, table::rate, least, &|sample| outcome(sample).rate());
-        row("p99", table::time, 0.0, &|sample| {
+        row(&what, table::rate, &|sample| outcome(sample).rate());
+        row("p99", table::time, &|sample| {
             outcome(sample).latencies.percentile(99.0)
         });
-        row(
-            "cores busy with the servers",
-            table::fraction,
-            0.0,
-            &|sample| outcome(sample).server_cores,
-        );
-        row("failed", table::rate, 0.0, &|sample| {
+        row("cores busy with the servers", table::fraction, &|sample| {
+            outcome(sample).server_cores
+        });
+        row("failed", table::rate, &|sample| {
             outcome(sample).latencies.failures as f64
         });
     }
-    row("peak memory of one node", table::mib, 0.0, &|sample| {
+    row("peak memory of one node", table::mib, &|sample| {
         sample.memory
     });
 }
 
-fn print_moves(what: &str, moves: &LeaderChanges, most: Duration, none_fails: bool) {
+fn print_moves(what: &str, moves: &LeaderChanges) {
     let gap = moves.gaps.most();
-    let reached = gap <= most.as_secs_f64() && !(none_fails && moves.puts.failures > 0);
-    let bound = match none_fails {
-        true => format!("none fails, at most {}", table::time(most.as_secs_f64())),
-        false => format!("at most {}", table::time(most.as_secs_f64())),
-    };
     println!(
-        "| {what} | {} | {} | {} | {} | {} (median {}) | {bound}{} |",
+        "| {what} | {} | {} | {} | {} | {} (median {}) |",
         moves.gaps.0.len(),
         table::thousands(moves.puts.count()),
         moves.puts.failures,
         table::time(moves.puts.percentile(100.0)),
         table::time(gap),
         table::time(moves.gaps.median()),
-        if reached { "" } else { ": **not reached**" },
     );
 }

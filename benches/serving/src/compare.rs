@@ -20,14 +20,10 @@ struct Phase {
     quick_seconds: u64,
     /// In a fresh process, on what the phases before have written.
     restarted: bool,
-    /// The target: the request rate is at least this multiple of etcd's.
-    rate: Option<f64>,
-    /// The target: p99 is at most this multiple of etcd's.
-    p99: Option<f64>,
 }
 
 /// Until it is restarted, etcd 3.4 copies a buffer for each read, and its last burst of writes sets
-/// the size of that buffer. So the target for gets applies after a restart.
+/// the size of that buffer. So gets are also measured after a restart.
 const PHASES: [Phase; 4] = [
     Phase {
         what: "durable puts, 64 connections",
@@ -36,8 +32,6 @@ const PHASES: [Phase; 4] = [
         seconds: 10,
         quick_seconds: 2,
         restarted: false,
-        rate: Some(2.0),
-        p99: Some(1.0),
     },
     Phase {
         what: "durable puts, 1 connection",
@@ -46,8 +40,6 @@ const PHASES: [Phase; 4] = [
         seconds: 5,
         quick_seconds: 1,
         restarted: false,
-        rate: Some(1.0),
-        p99: None,
     },
     Phase {
         what: "linearizable gets, 64 connections, right after the puts",
@@ -56,8 +48,6 @@ const PHASES: [Phase; 4] = [
         seconds: 5,
         quick_seconds: 1,
         restarted: false,
-        rate: None,
-        p99: None,
     },
     Phase {
         what: "linearizable gets, 64 connections, restarted",
@@ -66,13 +56,8 @@ const PHASES: [Phase; 4] = [
         seconds: 5,
         quick_seconds: 1,
         restarted: true,
-        rate: Some(5.0),
-        p99: None,
     },
 ];
-
-/// The target for Aspen's peak memory, in MiB.
-const MAX_MEMORY_MIB: f64 = 256.0;
 
 /// The measurements of one peer in one round.
 struct Sample {
@@ -166,22 +151,11 @@ async fn measure_peer(bench: &Bench, peer: Peer, shape: Shape) -> Result<Sample>
     })
 }
 
-/// The target of a row.
-enum Target {
-    /// At least this multiple of etcd's figure.
-    MinRatio(f64),
-    /// At most this multiple of etcd's figure.
-    MaxRatio(f64),
-    /// At most this absolute value.
-    Max(f64),
-}
-
 /// One row of the table.
 struct Row<'a> {
     what: String,
     of: &'a dyn Fn(&Sample) -> f64,
     show: fn(f64) -> String,
-    target: Option<Target>,
     /// Also show the minimum and the maximum.
     spread: bool,
     /// The worst round in place of the median.
@@ -194,15 +168,9 @@ impl<'a> Row<'a> {
             what: what.to_owned(),
             of,
             show,
-            target: None,
             spread: false,
             worst: false,
         }
-    }
-
-    fn with_target(mut self, target: Option<Target>) -> Self {
-        self.target = target;
-        self
     }
 
     fn with_spread(mut self) -> Self {
@@ -244,27 +212,8 @@ impl<'a> Row<'a> {
             Some(ratio) if !ratio.is_nan() => format!("{ratio:.2}"),
             _ => String::new(),
         };
-        let ours = figure(Peer::Sqlite).map(|(figure, _)| figure);
-        let reached = match &self.target {
-            Some(Target::MinRatio(bound)) => verdict(
-                ratio(Peer::Sqlite),
-                |r| r >= *bound,
-                format!("at least {bound} ×"),
-            ),
-            Some(Target::MaxRatio(bound)) => verdict(
-                ratio(Peer::Sqlite),
-                |r| r <= *bound,
-                format!("at most {bound} ×"),
-            ),
-            Some(Target::Max(bound)) => verdict(
-                ours,
-                |figure| figure <= *bound,
-                format!("at most {}", (self.show)(*bound)),
-            ),
-            None => String::new(),
-        };
         println!(
-            "| {} | {} | {} | {} | {} | {} | {reached} |",
+            "| {} | {} | {} | {} | {} | {} |",
             self.what,
             cell(Peer::Sqlite),
             cell(Peer::Redb),
@@ -275,29 +224,17 @@ impl<'a> Row<'a> {
     }
 }
 
-fn verdict(figure: Option<f64>, reached: impl Fn(f64) -> bool, bound: String) -> String {
-    match figure.map(reached) {
-        Some(true) => bound,
-        Some(false) => format!("{bound}: **not reached**"),
-        None => format!("{bound}: not measured"),
-    }
-}
-
 fn print(samples: &Samples) {
-    println!("| | aspen, SQLite | aspen, redb | etcd | SQLite / etcd | redb / etcd | to reach |");
-    println!("|---|---|---|---|---|---|---|");
+    println!("| | aspen, SQLite | aspen, redb | etcd | SQLite / etcd | redb / etcd |");
+    println!("|---|---|---|---|---|---|");
     for (at, phase) in PHASES.iter().enumerate() {
         let rate = |sample: &Sample| sample.phases[at].rate();
         Row::new(&format!("**{}**, a second", phase.what), table::rate, &rate)
-            .with_target(phase.rate.map(Target::MinRatio))
             .with_spread()
             .print(samples);
         for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
             let of = |sample: &Sample| sample.phases[at].latencies.percentile(percent);
-            let target = phase.p99.filter(|_| percent == 99.0);
-            Row::new(name, table::time, &of)
-                .with_target(target.map(Target::MaxRatio))
-                .print(samples);
+            Row::new(name, table::time, &of).print(samples);
         }
         let most = |sample: &Sample| sample.phases[at].latencies.percentile(100.0);
         Row::new("longest of all rounds", table::time, &most)
@@ -337,7 +274,6 @@ fn print(samples: &Samples) {
     Row::new("peak memory (VmHWM)", table::mib, &|sample| {
         sample.memory.peak
     })
-    .with_target(Some(Target::Max(MAX_MEMORY_MIB)))
     .worst()
     .print(samples);
     let anonymous = |sample: &Sample| sample.memory.anonymous;

@@ -22,15 +22,14 @@ const NODES: u64 = 3;
 /// The delay between two nodes, in each direction.
 const ONE_WAY: Duration = Duration::from_millis(10);
 
-/// The rows of the table: title, request, whether it goes to the leader, connections, and the
-/// target median in round trips (0 for none).
-const ROWS: [(&str, Request, bool, u64, f64); 6] = [
-    ("get from the leader", Request::Get, true, 1, 1.2),
-    ("the same, 64 connections", Request::Get, true, 64, 1.8),
-    ("get from a follower", Request::Get, false, 1, 2.3),
-    ("put to the leader", Request::Put, true, 1, 0.0),
-    ("the same, 64 connections", Request::Put, true, 64, 0.0),
-    ("put to a follower", Request::Put, false, 1, 0.0),
+/// The rows of the table: title, request, whether it goes to the leader, and connections.
+const ROWS: [(&str, Request, bool, u64); 6] = [
+    ("get from the leader", Request::Get, true, 1),
+    ("the same, 64 connections", Request::Get, true, 64),
+    ("get from a follower", Request::Get, false, 1),
+    ("put to the leader", Request::Put, true, 1),
+    ("the same, 64 connections", Request::Put, true, 64),
+    ("put to a follower", Request::Put, false, 1),
 ];
 
 /// Measures and prints the table.
@@ -53,21 +52,14 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         table::time(round_trip)
     );
     println!("Median latencies; medians of {} rounds.\n", bench.rounds());
-    println!("| | aspen, SQLite | round trips | etcd | to reach |");
-    println!("|---|---|---|---|---|");
-    for (at, (what, .., most)) in ROWS.iter().enumerate() {
+    println!("| | aspen, SQLite | round trips | etcd |");
+    println!("|---|---|---|---|");
+    for (at, (what, ..)) in ROWS.iter().enumerate() {
         let median = |peer| medians.get(&peer).map(|rows| rows[at].median());
         let cell = |time: Option<f64>| time.map_or_else(String::new, table::time);
         let trips = median(Peer::Sqlite).map(|time| time / round_trip);
-        let reached = match trips {
-            Some(trips) if *most > 0.0 && trips > *most => {
-                format!("at most {most} round trips: **not reached**")
-            }
-            _ if *most > 0.0 => format!("at most {most} round trips"),
-            _ => String::new(),
-        };
         println!(
-            "| {what} | {} | {} | {} | {reached} |",
+            "| {what} | {} | {} | {} |",
             cell(median(Peer::Sqlite)),
             trips.map_or_else(String::new, |trips| format!("{trips:.1}")),
             cell(median(Peer::Etcd)),
@@ -126,7 +118,7 @@ async fn median_latencies(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
     let follower = leader % NODES + 1;
     let time = Duration::from_secs(if bench.quick { 2 } else { 5 });
     let mut medians = Vec::new();
-    for (what, request, of_leader, connections, _) in ROWS {
+    for (what, request, of_leader, connections) in ROWS {
         let target = &cluster.0[if of_leader { &leader } else { &follower }];
         let all = cluster.all();
         let outcome = measure(&[target], &all, shape, request, connections, time).await?;

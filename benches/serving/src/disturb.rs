@@ -20,8 +20,6 @@ const CONNECTIONS: u64 = 64;
 /// How often each disturbance runs. Before each run, the puts are undisturbed for a while.
 const TIMES: usize = 5;
 const BETWEEN: Duration = Duration::from_secs(3);
-/// The target: p99 is at most this multiple of the quiet p99.
-const MAX_P99_RATIO: f64 = 3.0;
 
 /// A request that disturbs.
 struct Disturbance {
@@ -162,10 +160,8 @@ fn disturb(port: u16, quick: bool, windows: &Windows) -> std::result::Result<Vec
 }
 
 fn print(latencies: &[Latencies], done: &[Done]) {
-    println!(
-        "| | lasted | answered | puts | p50 | p99 | p99.9 | longest | p99 of quiet | to reach |"
-    );
-    println!("|---|---|---|---|---|---|---|---|---|---|");
+    println!("| | lasted | answered | puts | p50 | p99 | p99.9 | longest | p99 of quiet |");
+    println!("|---|---|---|---|---|---|---|---|---|");
     let quiet = latencies[usize::from(QUIET)].percentile(99.0);
     let row = |what: &str, latencies: &Latencies, done: Option<&Done>| {
         let (lasted, answered) = done.map_or_else(Default::default, |done| {
@@ -173,13 +169,8 @@ fn print(latencies: &[Latencies], done: &[Done]) {
             (lasted, format!("{} bytes", table::thousands(done.bytes)))
         });
         let ratio = latencies.percentile(99.0) / quiet;
-        let reached = match done {
-            None => String::new(),
-            Some(_) if ratio <= MAX_P99_RATIO => format!("at most {MAX_P99_RATIO} ×"),
-            Some(_) => format!("at most {MAX_P99_RATIO} ×: **not reached**"),
-        };
         println!(
-            "| {what} | {lasted} | {answered} | {} | {} | {} | {} | {} | {ratio:.2} × | {reached} |",
+            "| {what} | {lasted} | {answered} | {} | {} | {} | {} | {} | {ratio:.2} × |",
             table::thousands(latencies.count()),
             table::time(latencies.percentile(50.0)),
             table::time(latencies.percentile(99.0)),

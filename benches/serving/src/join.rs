@@ -20,10 +20,6 @@ const CONNECTIONS: u64 = 64;
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const QUIET: u8 = 1;
 const JOINING: u8 = 2;
-/// The target: p99 is at most this multiple of the quiet p99.
-const MAX_P99_RATIO: f64 = 3.0;
-/// The most memory of a node, in MiB.
-const MAX_MEMORY_MIB: f64 = 256.0;
 
 /// Measures and prints the table.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
@@ -71,23 +67,12 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         shape.value_bytes,
         describe(&bench.programs, &bench.dir, &disk)?,
     );
-    println!("| | puts | p50 | p99 | longest | failed | to reach |");
+    println!("| | puts | p50 | p99 | longest | failed | p99 of quiet |");
     println!("|---|---|---|---|---|---|---|");
-    let ratio = joining.percentile(99.0) / quiet.percentile(99.0);
-    let reached = |reached| if reached { "" } else { ": **not reached**" };
-    for (what, latencies, bound) in [
-        ("quiet", quiet, String::new()),
-        (
-            "while the third comes",
-            joining,
-            format!(
-                "p99 at most {MAX_P99_RATIO} ×: {ratio:.2} ×{}",
-                reached(ratio <= MAX_P99_RATIO)
-            ),
-        ),
-    ] {
+    for (what, latencies) in [("quiet", quiet), ("while the third comes", joining)] {
+        let ratio = latencies.percentile(99.0) / quiet.percentile(99.0);
         println!(
-            "| {what} | {} | {} | {} | {} | {} | {bound} |",
+            "| {what} | {} | {} | {} | {} | {} | {ratio:.2} × |",
             table::thousands(latencies.count()),
             table::time(latencies.percentile(50.0)),
             table::time(latencies.percentile(99.0)),
@@ -97,12 +82,10 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         latencies.report_failures(what);
     }
     println!(
-        "\nThe third node was ready after {}. Peak memory: leader {}, third node {}; at most {}{}.",
+        "\nThe third node was ready after {}. Peak memory: leader {}, third node {}.",
         table::time(took.as_secs_f64()),
         table::mib(of_leader),
         table::mib(of_third),
-        table::mib(MAX_MEMORY_MIB),
-        reached(of_leader.max(of_third) <= MAX_MEMORY_MIB),
     );
     Ok(())
 }

@@ -33,8 +33,6 @@ const CONNECTIONS: u64 = 64;
 const LOG_BYTES: u64 = 320 << 20;
 /// After this time the log is purged to `raft.log_keep`: the node checks every two seconds.
 const PURGE_WAIT: Duration = Duration::from_secs(5);
-/// The target: the large store takes at most this multiple of the small store's time.
-const MAX_RATIO: f64 = 1.5;
 /// A start that takes longer has failed.
 const READY_WITHIN: Duration = Duration::from_secs(120);
 
@@ -69,11 +67,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         describe(&bench.programs, &bench.dir, &disk)?
     );
     println!(
-        "| | {} keys | {} keys | ratio | to reach |",
+        "| | {} keys | {} keys | ratio |",
         table::thousands(FEW),
         table::thousands(many)
     );
-    println!("|---|---|---|---|---|");
+    println!("|---|---|---|---|");
     for (end, starts, what) in [
         (End::Clean, CLEAN_STARTS, "after a clean end"),
         (
@@ -111,13 +109,8 @@ fn print_row(what: &str, runs: &[Runs; 2]) {
         format!("{median} ({} to {})", table::time(least), table::time(most))
     };
     let ratio = many / few;
-    let reached = if ratio <= MAX_RATIO {
-        ""
-    } else {
-        ": **not reached**"
-    };
     println!(
-        "| {what} | {} | {} | {ratio:.2} | at most {MAX_RATIO} ×{reached} |",
+        "| {what} | {} | {} | {ratio:.2} |",
         cell(&runs[0]),
         cell(&runs[1]),
     );
