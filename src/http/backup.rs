@@ -76,6 +76,7 @@ pub(super) async fn backup(
         }
         counters::BACKUPS_FAILED.inc();
         tracing::error!(
+            target: "aspen::http::backup",
             MESSAGE_ID = events::BACKUP_FAILED,
             "A backup could not be made: {error}"
         );
@@ -183,6 +184,7 @@ impl BackupTransfer {
         counters::BACKUPS.observe(took);
         let milliseconds = milliseconds(took);
         tracing::info!(
+            target: "aspen::http::backup",
             MESSAGE_ID = events::BACKUP_SENT,
             ASPEN_BYTES = bytes,
             ASPEN_LAST_APPLIED = self.applied,
@@ -194,6 +196,7 @@ impl BackupTransfer {
     fn record_failure(self, reason: &str) {
         counters::BACKUPS_FAILED.inc();
         tracing::warn!(
+            target: "aspen::http::backup",
             MESSAGE_ID = events::BACKUP_FAILED,
             "A backup broke off: {reason}"
         );

@@ -145,7 +145,10 @@ pub(super) async fn drive<S>(
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
                 if let Err(error) = ended {
                     count_refusal(&error);
-                    tracing::debug!("A connection ended: {}", Chain(&error));
+                    tracing::debug!(
+                        target: "aspen::http::connection",
+                        "A connection ended: {}", Chain(&error)
+                    );
                 }
                 return Poll::Ready(());
             }

@@ -130,11 +130,17 @@ impl ConnectionHandler {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
                     counters::HANDSHAKES_FAILED.inc();
-                    return tracing::debug!("A TLS handshake failed: {error}");
+                    return tracing::debug!(
+                        target: "aspen::http::server",
+                        "A TLS handshake failed: {error}"
+                    );
                 }
                 Err(_) => {
                     counters::HANDSHAKES_FAILED.inc();
-                    return tracing::debug!("A TLS handshake took too long");
+                    return tracing::debug!(
+                        target: "aspen::http::server",
+                        "A TLS handshake took too long"
+                    );
                 }
             },
         };
@@ -168,11 +174,15 @@ where
             }
             // The connection was gone before it was accepted.
             Some(Errno::ECONNABORTED) => {
-                tracing::debug!("A connection was not accepted: {error}");
+                tracing::debug!(
+                    target: "aspen::http::server",
+                    "A connection was not accepted: {error}"
+                );
                 continue;
             }
             _ if rate_limit.allow().is_none() => {}
             Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM) => tracing::warn!(
+                target: "aspen::http::server",
                 MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
                 "No connection can be accepted: {error}; new connections wait until others close. \
                  Raise the limit of open files (LimitNOFILE=), or lower http.max_connections"
@@ -180,6 +190,7 @@ where
             // Other errors may concern only one connection (see accept(2)), or repeat for every
             // connection.
             _ => tracing::warn!(
+                target: "aspen::http::server",
                 MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
                 "A connection was not accepted: {error}; the node tries again after a pause"
             ),
@@ -218,6 +229,7 @@ impl OverLimit {
         self.count += 1;
         if self.log_limit.allow().is_some() {
             tracing::warn!(
+                target: "aspen::http::server",
                 MESSAGE_ID = events::CONNECTIONS_EXHAUSTED,
                 ASPEN_CONNECTIONS = limit,
                 "There are {limit} connections and no more are taken; {} turned away so far. \

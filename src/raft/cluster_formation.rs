@@ -90,6 +90,7 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
         return;
     }
     tracing::warn!(
+        target: "aspen::raft::cluster_formation",
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = own,
         "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If the \
@@ -106,6 +107,7 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
 /// mistake.
 pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(
+        target: "aspen::raft::cluster_formation",
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = other,
         "Node {other} belongs to another cluster than node {own}, which was founded on restored \

@@ -58,7 +58,10 @@ pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
                 && let Err(why) = local.record_cluster(&cluster, true).await
             {
                 // If the id cannot be recorded now, the next start records it.
-                tracing::debug!("The cluster's id {cluster} is not recorded: {why}");
+                tracing::debug!(
+                    target: "aspen::raft::cluster_id",
+                    "The cluster's id {cluster} is not recorded: {why}"
+                );
             }
             return;
         }

@@ -270,7 +270,10 @@ pub(super) async fn try_transfer(context: &Context) -> bool {
     let Some(successor) = candidates.max_by_key(|id| matched(&metrics, *id)) else {
         return false;
     };
-    tracing::info!("Handing leadership over to node {successor}, whose disk accepts writes");
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Handing leadership over to node {successor}, whose disk accepts writes"
+    );
     raft.trigger().transfer_leader(successor).await.is_ok()
 }
 
@@ -286,7 +289,10 @@ pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
     if successor == me {
         return Ok(Leadership { leader: me, term });
     }
-    tracing::info!("Handing leadership over to node {successor}");
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Handing leadership over to node {successor}"
+    );
     let triggered = raft.trigger().transfer_leader(successor).await;
     triggered.map_err(|_| Refusal::NotLeader)?;
     let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
@@ -296,7 +302,10 @@ pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
              node leads"
         )));
     };
-    tracing::info!("Node {leader} leads now, in term {term}");
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Node {leader} leads now, in term {term}"
+    );
     if leader == me || to.is_some_and(|to| leader != to) {
         let why = format!("node {leader} was elected instead of node {successor}; ask again");
         return Err(Refusal::NotYet(why));

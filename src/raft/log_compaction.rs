@@ -80,7 +80,7 @@ async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
     if snapshot_up_to(raft, Some(upto)).await.is_ok() {
         let covered = raft.metrics().borrow_watched().snapshot;
         let upto = covered.index().map_or(upto, |covered| covered.min(upto));
-        tracing::debug!("Purging the Raft log up to {upto}");
+        tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
         let _ = raft.trigger().purge_log(upto).await;
     }
 }

@@ -233,6 +233,7 @@ impl RaftLogStorage<Types> for LogStore {
         let report_failure = |result: io::Result<()>| {
             if let Err(error) = result {
                 tracing::error!(
+                    target: "aspen::raft::log_storage",
                     MESSAGE_ID = events::STORAGE_FAILED,
                     "The Raft log could not be purged: {}",
                     Chain(&error)

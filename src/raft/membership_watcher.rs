@@ -52,6 +52,7 @@ async fn watch_membership(leader: &LeaderClient) {
         let is_member = members.contains_key(&metrics.id);
         if was_member && !is_member {
             tracing::warn!(
+                target: "aspen::raft::membership_watcher",
                 MESSAGE_ID = events::NODE_REMOVED,
                 ASPEN_MEMBER = metrics.id,
                 "This node is not a member of the cluster any more; you can stop this node"

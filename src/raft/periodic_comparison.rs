@@ -309,6 +309,7 @@ impl ComparisonState {
                 Ok(None) | Err(StorageError::Closed) => (DigestReply::NotThere, Duration::ZERO),
                 Err(error) => {
                     tracing::error!(
+                        target: "aspen::raft::periodic_comparison",
                         MESSAGE_ID = events::STORAGE_FAILED,
                         "Cannot read this node's data to compare it with other members: {}",
                         Chain(&error)
@@ -340,12 +341,14 @@ impl ComparisonState {
         let before = std::mem::replace(&mut *self.0.last_result.lock(), comparison.clone());
         match (before.groups.len() > 1, comparison.groups.len() > 1) {
             (_, true) if before.groups != comparison.groups => tracing::error!(
+                target: "aspen::raft::periodic_comparison",
                 MESSAGE_ID = events::MEMBERS_DIFFER,
                 ASPEN_INDEX = comparison.at,
                 "The members hold different data: {}",
                 describe(&comparison)
             ),
             (true, false) => tracing::info!(
+                target: "aspen::raft::periodic_comparison",
                 MESSAGE_ID = events::MEMBERS_AGREE,
                 ASPEN_INDEX = comparison.at,
                 "All members that were compared hold the same data again"

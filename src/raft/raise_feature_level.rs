@@ -50,6 +50,7 @@ pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
         let level = machine.applied().feature_level;
         if previous_level.is_some_and(|previous| level > previous) {
             tracing::info!(
+                target: "aspen::raft::raise_feature_level",
                 MESSAGE_ID = events::FEATURE_LEVEL_RAISED,
                 ASPEN_FEATURE_LEVEL = level,
                 "The cluster uses feature level {level}; releases that do not read it cannot open \
@@ -98,6 +99,7 @@ impl LaggingMembers {
         self.since = None;
         let members: Vec<_> = self.members.iter().map(u64::to_string).collect();
         tracing::info!(
+            target: "aspen::raft::raise_feature_level",
             "The cluster keeps its feature level until these members run this release or a later \
              one: {}. Remove members that will not come back: aspenctl members remove ID",
             members.join(", ")

@@ -166,6 +166,7 @@ pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
         return RequestError::Stopping;
     }
     tracing::error!(
+        target: "aspen::raft::reads",
         MESSAGE_ID = events::STORAGE_FAILED,
         "The state machine failed: {}",
         Chain(&error)

@@ -70,6 +70,7 @@ pub(super) fn open_log(
             return Err(StartError::NoLog(why));
         }
         tracing::warn!(
+            target: "aspen::raft::start_consensus",
             MESSAGE_ID = events::RAFT_LOG_MISSING,
             ASPEN_PATH = %path.display(),
             ASPEN_LAST_APPLIED = position.index,
@@ -343,6 +344,7 @@ async fn establish_identity(
         Some(members) => members,
         None if has_no_history(log) => {
             tracing::info!(
+                target: "aspen::raft::start_consensus",
                 "Waiting to be added to a cluster: run `aspenctl members add {} HOST:PORT` on a \
                  member. HOST:PORT is this node's cluster.peer_listen, as the members reach it",
                 options.id

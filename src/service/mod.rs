@@ -98,6 +98,7 @@ impl Lifecycle {
     fn begin_stop(&self, cause: &'static str) {
         self.stop.store(true, Ordering::Relaxed);
         tracing::info!(
+            target: "aspen::service",
             MESSAGE_ID = events::NODE_STOPPING,
             ASPEN_CAUSE = cause,
             "Stopping on {cause}"

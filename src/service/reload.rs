@@ -38,6 +38,7 @@ impl Configuration {
             Ok(loaded) => loaded,
             Err(why) => {
                 tracing::error!(
+                    target: "aspen::service::reload",
                     MESSAGE_ID = events::NOT_RELOADED,
                     ASPEN_CONFIG = file,
                     "Not reloaded, the running configuration stays: {why}"
@@ -48,6 +49,7 @@ impl Configuration {
         if let Err(error) = self.log.set_filter(&loaded.settings.log.filter) {
             let why = format!("The log filter was not reloaded: {}", Chain(&error));
             tracing::error!(
+                target: "aspen::service::reload",
                 MESSAGE_ID = events::NOT_RELOADED,
                 ASPEN_CONFIG = file,
                 "{why}"
@@ -78,6 +80,7 @@ impl Configuration {
             false => format!("a restart is needed for {}", needs_restart.join(", ")),
         };
         tracing::info!(
+            target: "aspen::service::reload",
             MESSAGE_ID = events::RELOADED,
             ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
             "Reloaded: log filter {:?}{log_file}{credentials}; {restart_note}",
@@ -116,6 +119,7 @@ impl Configuration {
         if let Err(error) = &reopened {
             let file = self.loaded.settings.log.file.as_ref();
             tracing::warn!(
+                target: "aspen::service::reload",
                 MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,
                 ASPEN_LOG_FILE = file.map(|file| file.display().to_string()),
                 "{}",
@@ -139,6 +143,7 @@ impl Configuration {
             Err(error) => {
                 let why = format!("The certificate in use stays: {}", Chain(&error));
                 tracing::error!(
+                    target: "aspen::service::reload",
                     MESSAGE_ID = events::CERTIFICATE_KEPT,
                     ASPEN_CERTIFICATE = newer.tls().map(|(path, _)| path.display().to_string()),
                     "{why}"
@@ -175,6 +180,7 @@ impl Configuration {
             Chain(&error)
         );
         tracing::error!(
+            target: "aspen::service::reload",
             MESSAGE_ID = events::CERTIFICATE_KEPT,
             ASPEN_CERTIFICATE = certificate,
             "{why}"
@@ -194,6 +200,7 @@ pub(super) fn warn_of_expiry(settings: &Settings) {
         let warning = certificate::expiry_warning(&path, expiry, SystemTime::now());
         if let Some(warning) = warning.filter(|_| expiry > 0) {
             tracing::warn!(
+                target: "aspen::service::reload",
                 MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
                 ASPEN_CERTIFICATE = %path.display(),
                 "{warning}"
@@ -206,6 +213,7 @@ pub(super) fn warn_of_expiry(settings: &Settings) {
 pub(super) fn warn_of_certificate(http: &HttpSettings, warnings: &[String]) {
     for warning in warnings {
         tracing::warn!(
+            target: "aspen::service::reload",
             MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
             ASPEN_CERTIFICATE = http.tls().map(|(path, _)| path.display().to_string()),
             "{warning}"

@@ -39,6 +39,7 @@ impl Lifecycle {
         if let Some(interval) = watchdog {
             let milliseconds = telemetry::milliseconds(interval);
             tracing::info!(
+                target: "aspen::service::serve",
                 MESSAGE_ID = events::WATCHDOG_ENABLED,
                 ASPEN_INTERVAL_MS = milliseconds,
                 "The event loop pings the watchdog every {milliseconds} ms"

@@ -108,6 +108,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         Err(error) => {
             let (exit, message_id) = (error.exit(), error.message_id());
             tracing::error!(
+                target: "aspen::service::start_order",
                 MESSAGE_ID = message_id,
                 ASPEN_EXIT = exit.code(),
                 ASPEN_DATA_DIR = %dir.path().display(),
@@ -158,6 +159,7 @@ impl Lifecycle {
     fn log_startup(&self) {
         let settings = self.settings();
         tracing::info!(
+            target: "aspen::service::start_order",
             MESSAGE_ID = events::NODE_STARTING,
             ASPEN_VERSION = env!("CARGO_PKG_VERSION"),
             ASPEN_NODE_ID = settings.node.id,
@@ -170,6 +172,7 @@ impl Lifecycle {
         let loaded = &self.configuration.loaded;
         for contradiction in loaded.contradictions() {
             tracing::warn!(
+                target: "aspen::service::start_order",
                 MESSAGE_ID = events::CONFIG_CONTRADICTION,
                 ASPEN_SETTING = contradiction.key,
                 ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
@@ -214,6 +217,7 @@ impl Lifecycle {
         stop::stop(node, drain, server).await?;
         let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(
+            target: "aspen::service::start_order",
             MESSAGE_ID = events::NODE_STOPPED,
             ASPEN_DURATION_MS = milliseconds,
             "Stopped in {milliseconds} ms"
@@ -253,6 +257,7 @@ impl Lifecycle {
         events::state_machine_loaded(last_applied.map(|id| id.index));
         if self.settings().cluster.storage_backend == Backend::Redb {
             tracing::warn!(
+                target: "aspen::service::start_order",
                 MESSAGE_ID = events::BACKEND_DEPRECATED,
                 ASPEN_SOURCE = %locked.dir().redb().display(),
                 "The redb backend is deprecated; set storage_backend = \"sqlite\" and restart to migrate"
@@ -270,6 +275,7 @@ impl Lifecycle {
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
         let scheme = self.configuration.access.scheme();
         tracing::info!(
+            target: "aspen::service::start_order",
             MESSAGE_ID = events::NODE_READY,
             ASPEN_STORAGE = backend,
             ASPEN_HTTP_LISTEN = %address,

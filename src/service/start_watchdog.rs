@@ -115,6 +115,7 @@ impl StartProgress {
         self.notify.failed(&format!("Failed: {hung}"));
         if telemetry::is_set_up() {
             tracing::error!(
+                target: "aspen::service::start_watchdog",
                 MESSAGE_ID = events::START_HUNG,
                 ASPEN_PHASE = hung.step,
                 ASPEN_EXIT = exit.code(),

@@ -26,6 +26,7 @@ pub(super) async fn stop(
     drop(drain);
     if tokio::time::timeout(DRAIN_TIME, server).await.is_err() {
         tracing::warn!(
+            target: "aspen::service::stop",
             MESSAGE_ID = events::REQUESTS_CUT_OFF,
             "Requests were still under way after {DRAIN_TIME:?} and are cut off"
         );

@@ -5,4 +5,5 @@ mod dependencies;
 mod documentation;
 mod harness;
 mod house_style;
+mod log_targets;
 mod type_names;

@@ -121,7 +121,10 @@ impl LeaderClient {
         if let Ok(_guard) = self.begin_change()
             && let Err(refusal) = members::complete_change(&self.context.raft).await
         {
-            tracing::debug!("A change of members is still incomplete: {refusal:?}");
+            tracing::debug!(
+                target: "aspen::raft::client::forward_command",
+                "A change of members is still incomplete: {refusal:?}"
+            );
         }
     }
 
@@ -137,7 +140,10 @@ impl LeaderClient {
             Ok(Some(_)) => Err(Refusal::Unconfirmed),
             Ok(None) => Err(Refusal::NotLeader),
             Err(error) => {
-                tracing::debug!("A command is unconfirmed: {}", Chain(&error));
+                tracing::debug!(
+                    target: "aspen::raft::client::forward_command",
+                    "A command is unconfirmed: {}", Chain(&error)
+                );
                 Err(Refusal::Unconfirmed)
             }
         }

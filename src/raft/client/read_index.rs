@@ -208,7 +208,10 @@ impl LeaderClient {
             Ok(_) => Ok(None),
             // The request changes nothing, so it may be retried.
             Err(error) => {
-                tracing::debug!("No read index: {}", Chain(&error));
+                tracing::debug!(
+                    target: "aspen::raft::client::read_index",
+                    "No read index: {}", Chain(&error)
+                );
                 Ok(None)
             }
         }

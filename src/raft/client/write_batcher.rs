@@ -223,7 +223,10 @@ impl LeaderClient {
             Ok(Some(_)) => vec![WriteResult::Unconfirmed; count],
             Ok(None) => vec![WriteResult::NotLeader; count],
             Err(error) => {
-                tracing::debug!("Forwarded writes are unconfirmed: {}", Chain(&error));
+                tracing::debug!(
+                    target: "aspen::raft::client::write_batcher",
+                    "Forwarded writes are unconfirmed: {}", Chain(&error)
+                );
                 vec![WriteResult::Unconfirmed; count]
             }
         }

@@ -92,6 +92,7 @@ pub(super) fn log_certificate_warnings(protection: &Protection, warnings: &[Stri
     };
     for warning in warnings {
         tracing::warn!(
+            target: "aspen::raft::network",
             MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
             ASPEN_CERTIFICATE = %files.certificate.display(),
             "{warning}"

@@ -37,6 +37,8 @@ use crate::raft::tcp_transport::{Connection, Listener, Tcp, Transport, resolve};
 use crate::storage::log::Log;
 use crate::telemetry::{Chain, events};
 
+const TARGET: &str = "aspen::raft::network::own_identity";
+
 /// This node, as its peers know it.
 pub(in crate::raft) struct LocalNode {
     id: u64,
@@ -285,7 +287,7 @@ impl LocalNode {
             drop(state);
             self.changes.send_replace(());
             tracing::error!(
-                MESSAGE_ID = events::NODE_BARRED,
+                target: TARGET, MESSAGE_ID = events::NODE_BARRED,
                 ASPEN_MEMBER = self.id,
                 "This node takes no part in the cluster: {why}"
             );
@@ -307,7 +309,7 @@ impl LocalNode {
             state.removed_at = Some(at);
             drop(state);
             tracing::warn!(
-                MESSAGE_ID = events::NODE_REMOVED,
+                target: TARGET, MESSAGE_ID = events::NODE_REMOVED,
                 ASPEN_MEMBER = self.id,
                 "This node is not a member of the cluster any more (since entry {at}); stop it, \
                  or add it again with `aspenctl members add` on a member"
@@ -332,7 +334,7 @@ impl LocalNode {
                     return Err(format!("node {} belongs to cluster {ours}", self.id));
                 }
                 Some(ours) if !agreed && ours == cluster => return Ok(()),
-                _ => tracing::info!("This node belongs to cluster {cluster}"),
+                _ => tracing::info!(target: TARGET, "This node belongs to cluster {cluster}"),
             }
         }
         let identity = NodeIdentity {

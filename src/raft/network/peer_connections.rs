@@ -31,6 +31,8 @@ use crate::format::raft_metadata::LogId;
 use crate::raft::tcp_transport::Connection;
 use crate::telemetry::{Chain, events};
 
+const TARGET: &str = "aspen::raft::network::peer_connections";
+
 /// The maximum number of pending vote queries ([`Call::LastVote`]) to a peer. Many more would block
 /// appends to it.
 const MAX_VOTE_QUERIES: usize = 64;
@@ -259,7 +261,7 @@ impl Peers {
             return Err(PeerError::LostEntries { id });
         }
         tracing::error!(
-            MESSAGE_ID = events::MEMBER_FORGOT,
+            target: TARGET, MESSAGE_ID = events::MEMBER_FORGOT,
             ASPEN_MEMBER = id,
             "Node {id} lacks entry {}, although it has acknowledged all entries up to {}: its \
              data directory was restored from an older copy, or its disk has lost synced data. \
@@ -272,7 +274,7 @@ impl Peers {
         // `mark_data_lost` also closes the connections to and from that node.
         tokio::spawn(async move {
             if let Err(why) = local.mark_data_lost(id).await {
-                tracing::debug!("Cannot record that node {id} has lost entries: {why}");
+                tracing::debug!(target: TARGET, "Cannot record that node {id} has lost entries: {why}");
             }
         });
         Err(PeerError::LostEntries { id })
@@ -383,7 +385,7 @@ impl Peers {
             Ok(open) => {
                 if self.0.reachability.reached(&peer) {
                     tracing::info!(
-                        MESSAGE_ID = events::PEER_CONNECTED,
+                        target: TARGET, MESSAGE_ID = events::PEER_CONNECTED,
                         ASPEN_MEMBER = id,
                         ASPEN_PEER_ADDRESS = address,
                         "Node {peer} is connected"
@@ -400,7 +402,7 @@ impl Peers {
                 let text = Chain(&error).to_string();
                 if self.0.reachability.failed(&peer, &text) {
                     tracing::warn!(
-                        MESSAGE_ID = events::PEER_UNREACHABLE,
+                        target: TARGET, MESSAGE_ID = events::PEER_UNREACHABLE,
                         ASPEN_MEMBER = id,
                         ASPEN_PEER_ADDRESS = address,
                         "{text}; this is tried again and again"

@@ -52,6 +52,7 @@ impl Refusals {
     pub(in crate::raft) fn log_invalid_message(&self, from: u64, what: &str) {
         if let Some(what) = self.line_for(&from.to_string(), what) {
             tracing::warn!(
+                target: "aspen::raft::network::refusal_log",
                 MESSAGE_ID = events::PEER_MISUNDERSTOOD,
                 ASPEN_MEMBER = from,
                 "Node {from} sent {what}"

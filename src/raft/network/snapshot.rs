@@ -129,7 +129,10 @@ impl Receiver {
             storage::discard_snapshot(&path)
         });
         if let Ok(Err(error)) = removed.await {
-            tracing::warn!(MESSAGE_ID = events::STORAGE_FAILED, "{}", Chain(&error));
+            tracing::warn!(
+                target: "aspen::raft::network::snapshot",
+                MESSAGE_ID = events::STORAGE_FAILED, "{}", Chain(&error)
+            );
         }
     }
 }
@@ -153,6 +156,7 @@ pub(in crate::raft) fn receive(
             let subject = format!("snapshot of {from}");
             if let Some(why) = receiver.local.refusals.line_for(&subject, status.message()) {
                 tracing::warn!(
+                    target: "aspen::raft::network::snapshot",
                     MESSAGE_ID = events::SNAPSHOT_FAILED,
                     ASPEN_MEMBER = from,
                     "The snapshot from node {from} was not installed: {why}"
@@ -319,7 +323,10 @@ async fn install(
         meta: meta(&in_file).map_err(internal_error)?,
         snapshot: SnapshotData::Received(path),
     };
-    tracing::info!("Installing a snapshot of {} bytes", partial.bytes);
+    tracing::info!(
+        target: "aspen::raft::network::snapshot",
+        "Installing a snapshot of {} bytes", partial.bytes
+    );
     let began = Instant::now();
     let installed = receiver
         .raft
@@ -335,6 +342,7 @@ async fn install(
     counters::SNAPSHOTS_INSTALLED.observe(took);
     let milliseconds = milliseconds(took);
     tracing::info!(
+        target: "aspen::raft::network::snapshot",
         MESSAGE_ID = events::SNAPSHOT_INSTALLED,
         ASPEN_MEMBER = from,
         ASPEN_BYTES = partial.bytes,

@@ -41,8 +41,12 @@ impl Node {
         let _ = decided.await;
         match leadership_transfer::transfer(&node.context, None).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
-            Err(Refusal::Refused(why)) => tracing::info!("Leadership is not handed over: {why}"),
+            Err(Refusal::Refused(why)) => tracing::info!(
+                target: "aspen::raft::node::stop",
+                "Leadership is not handed over: {why}"
+            ),
             Err(refusal) => tracing::warn!(
+                target: "aspen::raft::node::stop",
                 MESSAGE_ID = events::LEADERSHIP_NOT_HANDED_OVER,
                 ASPEN_TERM = raft.metrics().borrow_watched().current_term,
                 "Leadership was not handed over in time: {refusal:?}"
@@ -53,6 +57,7 @@ impl Node {
         let answered = node.client.until_forwarded_writes_end();
         if timeout(ANSWER_TIME, answered).await.is_err() {
             tracing::warn!(
+                target: "aspen::raft::node::stop",
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
                 "Writes that other nodes forwarded were still under way after {ANSWER_TIME:?}"
             );
@@ -93,6 +98,7 @@ impl Node {
             }
         }
         tracing::warn!(
+            target: "aspen::raft::node::stop",
             MESSAGE_ID = events::DISK_STALLED,
             ASPEN_DATA_DIR = %dir.display(),
             "The disk does not answer: the files in {} are left as after a kill, and the \
@@ -105,6 +111,7 @@ impl Node {
         let node = &self.0;
         if node.context.raft.shutdown().await.is_err() {
             tracing::error!(
+                target: "aspen::raft::node::stop",
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
                 "Consensus did not shut down cleanly"
             );

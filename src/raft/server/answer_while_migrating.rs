@@ -50,6 +50,7 @@ pub async fn announce_migration(
             // No warning is needed. If the problem remains, the start reports it when it opens the
             // peer port after the migration.
             tracing::debug!(
+                target: "aspen::raft::server::answer_while_migrating",
                 "Other nodes are not told of the migration: {}",
                 Chain(&error)
             );

@@ -146,7 +146,10 @@ async fn run_handshake(
     match answered.unwrap_or_else(|_| Err(timed_out())) {
         Ok(Some((id, HandshakeResult { process, protocol }))) => {
             local.refusals.forget(&network);
-            tracing::debug!("Node {id} connected from {from}, and speaks version {protocol}");
+            tracing::debug!(
+                target: "aspen::raft::server::handshake_queue",
+                "Node {id} connected from {from}, and speaks version {protocol}"
+            );
             Some(IdentifiedPeer {
                 id,
                 process,
@@ -169,6 +172,7 @@ async fn run_handshake(
 fn log_refusal(from: IpAddr, why: Option<String>) {
     if let Some(why) = why {
         tracing::warn!(
+            target: "aspen::raft::server::handshake_queue",
             MESSAGE_ID = events::PEER_REFUSED,
             ASPEN_PEER_ADDRESS = %from,
             "A peer at {from} was refused: {why}"

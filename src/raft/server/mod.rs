@@ -74,7 +74,7 @@ pub(super) async fn serve(
             None => return,
         },
     };
-    tracing::info!("Listening for other nodes on {address}");
+    tracing::info!(target: "aspen::raft::server", "Listening for other nodes on {address}");
     accept(listener.as_ref(), &service).await;
 }
 
@@ -95,6 +95,7 @@ async fn listen_when_peers_exist(
         match service.local().listen(address).await {
             Ok(listener) => return Some(listener),
             Err(error) => tracing::error!(
+                target: "aspen::raft::server",
                 MESSAGE_ID = events::PEER_LISTENER_FAILED,
                 ASPEN_PEER_ADDRESS = %address,
                 "{}; this is tried again",
@@ -117,7 +118,10 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => queue.admit(stream, from.ip().to_canonical()),
                 Err(error) => {
-                    tracing::debug!("Cannot accept a connection from a peer: {error}");
+                    tracing::debug!(
+                        target: "aspen::raft::server",
+                        "Cannot accept a connection from a peer: {error}"
+                    );
                     tokio::time::sleep(PAUSE).await;
                 }
             },
@@ -125,7 +129,10 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
                 0..MAX_CONNECTIONS => {
                     connections.spawn(serve_connection(peer, Arc::clone(service)));
                 }
-                _ => tracing::debug!("Node {} is disconnected: too many connections", peer.id),
+                _ => tracing::debug!(
+                    target: "aspen::raft::server",
+                    "Node {} is disconnected: too many connections", peer.id
+                ),
             },
         }
     }
@@ -172,6 +179,9 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         }
     };
     if let Err(error) = served {
-        tracing::debug!("The connection of node {from} broke: {}", Chain(&error));
+        tracing::debug!(
+            target: "aspen::raft::server",
+            "The connection of node {from} broke: {}", Chain(&error)
+        );
     }
 }

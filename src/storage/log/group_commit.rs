@@ -327,6 +327,7 @@ impl QueueWriter {
             Some(JobResult::WalCreated(Ok(wal))) => self.wal_state = WalState::Created(wal),
             Some(JobResult::WalCreated(Err(error))) => {
                 tracing::debug!(
+                    target: "aspen::storage::log::group_commit",
                     "The Raft log {} cannot create its write-ahead log, and writes more slowly \
                      without it: {}",
                     self.queue.file.path.display(),

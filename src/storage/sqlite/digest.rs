@@ -70,6 +70,7 @@ fn digest_sorted_pairs<'a>(
     match reader.scan_sorted(&stopped, &mut add_pair) {
         Err(why) if !stopped() => {
             tracing::info!(
+                target: "aspen::storage::sqlite::digest",
                 "The state machine is larger than memory, and its digest reads it in key order, \
                  which takes longer: {}",
                 Chain(&why)

@@ -184,6 +184,7 @@ impl SharedDatabase {
     /// of it.
     fn end_after_failed_sync(&self, error: &(dyn std::error::Error + 'static)) -> ! {
         tracing::error!(
+            target: "aspen::storage::sqlite",
             MESSAGE_ID = events::STORAGE_FAILED,
             "A sync of {} failed. The node ends, and its next start copies the write-ahead log again: {}",
             self.path.display(),

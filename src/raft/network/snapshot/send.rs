@@ -108,7 +108,10 @@ pub(in crate::raft) async fn send(
         bytes,
         digest,
     };
-    tracing::info!("Sending a snapshot of {bytes} bytes to node {id}");
+    tracing::info!(
+        target: "aspen::raft::network::snapshot::send",
+        "Sending a snapshot of {bytes} bytes to node {id}"
+    );
     let began = Instant::now();
     let mut progress = TransferProgress::new();
     loop {
@@ -128,11 +131,13 @@ pub(in crate::raft) async fn send(
             Err(error) => {
                 let reached = progress.reached;
                 tracing::debug!(
+                    target: "aspen::raft::network::snapshot::send",
                     "The snapshot for node {id} stopped at byte {reached}: {}",
                     Chain(&error)
                 );
                 if !progress.retry_after_failure() {
                     tracing::warn!(
+                        target: "aspen::raft::network::snapshot::send",
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
                         "Sending a snapshot to node {id} failed at byte {reached} of {bytes}: {}",
@@ -163,6 +168,7 @@ fn report_sent(id: u64, bytes: u64, took: Duration) {
     counters::SNAPSHOTS_SENT.observe(took);
     let milliseconds = milliseconds(took);
     tracing::info!(
+        target: "aspen::raft::network::snapshot::send",
         MESSAGE_ID = events::SNAPSHOT_SENT,
         ASPEN_MEMBER = id,
         ASPEN_BYTES = bytes,
