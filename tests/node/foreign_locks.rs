@@ -169,7 +169,8 @@ fn no_write_fails_because_of_a_brief_lock() {
     let second = spawn(move || put(address, "second"));
     wait_for("both writes wait", || {
         let metrics = get(address, "/metrics").body;
-        metrics.contains("\naspen_http_requests_in_flight 2\n") || first.is_finished()
+        // The request for the metrics is the third.
+        metrics.contains("\naspen_http_requests_in_flight 3\n") || first.is_finished()
     });
     lock.execute_batch("COMMIT").unwrap();
     let answers = [first, second].map(|write| write.join().unwrap());
