@@ -14,6 +14,13 @@ Summary:        Raft key-value node that migrates its legacy data by itself
 License:        %{aspen_license}
 Packager:       %{aspen_maintainer}
 Requires:       systemd >= 252
+Requires:       coreutils
+Requires:       findutils
+Requires:       sed
+Requires:       util-linux
+Requires(pre):  coreutils
+Requires(pre):  findutils
+Requires(pre):  util-linux
 Requires(post): systemd
 Requires(post): util-linux
 Recommends:     curl
@@ -130,6 +137,7 @@ fi
 %files
 /usr/bin/aspen-migrate
 /usr/bin/aspen-node
+/usr/bin/aspen-rolling-restart
 /usr/bin/aspenctl
 /usr/lib/systemd/catalog/aspen.catalog
 /usr/lib/systemd/system/aspen-backup.service
@@ -149,6 +157,7 @@ fi
 /usr/share/man/man1/aspen-migrate.1.gz
 /usr/share/man/man1/aspenctl.1.gz
 /usr/share/man/man8/aspen-node.8.gz
+/usr/share/man/man8/aspen-rolling-restart.8.gz
 
 %files debuginfo
 /usr/lib/debug/.build-id

@@ -30,9 +30,10 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 43] = [
+const COMMON: [&str; 45] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
+    "/usr/bin/aspen-rolling-restart",
     "/usr/bin/aspenctl",
     "/usr/lib/systemd/catalog/aspen.catalog",
     "/usr/lib/systemd/system/aspen-backup.service",
@@ -74,6 +75,7 @@ const COMMON: [&str; 43] = [
     "/usr/share/man/man1/aspen-migrate.1.gz",
     "/usr/share/man/man1/aspenctl.1.gz",
     "/usr/share/man/man8/aspen-node.8.gz",
+    "/usr/share/man/man8/aspen-rolling-restart.8.gz",
 ];
 
 #[track_caller]
@@ -183,6 +185,20 @@ fn both_packages_demand_a_systemd_that_knows_all_settings_of_the_units() {
             continue;
         };
         assert!(demands.contains(demand), "{demands}");
+    }
+}
+
+/// No package is essential for rpm, and the test machines install the RPM without its dependencies.
+#[test]
+fn the_rpm_requires_the_tools_that_its_scripts_and_units_run() {
+    let Some(package) = package(Kind::Rpm) else {
+        return;
+    };
+    let Some(required) = output_of("rpm", &["-qp", "--requires", package.to_str().unwrap()]) else {
+        return;
+    };
+    for tools in ["coreutils", "findutils", "sed", "util-linux"] {
+        assert!(required.lines().any(|line| line == tools), "{required}");
     }
 }
 

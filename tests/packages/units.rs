@@ -1,5 +1,6 @@
 //! The two units: one node, and several on a host.
 
+use crate::packages::artifacts::Kind;
 use crate::packages::host::Host;
 
 /// A unit's settings without comments, and with continuation lines joined.
@@ -74,4 +75,26 @@ fn a_running_node_has_resource_accounting_and_may_not_use_swap() {
         );
     }
     assert_eq!(host.property("aspen-node", "MemorySwapMax"), "0");
+}
+
+/// Regression: a reload ran `/bin/kill`, which a minimal Debian lacks.
+#[test]
+fn a_node_starts_reloads_and_is_upgraded_with_nothing_but_the_dependencies_of_its_package() {
+    let Some(host) = Host::boot(Kind::Deb) else {
+        return;
+    };
+    // apt keeps the essential packages, itself, and what these two depend on.
+    host.ok("dpkg --unpack /root/this
+         apt-mark auto $(apt-mark showmanual)
+         apt-mark manual aspen systemd-sysv
+         apt-get -y --purge -o APT::AutoRemove::RecommendsImportant=false \\
+           -o APT::AutoRemove::SuggestsImportant=false autoremove 2>&1
+         test ! -e /bin/kill");
+    host.dpkg("--configure -a");
+    host.ok("systemctl enable -q --now aspen-node
+         systemctl reload aspen-node
+         systemctl start aspen-backup");
+    let messages = host.dpkg("-i /root/next");
+    assert!(!messages.contains("not found"), "{messages}");
+    host.ok("aspenctl status; aspen-rolling-restart --help");
 }
