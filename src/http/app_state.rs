@@ -15,7 +15,7 @@ use super::limits::Limits;
 use super::metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
-use crate::raft::{Node, RaftStatus};
+use crate::raft::{Member, Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -216,9 +216,11 @@ impl AppState {
         self.0.migration.get()
     }
 
-    /// Where clients reach a member, if this node knows the address.
-    pub(super) fn address(&self, id: u64) -> Option<&str> {
-        self.0.addresses.get()?.get(&id).map(String::as_str)
+    /// Where clients reach a member, if this node knows the address. The configuration comes first:
+    /// it may have the name that is in the member's certificate.
+    pub(super) fn address(&self, node: &Node, member: &Member) -> Option<String> {
+        let configured = self.0.addresses.get().and_then(|all| all.get(&member.id));
+        configured.cloned().or_else(|| node.http_address(member))
     }
 
     /// Sets the content of `/openapi.json`.

@@ -6,7 +6,8 @@
 //! - Migrating: the node migrates its data, and does not serve yet.
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
 //!   write-ahead log is large, or members hold different data. The problem may resolve by itself.
-//! - Unhealthy: an operator has to act, or the node is starting or stopping.
+//! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
+//!   starting or stopping.
 //!
 //! `/livez` says only that the process answers. A supervisor restarts a node that fails this check,
 //! and a restart would fix none of the other problems. `/readyz` says whether to send requests
@@ -261,11 +262,16 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     let lock = degraded_if(status.locked.is_some());
     let data = degraded_if(status.difference.is_some());
     let wal_standing = wal.map_or(Healthy, |(wal, _)| wal);
-    let all = [storage, wal_standing, lock, disk, data];
+    let removed = || "this node was removed from its cluster; stop it, or add it again".to_owned();
+    let excluded = (status.membership == "removed").then(removed);
+    let excluded = status.barred.clone().or(excluded);
+    let membership = excluded.as_ref().map_or(Healthy, |_| Unhealthy);
+    let all = [storage, membership, wal_standing, lock, disk, data];
     let worst = all.into_iter().max().unwrap_or(Healthy);
     let checks = Checks {
         storage: storage.check(status.failed.clone()),
         raft,
+        membership: excluded.map(|why| membership.check(Some(why))),
         restart: None,
         wal: wal.map(|(standing, bytes)| Check {
             bytes: Some(bytes),

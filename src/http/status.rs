@@ -21,8 +21,9 @@ pub(super) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     let status = app.status().await?;
     let seconds = app.uptime().as_secs_f64();
     let mut body = body(status, VERSION, seconds, app.migration());
+    let node = app.node()?;
     for member in &mut body.members {
-        member.http = app.address(member.id).map(str::to_owned);
+        member.http = app.address(&node, member);
     }
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();

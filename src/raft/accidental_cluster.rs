@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::network::handshake::sanitize;
 use super::network::{CONNECT_TIME, LocalNode};
+use super::shared_handles::Context;
 use super::start_checks::identity_records;
 use crate::blocking_pool::blocking;
 use crate::format::peer::Hello;
@@ -21,9 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for as long as a running cluster needs to call: its leader reconnects within
 /// [`CONNECT_TIME`], and without a leader, each voter asks for votes within two election timeouts.
-pub(super) async fn wait_for_former_peers(local: &LocalNode, election_timeout: Duration) {
-    let time = CONNECT_TIME.max(2 * election_timeout);
-    tracing::info!("This node is alone and has no keys: waiting {time:?} for former members");
+pub(super) async fn wait_for_former_peers(context: &Context) {
+    let (local, time) = (
+        context.peers.local(),
+        CONNECT_TIME.max(2 * context.election_timeout),
+    );
+    tracing::info!(target: "aspen::raft::cluster_formation", "This node is alone and has no keys: waiting {time:?} for former members");
     let deadline = Instant::now() + time;
     while local.barred().is_none() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;

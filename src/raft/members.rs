@@ -47,6 +47,10 @@ pub(super) fn is_member(raft: &Raft, id: u64) -> bool {
     metrics.membership_config.get_node(&id).is_some()
 }
 
+pub(super) fn is_voter(raft: &Raft, id: u64) -> bool {
+    voters(&raft.metrics().borrow_watched()).contains(&id)
+}
+
 /// Whether `id` is this node, `peer` differs from its current address, and there are several
 /// voters.
 pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
@@ -178,17 +182,19 @@ pub(super) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
-/// Makes node `id` a learner or a voter, with the address `peer`.
+/// Makes node `id` a learner or a voter, with the address `peer`. `is_there` says whether it has
+/// just answered at that address.
 pub(super) async fn set_member(
     context: &Context,
     id: u64,
     peer: &str,
     voter: bool,
+    is_there: bool,
 ) -> Result<(), Refusal> {
     let (raft, election_timeout) = (&context.raft, context.election_timeout);
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
-    check_member(&metrics, id, peer, voter)?;
+    check_member(&metrics, id, peer, voter, is_there)?;
     let node = BTreeMap::from([(id, BasicNode::new(peer))]);
     match metrics.membership_config.get_node(&id) {
         None => {
@@ -219,12 +225,16 @@ fn check_member(
     id: u64,
     peer: &str,
     voter: bool,
+    is_there: bool,
 ) -> Result<(), Refusal> {
     let refused = |why: String| Err(Refusal::Refused(why));
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
     let mut others = membership.nodes().filter(|(other, _)| **other != id);
-    if let Some((other, _)) = others.find(|(_, node)| node.addr == peer) {
+    // A member that answers there proves that the other one has left, as when two have swapped
+    // their addresses.
+    let has_moved_there = is_there && membership.get_node(&id).is_some();
+    if let Some((other, _)) = others.find(|(_, node)| node.addr == peer && !has_moved_there) {
         return refused(format!("{peer} is the address of node {other}"));
     }
     if voters.contains(&id) && !voter {

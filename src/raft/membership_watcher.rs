@@ -10,9 +10,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::client::LeaderClient;
-use super::network::Peers;
+use super::network::{CONNECT_TIME, Peers};
 use super::types::addresses;
-use super::{cluster_id, raise_feature_level};
+use super::{cluster_id, leadership_transfer, raise_feature_level};
+use crate::format::peer::{Answer, Call};
 use crate::storage::StateMachine;
 use crate::telemetry::events;
 
@@ -22,6 +23,9 @@ const HANDSHAKE_RETRY: Duration = Duration::from_secs(2);
 /// The pause between attempts to complete an interrupted membership change.
 const COMPLETE_CHANGE_PAUSE: Duration = Duration::from_secs(1);
 
+/// How often a learner without a leader asks whether it is still a member.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id and
 /// feature level.
 pub(super) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> AbortHandle {
@@ -29,6 +33,7 @@ pub(super) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> A
     let task = tokio::spawn(async move {
         tokio::join!(
             watch_membership(&leader),
+            notice_removal(&leader),
             cluster_id::agree(&leader, machine.as_ref()),
             raise_feature_level::raise(&leader, machine.as_ref()),
         )
@@ -88,6 +93,28 @@ async fn watch_membership(leader: &LeaderClient) {
         }
         if changes.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Lets a learner find out that it was removed. A voter learns that when it asks for votes, but a
+/// learner sends no request of its own accord.
+async fn notice_removal(leader: &LeaderClient) {
+    let (context, local) = (&leader.context, leader.context.peers.local());
+    loop {
+        sleep(REMOVAL_POLL_INTERVAL).await;
+        let metrics = context.raft.metrics().borrow_watched().clone();
+        let known = leadership_transfer::known_leader(&metrics, local, context.election_timeout);
+        let is_learner = metrics.state == ServerState::Learner && leader.why_not_member().is_none();
+        if !is_learner || known.is_some() {
+            continue;
+        }
+        let voters = metrics.membership_config.voter_ids();
+        for id in voters.filter(|id| *id != local.id()).collect::<Vec<_>>() {
+            let answer = context.peers.call(id, "", &Call::Disk, CONNECT_TIME);
+            if let Ok(Answer::NoMember(at)) = answer.await {
+                local.record_removal(at);
+            }
         }
     }
 }

@@ -98,6 +98,7 @@ pub use self::member_count_limits::MAX_VOTERS;
 pub use self::network::tls::check_protection;
 pub use self::node::Node;
 pub use self::options::NodeOptions;
+pub(crate) use self::options::Presence;
 pub use self::server::announce_migration;
 pub use self::start_checks::{StartError, new_cluster_id};
 pub use self::tcp_transport::{Connection, Listener, Tcp, Transport};

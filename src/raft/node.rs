@@ -21,7 +21,7 @@ use super::disk_usage::DiskUsageReader;
 use super::log_storage::LogStore;
 use super::network::{self, Receiver};
 use super::network_factory::Network;
-use super::options::NodeOptions;
+use super::options::{NodeOptions, Presence};
 use super::outgoing_snapshots::SnapshotFiles;
 use super::own_lag::OwnLag;
 use super::periodic_comparison::ComparisonState;
@@ -90,28 +90,22 @@ impl Node {
         state_machine: Arc<dyn StateMachine>,
         options: NodeOptions,
     ) -> Result<Self, StartError> {
-        let expects_peers = options.protection.is_some() || !options.members.is_empty();
-        Self::start_with(dir, state_machine, options, expects_peers).await
+        Self::start_with(dir, state_machine, options, Presence::default()).await
     }
 
-    /// Like [`Self::start`]. `expects_peers` says whether the configuration provides for other
-    /// nodes. Even a single node listens for them then: see `accidental_cluster`.
+    /// Like [`Self::start`], with what the configuration says beyond the options.
     pub(crate) async fn start_with(
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
         options: NodeOptions,
-        expects_peers: bool,
+        presence: Presence,
     ) -> Result<Self, StartError> {
         let opened = open(dir, &state_machine, &options).await?;
         let is_empty_founder = opened.alone && !opened.has_keys && opened.recovery.is_none();
-        let may_be_member = expects_peers && is_empty_founder && !options.names_peers();
-        let node = Self::start_on(opened, dir, state_machine, options, expects_peers).await?;
+        let may_be_member = presence.expects_peers && is_empty_founder && !options.names_peers();
+        let node = Self::start_on(opened, dir, state_machine, options, presence).await?;
         if may_be_member {
-            let (local, timeout) = (
-                node.0.context.peers.local(),
-                node.0.options.election_timeout,
-            );
-            accidental_cluster::wait_for_former_peers(local, timeout).await;
+            accidental_cluster::wait_for_former_peers(&node.0.context).await;
         }
         Ok(node)
     }
@@ -121,7 +115,7 @@ impl Node {
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
         options: NodeOptions,
-        expects_peers: bool,
+        presence: Presence,
     ) -> Result<Self, StartError> {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
@@ -136,7 +130,10 @@ impl Node {
             peers = start_consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             why = gate.until_exhausted() => return Err(StartError::Full(why)),
         };
-        let listener = server::listen(peers.local(), &options, expects_peers).await?;
+        if let Some(http) = presence.http {
+            peers.local().http.set(options.id, http);
+        }
+        let listener = server::listen(peers.local(), &options, presence.expects_peers).await?;
         let startup = Startup {
             network: Network {
                 peers: peers.clone(),

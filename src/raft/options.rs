@@ -50,3 +50,14 @@ impl NodeOptions {
         self.join || super::network::has_others(self.members.keys(), self.id)
     }
 }
+
+/// How a node appears to its peers. This is apart from [`NodeOptions`], which other programs build
+/// field by field.
+#[derive(Default)]
+pub(crate) struct Presence {
+    /// The address of its API, which it tells its peers.
+    pub(crate) http: Option<String>,
+    /// Whether the configuration provides for peers. Even a single node listens for them then: see
+    /// `accidental_cluster`.
+    pub(crate) expects_peers: bool,
+}

@@ -39,7 +39,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::http::{self, ListenerAccess, NodePhase, TlsError};
-use crate::raft::{self, Node};
+use crate::raft::{self, Node, Presence};
 use crate::storage::{self, StateMachine, StorageError};
 use crate::system_resources;
 use crate::systemd_notify::Notify;
@@ -264,7 +264,7 @@ impl Lifecycle {
             );
         }
         let Some(node) = self
-            .start_consensus(locked.dir(), Arc::clone(&state_machine), signals)
+            .start_consensus(locked.dir(), Arc::clone(&state_machine), address, signals)
             .await?
         else {
             return Ok(None);
@@ -301,13 +301,19 @@ impl Lifecycle {
         &self,
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
+        listening: std::net::SocketAddr,
         signals: &mut Signals,
     ) -> Result<Option<Node>, NodeError> {
         let options = self.node_options();
+        let configured = self.settings().cluster.initial_members.get(&options.id);
+        let http = configured.map_or(listening.to_string(), |own| own.http.clone());
         let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
-        let expects_peers = self.configuration.loaded.provides_for_peers();
-        let starting = Node::start_with(dir, Arc::clone(&state_machine), options, expects_peers);
+        let presence = Presence {
+            http: Some(http),
+            expects_peers: self.configuration.loaded.provides_for_peers(),
+        };
+        let starting = Node::start_with(dir, Arc::clone(&state_machine), options, presence);
         let mut starting = std::pin::pin!(starting);
         let result = loop {
             tokio::select! {

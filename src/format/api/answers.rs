@@ -2,11 +2,17 @@
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::format::raft_metadata::LogId;
+
+pub(crate) use super::members::{Condition, Migrating};
+pub use super::members::{Member, Members};
+
+/// Part of the message of `not_yet` if the node that is to be added does not answer. Waiting seldom
+/// helps then, so `aspenctl` looks for these words.
+pub(crate) const NEWCOMER_UNREACHABLE: &str = "must run and wait to be added";
 
 /// An answer that is an error.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
@@ -210,59 +216,6 @@ pub(crate) struct Recovery {
     pub(crate) missing: String,
 }
 
-/// A member of the cluster. Only the leader knows `lag`, `last_heard_ms` and `reachable`: `/status`
-/// of other nodes has null there.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Member {
-    /// Its `node.id`.
-    pub id: u64,
-    /// Address for other nodes.
-    #[serde(alias = "peer")]
-    pub address: String,
-    /// Address for clients, if `cluster.initial_members` of this node's configuration has it.
-    #[schema(required)]
-    pub(crate) http: Option<String>,
-    /// Whether it votes; a learner does not.
-    #[serde(alias = "role", deserialize_with = "is_voter")]
-    pub voter: bool,
-    /// Replication lag: number of entries in the leader's Raft log that this member does not have
-    /// yet.
-    #[schema(required)]
-    pub lag: Option<u64>,
-    /// Milliseconds since the member last answered the leader; null if it never did.
-    #[serde(alias = "silent_ms")]
-    #[schema(required)]
-    pub last_heard_ms: Option<u64>,
-    /// Whether the member has answered the leader within the last election timeout.
-    #[schema(required)]
-    pub reachable: Option<bool>,
-    /// The version of the peer protocol that this node and the member speak. Only in `/status`, and
-    /// only while this node has a connection to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub protocol: Option<u32>,
-    /// Only in `/admin/members`, and only if the member answers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) condition: Option<Condition>,
-    /// Only in `/admin/members`, and only while the member migrates its data.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) migrating: Option<Migrating>,
-}
-
-/// The progress of a member's migration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Migrating {
-    pub(crate) percent: u8,
-    /// Estimated seconds until the end; null while there is no estimate.
-    #[schema(required)]
-    pub(crate) seconds_left: Option<u64>,
-}
-
-/// Reads the boolean `voter`, or the text `role` (`voter` or `learner`) that release 0.1.0 sends
-/// instead in `/admin/members`.
-fn is_voter<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-    Value::deserialize(from).map(|voter| voter == true || voter == "voter")
-}
-
 impl Status {
     /// A sort key for Raft logs: a more up-to-date log has a greater key. openraft allows several
     /// leaders in one term and orders them by node id, so that id comes before the index.
@@ -272,13 +225,6 @@ impl Status {
             self.last_log_leader,
             self.last_log_index,
         )
-    }
-}
-
-impl Member {
-    /// `voter` or `learner`, as in `membership` of the member's own `/status`.
-    pub(crate) fn membership(&self) -> &'static str {
-        if self.voter { "voter" } else { "learner" }
     }
 }
 
@@ -344,35 +290,6 @@ pub(crate) struct Migration {
     pub(crate) seconds: f64,
 }
 
-/// The members of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Members {
-    /// Id of the leader that supplied this list. Null if no leader supplied it; the list is then
-    /// this node's own.
-    #[schema(required)]
-    pub leader: Option<u64>,
-    /// In the order of their ids.
-    pub members: Vec<Member>,
-}
-
-/// What a member reports about itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Condition {
-    pub(crate) version: String,
-    /// The engine: `sqlite`, `redb` or `memory`.
-    pub(crate) backend: String,
-    /// Index of the last applied entry.
-    #[schema(required)]
-    pub(crate) last_applied: Option<u64>,
-    /// Free space on its disk; null if the file system does not report it.
-    #[schema(required)]
-    pub(crate) disk_free_bytes: Option<u64>,
-    /// Time of this member's latest verified and stored backup, in seconds since 1970; null if
-    /// there is none.
-    #[schema(required)]
-    pub(crate) last_backup: Option<u64>,
-}
-
 /// The leader and its term.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Leader {
@@ -396,6 +313,9 @@ pub(crate) struct Checks {
     /// Whether linearizable requests are served.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) raft: Option<Check>,
+    /// Only if the node is barred or was removed from its cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) membership: Option<Check>,
     /// Whether the cluster stays available while this node restarts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restart: Option<Check>,
@@ -483,19 +403,5 @@ impl From<LogId> for Position {
             node_id: id.node_id,
             index: id.index,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_member_in_the_format_of_release_0_1_0_is_parsed() {
-        let old = r#"{"id":3,"peer":"h:1","role":"voter","lag":1,"silent_ms":7}"#;
-        let member: Member = serde_json::from_str(old).unwrap();
-        assert_eq!((&*member.address, member.last_heard_ms), ("h:1", Some(7)));
-        assert_eq!(member.membership(), "voter");
     }
 }

@@ -5,4 +5,5 @@
 //! 0.1.0 is an `Option` or has a default.
 
 pub(crate) mod answers;
+mod members;
 pub(crate) mod requests;

@@ -1,7 +1,7 @@
 //! `/admin/members`: the members of the cluster.
 
 use axum::extract::{Path, Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::Response;
 
 use crate::format::api::{answers, requests};
@@ -12,10 +12,21 @@ use crate::http::{AppState, build_answer, input};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
-async fn members_answer(app: &AppState, node: Node, mut members: Members) -> Response {
+async fn members_answer(
+    app: &AppState,
+    node: Node,
+    mut members: Members,
+    request: &HeaderMap,
+) -> Response {
+    // That release reads the deprecated fields as aliases, and fails if it finds both names.
+    let client = request.get(header::USER_AGENT);
+    let is_confused = client.is_some_and(|client| client.as_bytes().starts_with(b"aspenctl/0.2."));
     let mut reports = node.reports(&members).await;
     for member in &mut members.members {
-        member.http = app.address(member.id).map(str::to_owned);
+        member.http = app.address(&node, member);
+        if !is_confused {
+            member.add_deprecated_fields();
+        }
         match reports.remove(&member.id) {
             Some(MemberReport::Runs(report)) => member.condition = Some(condition(report)),
             Some(MemberReport::Migrates(progress)) => member.migrating = Some(migrating(progress)),
@@ -45,10 +56,13 @@ fn migrating(progress: MigrationProgress) -> answers::Migrating {
 /// Lists the members and their state.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
     responses((status = 200, description = "The members", body = answers::Members), CommonErrors))]
-pub(crate) async fn list(State(app): State<AppState>) -> Result<Response, ApiError> {
+pub(crate) async fn list(
+    State(app): State<AppState>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let node = app.node()?;
     let members = node.members().await?;
-    Ok(members_answer(&app, node, members).await)
+    Ok(members_answer(&app, node, members, &headers).await)
 }
 
 /// Adds a node, makes a learner a voter, or changes an address. A repeated request
@@ -61,10 +75,11 @@ pub(crate) async fn set(
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
+    let headers = request.headers().clone();
     let member = input::member(&json_body(&app, request).await?.bytes)?;
     let is_voter = member.role == requests::Role::Voter;
     let members = node.set_member(member.id, member.peer, is_voter).await?;
-    Ok(members_answer(&app, node, members).await)
+    Ok(members_answer(&app, node, members, &headers).await)
 }
 
 /// Removes a member. If that member is the leader, it first transfers leadership.
@@ -75,6 +90,7 @@ pub(crate) async fn remove(
     State(app): State<AppState>,
     Path(id): Path<String>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     input::no_parameters(uri.query())?;
@@ -85,5 +101,5 @@ pub(crate) async fn remove(
         )
     })?;
     let members = node.remove_member(id).await?;
-    Ok(members_answer(&app, node, members).await)
+    Ok(members_answer(&app, node, members, &headers).await)
 }

@@ -6,7 +6,10 @@ use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::{KnownLeader, LeaderClient};
+use crate::format::api::answers::NEWCOMER_UNREACHABLE;
 use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
+use crate::raft::network::handshake::{HandshakeError, sanitize};
+use crate::raft::network::peer_identities::ProcessClass;
 use crate::raft::{CommandError, Leadership, leadership_transfer, members};
 use crate::telemetry::Chain;
 
@@ -63,8 +66,8 @@ impl LeaderClient {
             Command::Members => self.members(),
             Command::SetMember { id, peer, voter } => {
                 let _guard = self.begin_change()?;
-                self.check_incarnation(id, &peer).await?;
-                members::set_member(&self.context, id, &peer, voter).await?;
+                let is_there = self.check_node(id, &peer, voter).await?;
+                members::set_member(&self.context, id, &peer, voter, is_there).await?;
                 self.members()
             }
             Command::RemoveMember(id) => {
@@ -79,28 +82,64 @@ impl LeaderClient {
         }
     }
 
-    /// Refuses to add the node at `peer` if an earlier node had the same id and other data. Members
-    /// that knew the earlier node would never accept the new one, and would wait for it. If `id` is
-    /// that of a former member, also refuses while the node at `peer` cannot be asked. A leader
-    /// cannot do this check for its own new address: it hands leadership over, and the next leader
-    /// checks.
-    async fn check_incarnation(&self, id: u64, peer: &str) -> Result<(), Refusal> {
-        if members::changes_own_address(&self.context.raft, id, peer) {
+    /// Asks the node at `peer` whether it can be member `id`. Returns whether it answered: a learner
+    /// may be added, and an address changed, before the node runs there.
+    ///
+    /// Refuses a node if an earlier one had the same id and other data. Members that knew the
+    /// earlier node would never accept the new one, and would wait for it. So a former member must
+    /// answer. A leader has no record of itself: unless it finds itself at its new address, it hands
+    /// leadership over, and the next leader checks.
+    async fn check_node(&self, id: u64, peer: &str, voter: bool) -> Result<bool, Refusal> {
+        let (raft, local) = (&self.context.raft, self.context.peers.local());
+        let identify = self.context.peers.identify_at(id, peer);
+        if id == local.id() {
+            if !members::changes_own_address(raft, id, peer) {
+                return Ok(false);
+            }
+            if identify.await.is_ok_and(|it| it.process == local.process()) {
+                return Ok(true);
+            }
             leadership_transfer::transfer(&self.context, None).await?;
             return Err(Refusal::NotLeader);
         }
-        match self.context.peers.has_other_data(id, peer).await {
-            Ok(false) => Ok(()),
-            Ok(true) => Err(Refusal::Refused(format!(
-                "node {id} was met before, with other data than the node at {peer} has; start the \
-                 new node with an id that was never used"
-            ))),
-            Err(_) if members::is_member(&self.context.raft, id) => Ok(()),
-            Err(why) => Err(Refusal::NotYet(format!(
-                "node {id} was a member before, and whether the node at {peer} has its data is not \
-                 known yet: {}",
-                Chain(&why)
-            ))),
+        let refused = |why: String| Err(Refusal::Refused(why));
+        let error = match identify.await {
+            Ok(found) if local.classify(id, found.process, &[]) == ProcessClass::OtherData => {
+                return refused(format!(
+                    "node {id} was met before, with other data than the node at {peer} has; start \
+                     the new node with an id that was never used"
+                ));
+            }
+            Ok(found) => match found.introduction.barred {
+                Some(why) => {
+                    return refused(format!("the node at {peer} is barred: {}", sanitize(&why)));
+                }
+                None => return Ok(true),
+            },
+            Err(error) => error,
+        };
+        let why = Chain(&error);
+        let is_former = local.is_recorded(id) && !members::is_member(raft, id);
+        match error {
+            HandshakeError::OtherCluster(_) => refused(format!(
+                "the node at {peer} belongs to another cluster; a node that starts without \
+                 cluster.join = true forms its own. If its data is not needed, stop it, empty its \
+                 data directory, and start it with cluster.join = true"
+            )),
+            // Until the cluster has agreed on its id, every joining node refuses.
+            HandshakeError::Refused(_) if local.is_provisional() => {
+                Err(Refusal::NotYet(format!("the node at {peer} has {why}")))
+            }
+            HandshakeError::Refused(_) => refused(format!("the node at {peer} has {why}")),
+            _ if is_former || voter && !members::is_voter(raft, id) => {
+                Err(Refusal::NotYet(format!(
+                    "node {id} at {peer} cannot be reached: {why}. It {NEWCOMER_UNREACHABLE}, with \
+                 cluster.join = true and that address as its cluster.peer_listen. If it has \
+                 started without cluster.join, it has formed a cluster of its own: stop it, and \
+                 move its data away first"
+                )))
+            }
+            _ => Ok(false),
         }
     }
 

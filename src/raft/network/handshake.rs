@@ -14,6 +14,8 @@
 //!
 //! Each message is JSON, preceded by its length as a little-endian `u16`.
 
+pub(in crate::raft) mod introduction;
+
 use std::io;
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use self::introduction::{InVerdict, Introduced, Introduction};
 use super::LocalNode;
 use super::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
@@ -90,6 +93,7 @@ pub(in crate::raft) struct HandshakeResult {
     pub(in crate::raft) process: Process,
     /// The version of the peer protocol that both speak.
     pub(in crate::raft) protocol: u32,
+    pub(in crate::raft) introduction: Introduction,
 }
 
 /// Connects to `address`. This step has its own timeout, so that the error can name the slow step.
@@ -140,12 +144,19 @@ where
         admitted: local.leader_contact.is_admitted(),
         history: local.history.clone(),
     };
+    let hello = Introduced::by(local, hello);
     write(stream, &hello).await?;
-    let mut verdict = read(stream).await?;
-    if matches!(verdict, Verdict::Again) {
+    let mut answer = read_introduced(stream).await?;
+    if matches!(answer, (Verdict::Again, _)) {
         write(stream, &hello).await?;
-        verdict = read(stream).await?;
+        answer = read_introduced(stream).await?;
     }
+    let (
+        verdict,
+        InVerdict {
+            accepted: introduction,
+        },
+    ) = answer;
     let (protocol, process, cluster, agreed, history) = match verdict {
         Verdict::Accepted {
             protocol,
@@ -184,8 +195,13 @@ where
             .record_cluster(&cluster, agreed)
             .await
             .map_err(rejected)?;
+        introduction.record(local, to);
     }
-    Ok(HandshakeResult { process, protocol })
+    Ok(HandshakeResult {
+        process,
+        protocol,
+        introduction,
+    })
 }
 
 pub(in crate::raft) fn rejected(reason: impl Into<String>) -> HandshakeError {
@@ -205,6 +221,14 @@ pub(in crate::raft) fn sanitize(text: &str) -> String {
 pub(in crate::raft) async fn read<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, HandshakeError> {
+    let (message, ()) = read_introduced(stream).await?;
+    Ok(message)
+}
+
+/// Reads a message, and the introduction in it, if there is one.
+pub(in crate::raft) async fn read_introduced<T: DeserializeOwned, I: DeserializeOwned + Default>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<(T, I), HandshakeError> {
     let length = stream.read_u16_le().await?;
     if length > MAX_BYTES {
         let message = format!("a message of {length} bytes");
@@ -212,7 +236,9 @@ pub(in crate::raft) async fn read<T: DeserializeOwned>(
     }
     let mut bytes = vec![0; usize::from(length)];
     stream.read_exact(&mut bytes).await?;
-    Ok(serde_json::from_slice(&bytes)?)
+    // serde cannot read the 128-bit numbers of a flattened struct, so this takes two passes.
+    let introduction = serde_json::from_slice(&bytes).unwrap_or_default();
+    Ok((serde_json::from_slice(&bytes)?, introduction))
 }
 
 pub(in crate::raft) async fn write<T: Serialize>(

@@ -55,6 +55,7 @@ pub(in crate::raft) struct LocalNode {
     /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
     pub(in crate::raft) refusals: Refusals,
+    pub(in crate::raft) http: super::handshake::introduction::HttpAddresses,
     state: RwLock<LocalState>,
 }
 
@@ -95,6 +96,7 @@ impl LocalNode {
             leader_contact: LeaderContact::default(),
             changes: watch::Sender::default(),
             refusals: Refusals::default(),
+            http: Default::default(),
             state: RwLock::default(),
         }
     }

@@ -21,7 +21,6 @@ use tonic::{Status, Streaming};
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::peer_error::{PeerError, encode_for};
-use super::peer_identities::ProcessClass;
 use super::reachability::{Reachability, peer_name};
 use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
@@ -315,21 +314,15 @@ impl Peers {
         Ok(agreed.process)
     }
 
-    /// Whether the node at `address` has another incarnation than the one recorded for node `id`.
-    /// If such a node became a member, it would be refused by all nodes that know the earlier
-    /// incarnation. Returns `false` without connecting if none is recorded.
-    pub(in crate::raft) async fn has_other_data(
+    /// Asks which process of node `id` listens at `address`. Neither node records anything.
+    pub(in crate::raft) async fn identify_at(
         &self,
         id: u64,
         address: &str,
-    ) -> Result<bool, HandshakeError> {
-        if !self.local().is_recorded(id) {
-            return Ok(false);
-        }
+    ) -> Result<HandshakeResult, HandshakeError> {
         let asked = self.connect_and_handshake(id, address, Purpose::Identify);
         let asked = timeout(CONNECT_TIME, asked).await;
-        let (_, _, agreed) = asked.map_err(|_| timed_out())??;
-        Ok(self.local().classify(id, agreed.process, &[]) == ProcessClass::OtherData)
+        Ok(asked.map_err(|_| timed_out())??.2)
     }
 
     async fn connect_and_handshake(

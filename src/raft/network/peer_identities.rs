@@ -215,8 +215,9 @@ impl PeerIdentities {
 pub(in crate::raft) fn duplicate_message(id: u64) -> String {
     format!(
         "two processes run as node {id}, on copies of one data directory, and both are barred: \
-         stop both, move the copy away, and start the original again. If the cluster refuses it, \
-         replace the member"
+         stop both, and start only the one whose directory took part in the cluster last; if the \
+         node has moved, that is the one on its new machine. Move the other directory away. If the \
+         cluster refuses the node, replace the member"
     )
 }
 
@@ -224,8 +225,9 @@ pub(in crate::raft) fn duplicate_message(id: u64) -> String {
 pub(in crate::raft) fn older_copy_message(id: u64) -> String {
     format!(
         "node {id} runs on a copy of its data directory, and the original was started again after the \
-         copy was made: it may have forgotten votes and entries. Put the newer directory back, or \
-         remove the node (aspenctl members remove {id}) and add a new one. If too few nodes are left \
+         copy was made: it may have forgotten votes and entries. Put the newer directory back \
+         (if the node has moved, start it on its new machine instead), or remove the node \
+         (aspenctl members remove {id}) and add a new one. If too few nodes are left \
          for that, for example because all were restored from copies, run aspenctl new-cluster on \
          the node that aspenctl status names"
     )

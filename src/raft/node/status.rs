@@ -4,10 +4,17 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
 use super::Node;
-use crate::raft::{RaftStatus, leadership_transfer, members, raise_feature_level};
+use crate::raft::{Member, RaftStatus, leadership_transfer, members, raise_feature_level};
 use crate::telemetry::milliseconds;
 
 impl Node {
+    /// Where clients reach `member`, as that member has told this node.
+    pub(crate) fn http_address(&self, member: &Member) -> Option<String> {
+        let peers = &self.0.context.peers;
+        let peer = peers.address(member.id, &member.address);
+        peers.local().http.of(member.id, &peer)
+    }
+
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> RaftStatus {

@@ -11,8 +11,9 @@ use tokio::time::timeout;
 use crate::format::compatibility;
 use crate::format::peer::{Hello, Process, Purpose, Verdict};
 use crate::raft::accidental_cluster;
+use crate::raft::network::handshake::introduction::{Introduction, introduced};
 use crate::raft::network::handshake::{
-    HandshakeError, HandshakeResult, read, rejected, sanitize, write,
+    HandshakeError, HandshakeResult, read, read_introduced, rejected, sanitize, write,
 };
 use crate::raft::network::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
@@ -35,7 +36,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let local = peers.local();
-    let hello: Hello = read(stream).await?;
+    let (hello, introduction): (Hello, Introduction) = read_introduced(stream).await?;
     let verdict = match check_hello(&hello, local, certificates) {
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::bar_if_listed(local, &hello).await;
@@ -53,11 +54,21 @@ where
             }
         },
     };
-    write(stream, &verdict).await?;
+    if matches!(verdict, Verdict::Accepted { .. }) && hello.purpose == Purpose::Requests {
+        introduction.record(local, hello.from);
+    }
+    write(stream, &introduced(local, &verdict)).await?;
     match verdict {
         Verdict::Accepted { protocol, .. } if hello.purpose == Purpose::Requests => {
             let process = hello.process;
-            Ok(Some((hello.from, HandshakeResult { process, protocol })))
+            Ok(Some((
+                hello.from,
+                HandshakeResult {
+                    process,
+                    protocol,
+                    introduction,
+                },
+            )))
         }
         Verdict::Accepted { .. } | Verdict::Again | Verdict::Migrating(_) => Ok(None),
         Verdict::Refused(reason) | Verdict::OtherCluster(reason) | Verdict::Barred(reason) => {
@@ -222,7 +233,9 @@ fn check_hello(
             hello.to
         ));
     }
-    if from == own {
+    // A leader asks who listens at its own new address.
+    let asks_itself = hello.purpose == Purpose::Identify && hello.process == local.process();
+    if from == own && !asks_itself {
         return refused(format!(
             "the connection to node {own} comes from node {own} itself, or from another node with \
              that id; each node needs its own id"

@@ -144,7 +144,12 @@ async fn run_handshake(
     let answering = accept_handshake::answer(&mut stream, &service.peers, certificates.as_ref());
     let answered = timeout_at(deadline, answering).await;
     match answered.unwrap_or_else(|_| Err(timed_out())) {
-        Ok(Some((id, HandshakeResult { process, protocol }))) => {
+        Ok(Some((
+            id,
+            HandshakeResult {
+                process, protocol, ..
+            },
+        ))) => {
             local.refusals.forget(&network);
             tracing::debug!(
                 target: "aspen::raft::server::handshake_queue",

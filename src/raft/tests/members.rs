@@ -195,12 +195,12 @@ async fn an_unsafe_membership_change_is_refused_and_nothing_changes() {
     let own = node.members().await.unwrap().members[0].address.clone();
     assert!(refused(node.set_member(2, own.clone(), false).await).contains("address of node 1"));
     assert!(refused(node.set_member(1, own, false).await).contains("is a voter"));
-    // Nobody is there: it becomes a learner, and not a voter.
+    // Nobody is there: it can become a learner, and not a voter.
     let unused_address = cluster.addresses[&1].replace(".1:", ".99:");
     let waits = node.set_member(2, unused_address, true).await;
     assert!(matches!(waits, Err(CommandError::NotYet(_))), "{waits:?}");
     set(&node, "key", "value").await.unwrap();
-    for id in 3..=10 {
+    for id in 2..=10 {
         node.set_member(id, format!("127.0.0.1:{id}"), false)
             .await
             .unwrap();
