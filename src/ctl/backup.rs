@@ -19,12 +19,12 @@ use time::macros::format_description;
 use super::client::{Client, HttpRequest, ask_in_parallel};
 use super::discover_members::status_of;
 use super::error::CtlError;
-use super::output_file::{complete, create};
+use super::output_file::{claim, complete, create};
 use super::{output, progress, verify_backup};
 use crate::config::visible_path;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
-use crate::fs::{durable, names, shell_quote};
+use crate::fs::{attributes_and_quota, durable, names, shell_quote};
 use crate::statefile::reader::Source;
 
 /// The prefix of the names of backups in a directory.
@@ -34,8 +34,8 @@ const SUFFIX: &str = ".db";
 /// The timestamp between prefix and suffix, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
-/// After this time without a write, an unlocked temporary file counts as the leftover of a killed
-/// `aspenctl`. The age is needed because a new file is not locked at once.
+/// After this time without a write, a temporary file on a network file system counts as the
+/// leftover of a killed `aspenctl`. Elsewhere its lock tells.
 const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Options of `aspenctl backup`.
@@ -167,6 +167,8 @@ fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
         let path = dir.join(backup_name(at));
         let temporary = names::temporary(&path);
         match durable::create_new(&temporary) {
+            // Another backup has taken the file for a leftover, before it was locked.
+            Ok(file) if !claim(&file) => {}
             Ok(file) if !durable::exists(&path) => return Ok((path, file)),
             // Another backup was made within this second.
             Ok(_) => {
@@ -190,7 +192,8 @@ fn remove_leftovers(dir: &Path) {
         if final_name.is_some_and(is_backup)
             && let Ok(file) = durable::open_to_write(&path)
             && let Ok(written) = file.metadata().and_then(|metadata| metadata.modified())
-            && written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE)
+            && (!attributes_and_quota::is_on_network_fs(&file)
+                || written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE))
             && fs2::FileExt::try_lock_exclusive(&file).is_ok()
         {
             let _ = durable::remove_examined(&path, &file);
@@ -221,13 +224,17 @@ fn download(
 ) -> Result<(String, Option<String>), CtlError> {
     // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
     // applied all earlier writes. So a node that passes the test has up-to-date data.
-    let reads = ask_in_parallel(client.endpoints(), |endpoint| {
+    let (endpoints, mut failures) = client.answering()?;
+    let reads = ask_in_parallel(&endpoints, |endpoint| {
         client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
-    let mut nodes: Vec<_> = client.endpoints().iter().zip(reads).collect();
+    let mut nodes: Vec<_> = endpoints.iter().zip(reads).collect();
     nodes.sort_by_key(|(_, read)| read.is_err());
-    let mut failures = Vec::new();
     for (endpoint, read) in nodes {
+        if let Err(CtlError::NoAnswer(why)) = read {
+            failures.push(CtlError::NoAnswer(why));
+            continue;
+        }
         let mut answer = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
             Ok(answer) => answer,
             Err(error) => {
@@ -382,7 +389,6 @@ mod tests {
         let mut left = durable::list(dir.path()).unwrap();
         left.sort_unstable();
         let kept = [
-            "aspen-20261211-000000.db.aspen-tmp",
             "aspen-20261212-000000.db.aspen-tmp",
             "aspen-20261213-000000.db",
             "of-another.db.aspen-tmp",

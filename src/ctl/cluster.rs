@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::client::{Client, HttpRequest, ask_in_parallel};
-use super::discover_members::{ReachableNode, Survey, are_of_one_cluster};
+use super::discover_members::{ReachableNode, Survey};
 use super::error::CtlError;
 use super::output;
 use crate::format::api::answers::{Leader, Member, Members};
@@ -32,28 +32,29 @@ fn seconds(milliseconds: u64) -> String {
 /// address come from the list of members; so does the role of a member that does not answer.
 /// Returns `false` if there is a problem.
 pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
-    let survey = Survey::of(client)?;
+    let (survey, mut problems) = match Survey::of(client) {
+        // No list of members would be true of both clusters.
+        Err(error @ CtlError::Clusters(_)) => (Survey::default(), vec![error.to_string()]),
+        survey => (survey?, Vec::new()),
+    };
     let nodes = survey.nodes.values();
     let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
     let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
     let ready = survey.nodes.keys().zip(ready);
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
     let ready: BTreeSet<_> = ready.map(|(id, _)| *id).collect();
-    let mut problems = problems_of_cluster(client, &survey);
+    problems.extend(problems_of_cluster(client, &survey));
     let no_members = Members::default();
     let member_list = survey.members.as_ref().unwrap_or(&no_members);
     let ids = member_list.members.iter().map(|member| member.id);
     let ids: BTreeSet<u64> = ids.chain(survey.nodes.keys().copied()).collect();
     let (mut rows, mut unasked) = (Vec::new(), Vec::new());
-    let one_cluster = are_of_one_cluster(survey.nodes.values().map(|node| &node.status));
     for id in ids {
         let node = survey.nodes.get(&id);
         let node = node.map(|node| (node, ready.contains(&id)));
         let member = member_list.members.iter().find(|member| member.id == id);
         let node_problems = match node {
-            // If the nodes are of several clusters, a node that is not in the list may belong to
-            // another cluster. So do not report it as removed.
-            Some((node, ready)) => problems_of_node(node, ready, member.is_some() || !one_cluster),
+            Some((node, ready)) => problems_of_node(node, ready, member.is_some()),
             None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
                 .collect(),
@@ -98,21 +99,13 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
 
 /// What is wrong with the cluster as a whole.
 fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
-    let named = client.endpoints().iter();
-    let failures = named.filter_map(|endpoint| survey.failures.get(endpoint));
-    let mut problems: Vec<_> = failures.map(CtlError::node_message).collect();
-    let nodes = survey.nodes.values();
-    if !are_of_one_cluster(nodes.clone().map(|node| &node.status)) {
-        let nodes = nodes.clone().map(|node| {
-            let cluster = or_dash(node.status.cluster_id.as_ref());
-            format!("node {} of {cluster}", node.status.node_id)
-        });
-        let nodes: Vec<_> = nodes.collect();
-        problems.push(format!(
-            "the endpoints are nodes of different clusters ({}); name only the nodes of one cluster with --endpoint",
-            nodes.join(", ")
-        ));
+    let mut problems: Vec<_> = survey.failed_endpoints(client).collect();
+    for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
+        let (id, why) = (status.node_id, status.barred.as_ref());
+        let why = why.unwrap_or(&status.membership);
+        problems.push(format!("{endpoint} also runs as node {id}: {why}"));
     }
+    let nodes = survey.nodes.values();
     if survey
         .members
         .as_ref()
@@ -299,9 +292,28 @@ pub(super) fn add_member(
     let role = if learner { Role::Learner } else { Role::Voter };
     let peer = peer.to_owned();
     let body = json!(NewMember { id, peer, role });
+    // The other nodes cannot forward the request if it is the leader's address that is wrong.
+    match Survey::of(client) {
+        Ok(survey) => {
+            let leader = survey.members.and_then(|members| members.leader);
+            if let Some(leader) = leader.and_then(|id| survey.nodes.get(&id)) {
+                client.prefer(&leader.endpoint);
+            }
+        }
+        // A node that is starting may serve a moment later.
+        Err(CtlError::Refused { .. }) => {}
+        Err(error) => return Err(error),
+    }
     // Repeating the request continues where the last attempt stopped.
-    let members = client.ask(HttpRequest::post("/admin/members", Some(&body)))?;
-    show_members(&members, json)
+    let members: Members = client.ask(HttpRequest::post("/admin/members", Some(&body)))?;
+    show_members(&members, json)?;
+    let is_silent = |member: &Member| member.id == id && member.condition.is_none();
+    if !json && members.members.iter().any(is_silent) {
+        output::line(&format!(
+            "(node {id} has not answered yet; a new node must run with cluster.join = true)"
+        ))?;
+    }
+    Ok(true)
 }
 
 pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool, CtlError> {
@@ -340,17 +352,38 @@ pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
     Ok(leader.is_some())
 }
 
-/// Runs a maintenance operation on the first node that answers, and prints the result.
+/// Runs a maintenance operation on one endpoint after another, and prints the results. Fails at the
+/// end unless it was done on all.
 pub(super) fn maintain(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
-    let (endpoint, done): (_, BTreeMap<String, Value>) =
-        client.ask_any(HttpRequest::post(target, None))?;
-    if json {
-        output::json(&done)?;
-    } else {
+    let (endpoints, mut failures) = client.answering()?;
+    let mut nodes: Vec<(String, BTreeMap<String, Value>)> = Vec::new();
+    for endpoint in endpoints {
+        match client.ask_long(&endpoint, HttpRequest::post(target, None)) {
+            Ok(done) => nodes.push((endpoint, done)),
+            Err(error) => failures.push(error),
+        }
+    }
+    for (endpoint, done) in nodes.iter().filter(|_| !json) {
         output::line(&format!("{:<24}{endpoint}", "node"))?;
         for (name, value) in done.iter().filter(|(_, value)| !value.is_null()) {
             output::line(&format!("{:<24}{value}", name.replace('_', " ")))?;
         }
+    }
+    let Some((_, first)) = nodes.first() else {
+        return Err(CtlError::most_informative(failures));
+    };
+    if !failures.is_empty() {
+        let why: Vec<_> = failures.iter().map(CtlError::node_message).collect();
+        let (done, all, why) = (nodes.len(), client.endpoints().len(), why.join("; "));
+        return Err(CtlError::Partial {
+            message: format!("done on {done} of {all} nodes only: {why}"),
+            exit: CtlError::most_informative(failures).exit(),
+        });
+    }
+    if json {
+        let mut report = first.clone();
+        report.insert("nodes".to_owned(), json!(BTreeMap::from_iter(nodes)));
+        output::json(&report)?;
     }
     Ok(true)
 }

@@ -46,9 +46,8 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
     let mut previous_poll = None;
     loop {
         let mut last = 0;
-        for endpoint in endpoints {
-            let status = status_of(client, endpoint)?;
-            last = last.max(status.last_applied.unwrap_or(0));
+        for status in ask_in_parallel(endpoints, |endpoint| status_of(client, endpoint)) {
+            last = last.max(status?.last_applied.unwrap_or(0));
         }
         let at = last + lookahead_entries(previous_poll, last);
         previous_poll = Some((Instant::now(), last));
@@ -114,7 +113,12 @@ fn digests_at(
 
 /// Compares all members, and prints the result. Returns whether they hold the same data.
 pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
-    let endpoints = Survey::of(client)?.all_members()?;
+    let survey = Survey::of(client)?;
+    let endpoints = survey.all_members(client)?;
+    let strangers = survey.nodes.values();
+    let strangers = strangers.filter(|node| !endpoints.contains(&node.endpoint));
+    let strangers = strangers.chain(survey.doubles.iter().filter(|node| !node.is_member()));
+    let strangers: Vec<_> = strangers.map(|node| node.status.node_id).collect();
     let compared = compare(client, &endpoints)?;
     let same = compared.same();
     if json {
@@ -127,6 +131,7 @@ pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         output::json(&json!({
             "same": same, "index": compared.at, "checksums": by_node(|digest| &digest.checksum),
             "idempotency_checksums": by_node(|digest| &digest.idempotency_checksum),
+            "not_compared": strangers,
         }))?;
         return Ok(same);
     }
@@ -146,6 +151,10 @@ pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         output::table(["NODE", "WRITES", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     }
     output::line(&match same {
+        true if !strangers.is_empty() => format!(
+            "All members hold the same data at entry {at}. Not compared, since no member: {}.",
+            output::nodes(&strangers)
+        ),
         true => format!("All nodes hold the same data at entry {at}."),
         false => {
             format!(

@@ -1,20 +1,20 @@
 //! Who the members are and who leads, as the nodes report it.
 //!
 //! The data comes from `/status`, which needs only the ordinary token. `/status` also has the
-//! addresses of the other nodes, as far as the node's configuration names them. The survey trusts
+//! addresses of the other members, so one endpoint leads to all of them. The survey trusts
 //! the best informed node that answers: the leader, else one that knows a leader, else any member.
 //! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
 //! node that is not a member, because such a node's list of members is out of date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::client::{Client, HttpRequest, ask_in_parallel};
+use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
 use super::error::CtlError;
 use crate::format::api::answers::{Member, Members, Status};
 
 /// The state of a node.
 pub(super) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
-    client.ask_one(endpoint, HttpRequest::get("/status"))
+    client.ask_one(endpoint, STATUS)
 }
 
 /// A node that answers.
@@ -28,6 +28,9 @@ pub(super) struct ReachableNode {
 pub(super) struct Survey {
     /// The nodes that answer, by id.
     pub(super) nodes: BTreeMap<u64, ReachableNode>,
+    /// The nodes that answer with the id of one in `nodes`: the same node under another URL, or a
+    /// copy of it.
+    pub(super) doubles: Vec<ReachableNode>,
     /// The errors of the nodes that do not answer, by URL.
     pub(super) failures: BTreeMap<String, CtlError>,
     /// The members and their leader; `None` if no member answers.
@@ -39,7 +42,7 @@ impl ReachableNode {
         matches!(self.status.membership.as_str(), "voter" | "learner")
     }
 
-    /// The URL of another member's API, if this node's configuration has it.
+    /// The URL of another member's API, if this node knows it.
     fn url_of(&self, member: &Member) -> Option<String> {
         let (scheme, _) = self.endpoint.split_once("://")?;
         Some(format!("{scheme}://{}", member.http.as_ref()?))
@@ -52,7 +55,7 @@ impl ReachableNode {
         let status = &self.status;
         let leads = status.leader == Some(status.node_id);
         if !leads && status.leader.is_some() {
-            let asked = client.ask_one(&self.endpoint, HttpRequest::get("/admin/members"));
+            let asked = client.ask_briefly(&self.endpoint, HttpRequest::get("/admin/members"));
             if let Ok(members) = asked {
                 return members;
             }
@@ -64,23 +67,22 @@ impl ReachableNode {
     }
 }
 
-/// Whether all nodes that have a cluster id have the same one. A node that has just started, or
-/// waits to be added, has none yet.
-pub(super) fn are_of_one_cluster<'a>(nodes: impl IntoIterator<Item = &'a Status>) -> bool {
-    let ids = nodes
-        .into_iter()
-        .filter_map(|node| node.cluster_id.as_ref());
-    ids.collect::<BTreeSet<_>>().len() <= 1
-}
-
 impl Survey {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
-    /// node answers.
+    /// node answers, or if the endpoints are of different clusters.
     pub(super) fn of(client: &Client) -> Result<Self, CtlError> {
         let mut survey = Self::default();
-        survey.ask(client, client.endpoints());
-        let others = survey.unasked_urls(client);
-        survey.ask(client, &others);
+        let (mut urls, mut answers) = (client.endpoints().to_vec(), client.roll_call()?);
+        let mut asked = BTreeSet::new();
+        // A node that is behind, or of an older release, knows only some of the addresses.
+        while !urls.is_empty() {
+            for (url, answer) in urls.into_iter().zip(answers) {
+                asked.insert(url.clone());
+                survey.add(url, answer);
+            }
+            urls = Vec::from_iter(&survey.missing_urls(client) - &asked);
+            answers = ask_in_parallel(&urls, |url| client.ask_briefly(url, STATUS));
+        }
         if survey.nodes.is_empty() {
             let named = client.endpoints().iter();
             let failures = named.filter_map(|endpoint| survey.failures.remove(endpoint));
@@ -96,23 +98,32 @@ impl Survey {
         Ok(survey)
     }
 
-    fn ask(&mut self, client: &Client, endpoints: &[String]) {
-        let answers = ask_in_parallel(endpoints, |endpoint| status_of(client, endpoint));
-        for (endpoint, answer) in endpoints.iter().cloned().zip(answers) {
-            match answer {
-                Ok(status) => {
-                    let node = ReachableNode { endpoint, status };
-                    self.nodes.entry(node.status.node_id).or_insert(node);
-                }
-                Err(error) => {
-                    self.failures.insert(endpoint, error);
-                }
-            }
+    fn add(&mut self, endpoint: String, answer: Result<Status, CtlError>) {
+        let known = self.nodes.values();
+        let known = known
+            .filter_map(|node| node.status.cluster_id.as_ref())
+            .next();
+        let answer = answer.and_then(|status| match (known, &status.cluster_id) {
+            (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
+                endpoint: endpoint.clone(),
+                why: format!("is node {} of another cluster, {id}", status.node_id),
+            }),
+            _ => Ok(status),
+        });
+        let node = match answer {
+            Ok(status) => ReachableNode { endpoint, status },
+            Err(error) => return drop(self.failures.insert(endpoint, error)),
+        };
+        match self.nodes.get(&node.status.node_id) {
+            Some(first) if first.is_member() || !node.is_member() => self.doubles.push(node),
+            _ => self
+                .doubles
+                .extend(self.nodes.insert(node.status.node_id, node)),
         }
     }
 
-    /// The possible URLs of members that were not asked yet.
-    fn unasked_urls(&self, client: &Client) -> Vec<String> {
+    /// The possible URLs of the members that have not answered.
+    fn missing_urls(&self, client: &Client) -> BTreeSet<String> {
         let reported = self.nodes.values().flat_map(|node| {
             let members = node.status.members.iter();
             let missing = members.filter(|member| !self.nodes.contains_key(&member.id));
@@ -120,9 +131,7 @@ impl Survey {
         });
         // The configuration on this machine counts only if no node answers.
         let configured = client.others().iter().filter(|_| self.nodes.is_empty());
-        let all: BTreeSet<_> = reported.chain(configured.cloned()).collect();
-        let asked = client.endpoints();
-        all.into_iter().filter(|url| !asked.contains(url)).collect()
+        reported.chain(configured.cloned()).collect()
     }
 
     /// The members and their leader. Fails if no member answers.
@@ -134,18 +143,39 @@ impl Survey {
         })
     }
 
-    /// The endpoint of each member. Fails unless all members answer.
-    pub(super) fn all_members(&self) -> Result<Vec<String>, CtlError> {
-        let members = self.require_members()?.members.iter();
-        let endpoints = members.map(|member| match self.nodes.get(&member.id) {
-            Some(node) => Ok(node.endpoint.clone()),
-            None => Err(CtlError::Precondition(format!(
-                "all members have to answer, and node {} does not: {}",
-                member.id,
-                self.why_no_answer(member.id)
+    /// The endpoint of each member. Fails unless all members take part and answer, and all
+    /// endpoints answer.
+    pub(super) fn all_members(&self, client: &Client) -> Result<Vec<String>, CtlError> {
+        let mut endpoints = Vec::new();
+        for member in &self.require_members()?.members {
+            let id = &member.id;
+            let Some(node) = self.nodes.get(id) else {
+                let mut why = self.why_no_answer(*id);
+                if let (Some(false), Some(ms)) = (member.reachable, member.last_heard_ms) {
+                    why += &format!("; node {id} was last heard of {} s ago", ms / 1000);
+                }
+                let why = format!("all members have to answer, and node {id} does not: {why}");
+                return Err(CtlError::Precondition(why));
+            };
+            if let Some(why) = &node.status.barred {
+                let why = format!("all members have to take part, and node {id} is barred: {why}");
+                return Err(CtlError::Precondition(why));
+            }
+            endpoints.push(node.endpoint.clone());
+        }
+        match self.failed_endpoints(client).next() {
+            None => Ok(endpoints),
+            Some(why) => Err(CtlError::Precondition(format!(
+                "all endpoints have to answer, and one does not: {why}"
             ))),
-        });
-        endpoints.collect()
+        }
+    }
+
+    /// Why each endpoint that did not answer failed.
+    pub(super) fn failed_endpoints(&self, client: &Client) -> impl Iterator<Item = String> {
+        let named = client.endpoints().iter();
+        let failures = named.filter_map(|endpoint| self.failures.get(endpoint));
+        failures.map(CtlError::node_message)
     }
 
     pub(super) fn why_no_answer(&self, id: u64) -> String {

@@ -30,6 +30,12 @@ pub(super) enum CtlError {
     /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
     Precondition(String),
+    /// The endpoints lead to more than one cluster.
+    #[error(
+        "the endpoints are nodes of different clusters ({0}); name only the nodes of one cluster \
+         with --endpoint"
+    )]
+    Clusters(String),
     /// The endpoint answers, but the protocol or TLS fails.
     #[error("{endpoint} {why}")]
     Protocol {
@@ -76,6 +82,14 @@ pub(super) enum CtlError {
         imported: usize,
         /// The reason.
         source: Box<CtlError>,
+    },
+    /// The command was carried out on some of its nodes only.
+    #[error("{message}")]
+    Partial {
+        /// Where it failed, and why.
+        message: String,
+        /// The exit code of the gravest failure.
+        exit: u8,
     },
     /// The command failed, and a retry may succeed.
     #[error("{0}")]
@@ -177,7 +191,10 @@ impl CtlError {
     /// The exit code of the process for this error.
     pub(super) fn exit(&self) -> u8 {
         match self {
-            Self::NoAnswer(_) | Self::Precondition(_) | Self::Protocol { .. } => {
+            Self::NoAnswer(_)
+            | Self::Precondition(_)
+            | Self::Clusters(_)
+            | Self::Protocol { .. } => {
                 return UNAVAILABLE;
             }
             Self::Certificate(error) => error.exit(),
@@ -192,6 +209,7 @@ impl CtlError {
             Self::InvalidAnswer { .. } | Self::Data(_) => Exit::Data,
             Self::Transient(_) => Exit::TemporaryFailure,
             Self::Import { source, .. } => return source.exit(),
+            Self::Partial { exit, .. } => return *exit,
             Self::Exists { .. } => Exit::TargetExists,
             Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound => Exit::NoInput,
             Self::File { source, .. } | Self::Output(source) => Exit::of_io(source),

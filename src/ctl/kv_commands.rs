@@ -223,6 +223,8 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
             (Box::new(file), (length > 0).then_some(length))
         }
     };
+    // Even an empty file is not imported into two clusters.
+    client.answering()?;
     let bar = progress::bytes(length);
     let reader = bar.wrap_read(reader);
     let (mut batch, mut imported, mut skipped) = (ImportBatch::default(), 0, 0_u64);

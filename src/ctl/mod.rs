@@ -1,8 +1,10 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
 //! - `client`: one request to whichever node answers, repeated where that is safe.
+//! - `endpoints`: which nodes are asked.
+//! - `request`: one request to one node, and its timeouts.
 //! - `tls`: which certificates the client trusts.
-//! - `idle_timeout`: how long the client waits in the middle of an answer.
+//! - `liveness`: whether a silent node is busy or hangs.
 //! - `discover_members`: who the members are, as the nodes report it.
 //! - `kv_commands`, `cluster`, `compare_members`, `backup`, `rolling_restart`: commands for a
 //!   running cluster.
@@ -19,12 +21,14 @@ mod client;
 mod cluster;
 mod compare_members;
 mod discover_members;
+mod endpoints;
 mod error;
-mod idle_timeout;
 mod kv_commands;
+mod liveness;
 mod output;
 mod output_file;
 mod progress;
+mod request;
 mod restore;
 mod rolling_restart;
 mod tls;
@@ -60,7 +64,7 @@ pub struct CtlArguments {
 }
 
 /// How nodes are reached.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Connection")]
 struct ConnectionOptions {
     /// Where a node's API is, such as http://10.0.0.1:8080; may be repeated
@@ -72,6 +76,10 @@ struct ConnectionOptions {
     /// PEM file of the authorities to trust for https, in place of this machine's
     #[arg(long, value_name = "FILE", global = true, value_parser = visible_path())]
     cacert: Option<PathBuf>,
+    /// Give up on a request, with its repeats, after so many seconds [default: 30, and an hour
+    /// while a node reads all its data]
+    #[arg(long, value_name = "SECONDS", global = true, value_parser = clap::value_parser!(u64).range(1..))]
+    timeout: Option<u64>,
 }
 
 impl ConnectionOptions {
@@ -156,16 +164,16 @@ enum CtlCommand {
         /// The id of the new leader
         id: Option<u64>,
     },
-    /// Move the write-ahead log into the database and truncate it, on the first node that answers
+    /// Move the write-ahead log into the database and truncate it, on every endpoint
     Checkpoint,
-    /// Make a Raft snapshot now, on the first node that answers
+    /// Make a Raft snapshot now, on every endpoint
     Snapshot,
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
     Digest,
     /// Make a backup of the running cluster; the file appears only once it is verified
     Backup(backup::BackupOptions),
-    /// Restart all nodes one after another while the cluster serves
-    RollingRestart(rolling_restart::RollingOptions),
+    /// Restart all members one after another while the cluster serves
+    RollingRestart(rolling_restart::RestartOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
     ///
     /// First, aspenctl makes a dry run on every node, and checks that all nodes hold the same data.
@@ -265,7 +273,12 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
 /// Runs the command. `Ok(false)` means exit code 1.
 fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     let json = arguments.json;
-    let client = || Client::new(&arguments.connection);
+    let mut connection = arguments.connection.clone();
+    if let CtlCommand::RollingRestart(_) | CtlCommand::RollingMigrate(_) = arguments.command {
+        // Their own `--timeout` is for a step, and must not cut a dry run or a digest short.
+        connection.timeout = None;
+    }
+    let client = || Client::new(&connection);
     if let CtlCommand::Verify { .. } | CtlCommand::Restore(_) | CtlCommand::NewCluster(_) =
         arguments.command
         && arguments.connection.is_given()

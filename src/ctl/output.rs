@@ -50,6 +50,12 @@ pub(super) fn stderr_line(text: &str) {
     let _ = writeln!(io::stderr(), "{}", visible_lines(text));
 }
 
+/// Names nodes for people: `node 1, node 2`.
+pub(super) fn nodes(ids: &[u64]) -> String {
+    let names: Vec<_> = ids.iter().map(|id| format!("node {id}")).collect();
+    names.join(", ")
+}
+
 /// Writes one JSON object on a line.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
     let mut out = io::stdout().lock();

@@ -186,8 +186,8 @@ fn print_next_steps(
         .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
     let change_address_first = match is_local {
         true => format!(
-            "Other machines cannot reach its address {peer}.\n     \
-             Change it first: aspenctl members add {id} HOST:PORT.\n     "
+            "Other machines cannot reach its address {peer}, so give it\n     \
+             one that they can: aspenctl members add {id} HOST:PORT\n     "
         ),
         false => String::new(),
     };
@@ -195,7 +195,8 @@ fn print_next_steps(
         "Node {id} is the only member of the new cluster {}.\n\n\
          Next steps:\n  \
          1. Start it with node.id = {id}{settings} on {}\n  \
-         2. {change_address_first}Empty the data directories of the other nodes, start them\n     \
+         2. A single node needs nothing more. Only if other nodes are to join:\n     \
+            {change_address_first}Empty the data directories of the other nodes, start them\n     \
             with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,

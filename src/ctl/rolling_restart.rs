@@ -20,7 +20,7 @@ use serde_json::json;
 use super::client::{Client, HttpRequest};
 use super::cluster::is_ready;
 use super::compare_members::compare;
-use super::discover_members::{are_of_one_cluster, status_of};
+use super::discover_members::{Survey, status_of};
 use super::error::CtlError;
 use super::output;
 use crate::format::api::answers::{Failure, Members, MigrationCheck, Ready, Status};
@@ -44,10 +44,20 @@ pub(super) struct RollingOptions {
     timeout: u64,
 }
 
+/// Options of `aspenctl rolling-restart`.
+#[derive(Args, Debug)]
+pub(super) struct RestartOptions {
+    #[command(flatten)]
+    rolling: RollingOptions,
+    /// Restart only the nodes at the endpoints, not all members
+    #[arg(long)]
+    only_endpoints: bool,
+}
+
 struct Rolling<'a> {
     client: &'a Client,
     options: &'a RollingOptions,
-    /// The nodes that the user named, or else those in the local configuration.
+    /// The nodes to restart.
     endpoints: Vec<String>,
     /// Whether this is a rolling migration, in which each node must come back with SQLite.
     migrates: bool,
@@ -57,23 +67,28 @@ struct Rolling<'a> {
 
 pub(super) fn restart(
     client: &Client,
-    options: &RollingOptions,
+    options: &RestartOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let rolling = Rolling::new(client, options, false, json);
+    let mut rolling = Rolling::new(client, &options.rolling, false, json);
+    if options.only_endpoints {
+        client.roll_call()?;
+    } else {
+        rolling.add_all_members()?;
+    }
     let nodes = rolling.check_all_nodes()?;
     // Listing the members needs the admin token. So a missing token is noticed now, and not only at
     // the hand-over of leadership, after the followers have restarted.
-    for id in rolling.members_without_endpoint(&nodes)? {
-        rolling.print(&format!(
-            "Node {id} is a member, but is not restarted: no endpoint leads to it"
-        ));
-    }
+    let left_out = rolling.members_without_endpoint(&nodes)?;
     let done = rolling.restart_one_by_one(rolling.endpoints.clone())?;
-    match options.dry_run {
-        true => rolling.finish(&done, "All nodes can be restarted; nothing was done"),
-        false => rolling.finish(&done, "All nodes are restarted"),
-    }
+    let (some, others) = (output::nodes(&done), output::nodes(&left_out));
+    let result = match (options.rolling.dry_run, left_out.is_empty()) {
+        (true, true) => "All nodes can be restarted; nothing was done".to_owned(),
+        (true, false) => format!("Can be restarted: {some}. Left out: {others}; nothing was done"),
+        (false, true) => "All nodes are restarted".to_owned(),
+        (false, false) => format!("Restarted: {some}. Not restarted: {others}"),
+    };
+    rolling.finish(&done, &result)
 }
 
 pub(super) fn migrate(
@@ -81,7 +96,8 @@ pub(super) fn migrate(
     options: &RollingOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let rolling = Rolling::new(client, options, true, json);
+    let mut rolling = Rolling::new(client, options, true, json);
+    rolling.add_all_members()?;
     let nodes = rolling.check_all_nodes()?;
     rolling.require_all_members(&nodes)?;
     let remaining = rolling.dry_run_all()?;
@@ -102,10 +118,20 @@ impl<'a> Rolling<'a> {
         Self {
             client,
             options,
-            endpoints: [client.endpoints(), client.others()].concat(),
+            endpoints: client.endpoints().to_vec(),
             migrates,
             json,
         }
+    }
+
+    /// Adds the members that the user has not named. Fails unless all of them answer.
+    fn add_all_members(&mut self) -> Result<(), CtlError> {
+        let survey = Survey::of(self.client);
+        let survey = survey.map_err(|error| CtlError::Precondition(error.node_message()))?;
+        let mut members = survey.all_members(self.client)?;
+        members.retain(|endpoint| !self.endpoints.contains(endpoint));
+        self.endpoints.extend(members);
+        Ok(())
     }
 
     /// Prints progress. Ignores errors: the restarts must continue even if the reader has gone.
@@ -126,17 +152,12 @@ impl<'a> Rolling<'a> {
         Ok(true)
     }
 
-    /// Gets the status of every node, and checks that all belong to one cluster and may restart.
+    /// Gets the status of every node, and checks that all may restart.
     fn check_all_nodes(&self) -> Result<Vec<Status>, CtlError> {
         let mut statuses: Vec<Status> = Vec::new();
         for endpoint in &self.endpoints {
             let status = status_of(self.client, endpoint);
             let status = status.map_err(|error| CtlError::Precondition(error.node_message()))?;
-            if !are_of_one_cluster(statuses.iter().chain([&status])) {
-                return Err(CtlError::Precondition(format!(
-                    "{endpoint} belongs to another cluster"
-                )));
-            }
             let id = status.node_id;
             // Every node must be healthy: while another node restarts, the majority may need this
             // one. With a single endpoint, no other node restarts.
@@ -374,7 +395,7 @@ impl<'a> Rolling<'a> {
     /// Checks that the cluster can work without the node. The error says why it cannot.
     fn may_restart(&self, endpoint: &str) -> Result<(), String> {
         let request = HttpRequest::get("/readyz?verbose&restart");
-        let answer = self.client.send(endpoint, request, None);
+        let answer = self.client.send(endpoint, request);
         let mut answer = answer.map_err(|error| error.to_string())?;
         if answer.status().is_success() {
             return Ok(());
@@ -396,7 +417,7 @@ impl<'a> Rolling<'a> {
         }
         match is_ready(self.client, endpoint) {
             true => Ok(()),
-            false => Err("it is not ready".to_owned()),
+            false => Err(status.barred.unwrap_or("it is not ready".to_owned())),
         }
     }
 }
@@ -429,6 +450,7 @@ mod tests {
             endpoints: vec!["http://127.0.0.1:1".to_owned()],
             token_file: None,
             cacert: None,
+            timeout: None,
         };
         let client = Client::new(&connection).unwrap();
         let options = RollingOptions {

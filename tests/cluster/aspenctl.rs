@@ -3,10 +3,13 @@
 mod backups;
 mod closed_output;
 mod elections;
+mod hung_nodes;
 mod invalid_input;
+mod member_changes;
 mod members;
 mod retry;
 mod tls;
+mod whole_cluster;
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};

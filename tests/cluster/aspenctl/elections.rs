@@ -12,7 +12,7 @@ use super::{offline, printed, text};
 
 /// Starts a server. `answer` gets the target of each request, and returns the whole answer.
 /// Returns the option that names the server to `aspenctl`.
-fn fake_node(mut answer: impl FnMut(&str) -> String + Send + 'static) -> String {
+pub(super) fn fake_node(mut answer: impl FnMut(&str) -> String + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -27,7 +27,7 @@ fn fake_node(mut answer: impl FnMut(&str) -> String + Send + 'static) -> String 
 
 /// Returns the target of a request. Reads all of the request, because unread bytes would reset the
 /// connection when it is closed.
-fn read_request(client: &TcpStream) -> String {
+pub(super) fn read_request(client: &TcpStream) -> String {
     let mut reader = BufReader::new(client);
     let lines = (&mut reader).lines().map(Result::unwrap);
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -39,7 +39,7 @@ fn read_request(client: &TcpStream) -> String {
     head[0].split(' ').nth(1).unwrap().to_owned()
 }
 
-fn http_answer(status: &str, body: &Value) -> String {
+pub(super) fn http_answer(status: &str, body: &Value) -> String {
     let body = body.to_string();
     let length = body.len();
     format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")

@@ -1,0 +1,108 @@
+//! Which nodes are asked, and with which token: from the command line, the environment, or the
+//! configuration of the node on this machine.
+
+use std::path::Path;
+
+use super::ConnectionOptions;
+use super::error::CtlError;
+use super::tls::LocalCertificate;
+use crate::config::{self, Invisible};
+
+/// The nodes to ask, and what is needed for that.
+#[derive(Default)]
+pub(super) struct Endpoints {
+    /// Never empty.
+    pub(super) urls: Vec<String>,
+    /// The other initial members in the local configuration; empty if the user named endpoints.
+    /// Their API may be closed to this machine.
+    pub(super) others: Vec<String>,
+    pub(super) token: Option<String>,
+    /// The certificate of the local node, if its API uses TLS and the user named no endpoint.
+    pub(super) tls_pin: Option<LocalCertificate>,
+}
+
+impl Endpoints {
+    pub(super) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
+        let mut found = Self {
+            urls: connection.endpoints.clone(),
+            ..Self::default()
+        };
+        if found.urls.is_empty() {
+            let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
+            let named = named.to_string_lossy();
+            let named = named.split([',', ' ']).filter(|url| !url.is_empty());
+            found.urls.extend(named.map(str::to_owned));
+        }
+        let token = connection.token_file.as_deref().map(read_token);
+        let token = token.transpose()?;
+        if found.urls.is_empty() {
+            found = local_node()?;
+        }
+        found.token = token.or(found.token);
+        for endpoint in &mut found.urls {
+            if let Some(invisible) = Invisible::find(endpoint) {
+                let why = format!("the address {endpoint:?} {invisible}; remove that");
+                return Err(CtlError::Usage(why));
+            }
+            *endpoint = endpoint.trim_end_matches('/').to_owned();
+            if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
+                let why =
+                    format!("{endpoint} is not the URL of a node, such as http://10.0.0.1:8080");
+                return Err(CtlError::Usage(why));
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
+fn read_token(path: &Path) -> Result<String, CtlError> {
+    let text = std::fs::read_to_string(path).map_err(CtlError::file("read the token in", path))?;
+    // Trailing white space is ignored, as it is when the node reads a systemd credential.
+    let token = text.trim_ascii_end();
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let invisible =
+            Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
+        let why = format!(
+            "{} holds no token: expected one line of visible ASCII characters{}",
+            path.display(),
+            invisible.unwrap_or_default()
+        );
+        return Err(CtlError::Usage(why));
+    }
+    Ok(token.to_owned())
+}
+
+/// The node that the configuration on this machine describes.
+fn local_node() -> Result<Endpoints, CtlError> {
+    let file = Path::new(config::DEFAULT_FILE);
+    let settings = config::of_local_node(std::env::vars_os(), file)?;
+    let http = settings.http;
+    let mut address = http.listen;
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            std::net::SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
+            std::net::SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    let tls_pin = http.tls().map(|(certificate, _)| LocalCertificate {
+        address: address.to_string(),
+        certificate: certificate.to_owned(),
+    });
+    let scheme = match tls_pin {
+        Some(_) => "https",
+        None => "http",
+    };
+    let token = http.admin_token.or(http.token);
+    let token = token.map(|token| token.reveal().to_owned());
+    let members = settings.cluster.initial_members.into_iter();
+    let others = members.filter(|(id, _)| *id != settings.node.id);
+    Ok(Endpoints {
+        urls: vec![format!("{scheme}://{address}")],
+        tls_pin,
+        others: others
+            .map(|(_, member)| format!("{scheme}://{}", member.http))
+            .collect(),
+        token,
+    })
+}

@@ -1,0 +1,196 @@
+//! Members that are added, moved, barred and removed, in a cluster that grew from one node.
+
+use std::net::SocketAddr;
+use std::process::Output;
+
+use common::client::{ask, put, until, value};
+use common::fixture::{Scratch, scratch};
+use common::node::{Launch, Node, bare_node, own_network, request};
+
+use super::retry::until_printed;
+use super::{offline, printed, text};
+
+/// Machines on which nodes run without `cluster.initial_members`.
+struct Machines {
+    dir: Scratch,
+    net: (u8, u8),
+}
+
+impl Machines {
+    fn new() -> Self {
+        let (dir, net) = (scratch(), own_network());
+        Self { dir, net }
+    }
+
+    fn peer(&self, machine: u64) -> String {
+        format!("127.{}.{}.{machine}:7000", self.net.0, self.net.1)
+    }
+
+    fn api(&self, machine: u64) -> SocketAddr {
+        let api = self.peer(machine).replace(":7000", ":8080");
+        api.parse().unwrap()
+    }
+
+    fn launch(&self, id: u64, machine: u64) -> Launch {
+        bare_node()
+            .env("ASPEN_NODE_ID", id.to_string())
+            .env("ASPEN_DATA_DIR", self.dir.join(id.to_string()))
+            .env("ASPEN_HTTP_ADDR", self.api(machine).to_string())
+            .env("ASPEN_CLUSTER__PEER_LISTEN", self.peer(machine))
+            .env("ASPEN_CLUSTER__JOIN", (id > 1).to_string())
+    }
+
+    fn start(&self, id: u64, machine: u64) -> Node {
+        ready(self.launch(id, machine))
+    }
+
+    fn ctl(&self, machine: u64, arguments: &[&str]) -> Output {
+        let endpoint = format!("--endpoint=http://{}", self.api(machine));
+        offline(&[&[&*endpoint], arguments].concat())
+    }
+
+    fn add(&self, id: u64, machine: u64) -> Output {
+        self.ctl(1, &["members", "add", &id.to_string(), &self.peer(machine)])
+    }
+
+    fn three(&self) -> [Node; 3] {
+        let nodes = [1, 2, 3].map(|id| self.start(id, id));
+        for id in [2, 3] {
+            printed(&self.add(id, id), 0);
+        }
+        nodes
+    }
+
+    #[track_caller]
+    fn assert_unhealthy(&self, machine: u64, why: &str) {
+        let health = || ask(self.api(machine), "GET", "/health", None);
+        let health = until(health, |answer| answer.status == 503).json();
+        assert_eq!(health["status"], "unhealthy");
+        let message = health["checks"]["membership"]["message"].as_str().unwrap();
+        assert!(message.contains(why), "{message}");
+    }
+}
+
+fn ready(launch: Launch) -> Node {
+    let mut node = launch.start();
+    node.ready();
+    node
+}
+
+#[test]
+fn every_member_knows_the_api_of_the_others_even_on_all_addresses() {
+    let machines = Machines::new();
+    let _nodes = machines.three();
+    let everywhere = machines.launch(4, 4).env("ASPEN_HTTP_ADDR", "0.0.0.0:0");
+    let mut fourth = everywhere.env("ASPEN_HTTP__INSECURE", "true").start();
+    let api = SocketAddr::new(machines.api(4).ip(), fourth.ready().port());
+    printed(&machines.add(4, 4), 0);
+    for machine in 1..=3 {
+        let compared = until_printed(|| machines.ctl(machine, &["digest"]), 0, "");
+        assert!(compared.contains(&format!("http://{api} ")), "{compared}");
+        assert_eq!(compared.matches("http://").count(), 4, "{compared}");
+    }
+}
+
+#[test]
+fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing() {
+    let machines = Machines::new();
+    let _first = machines.start(1, 1);
+    let _alone = ready(machines.launch(2, 2).env("ASPEN_CLUSTER__JOIN", "false"));
+    let refused = machines.add(2, 2);
+    assert_eq!(printed(&refused, 75), "");
+    assert!(text(&refused).contains("cluster.join"), "{refused:?}");
+    // This one waits to join, under another id.
+    let _other = machines.start(3, 3);
+    let refused = machines.add(4, 3);
+    assert_eq!(printed(&refused, 65), "");
+    assert!(text(&refused).contains("reached node 3"), "{refused:?}");
+    let members = ask(machines.api(1), "GET", "/admin/members", None).json();
+    assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
+    let learner = ["members", "add", "2", &machines.peer(2), "--learner"];
+    let report = printed(&machines.ctl(1, &learner), 0);
+    let last = report.lines().last().unwrap();
+    assert!(last.contains("node 2 has not answered"), "{report}");
+}
+
+#[test]
+fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
+    let machines = Machines::new();
+    let [_first, _second, third] = machines.three();
+    // The copy is older than the next start.
+    third.stop().with(0);
+    let (data, copy) = (machines.dir.join("3"), machines.dir.join("copy"));
+    let mut cp = std::process::Command::new("cp");
+    assert!(
+        cp.arg("-a")
+            .args([&data, &copy])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let third = machines.start(3, 3);
+    put(machines.api(3), "key", "value");
+    third.stop().with(0);
+    let _older = ready(machines.launch(3, 3).env("ASPEN_DATA_DIR", &copy));
+    let why = "runs on a copy of its data directory";
+    machines.assert_unhealthy(3, why);
+    for (output, code) in [(machines.ctl(1, &["digest"]), 69), (machines.add(3, 3), 65)] {
+        assert_eq!(printed(&output, code), "");
+        assert!(text(&output).contains(why), "{output:?}");
+    }
+}
+
+#[test]
+fn a_removed_node_is_unhealthy_even_if_it_was_a_learner_that_was_down() {
+    let machines = Machines::new();
+    let _nodes = machines.three();
+    let learner = machines.start(4, 4);
+    let add = ["members", "add", "4", &machines.peer(4), "--learner"];
+    printed(&machines.ctl(1, &add), 0);
+    put(machines.api(1), "key", "value");
+    common::client::wait_until_ready(machines.api(4));
+    learner.stop().with(0);
+    for id in ["3", "4"] {
+        printed(&machines.ctl(1, &["members", "remove", id]), 0);
+    }
+    let _learner = machines.start(4, 4);
+    for machine in [3, 4] {
+        machines.assert_unhealthy(machine, "removed");
+    }
+}
+
+/// Only a node that has moved can be elected, and the other nodes cannot forward commands to it.
+#[test]
+fn two_members_that_have_swapped_their_addresses_are_corrected_in_any_order() {
+    let machines = Machines::new();
+    let [_first, second, third] = machines.three();
+    put(machines.api(1), "key", "kept");
+    until_printed(|| machines.ctl(1, &["digest"]), 0, "");
+    second.stop().with(0);
+    third.stop().with(0);
+    let _swapped = [machines.start(2, 3), machines.start(3, 2)];
+    printed(&machines.add(2, 3), 0);
+    printed(&machines.add(3, 2), 0);
+    until_printed(|| machines.ctl(1, &["status"]), 0, "");
+    assert_eq!(value(machines.api(2), "key").unwrap(), "kept");
+}
+
+#[test]
+fn the_members_have_the_fields_of_the_first_release_unless_the_client_would_fail_on_them() {
+    let machines = Machines::new();
+    let _node = machines.start(1, 1);
+    let api = machines.api(1);
+    let members = ask(api, "GET", "/admin/members", None).json();
+    let member = &members["members"][0];
+    assert_eq!(member["peer"], machines.peer(1));
+    assert_eq!(member["role"], "voter");
+    assert_eq!(member["silent_ms"], 0);
+    let description = ask(api, "GET", "/openapi.json", None).json();
+    for field in ["peer", "role", "silent_ms"] {
+        let described = &description["components"]["schemas"]["Member"]["properties"][field];
+        assert_eq!(described["deprecated"], true, "{described}");
+    }
+    let old = [("Host", "localhost"), ("User-Agent", "aspenctl/0.2.0")];
+    let members = request(api, "GET", "/admin/members", &old).json();
+    assert!(members["members"][0].get("peer").is_none(), "{members}");
+}
