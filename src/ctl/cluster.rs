@@ -1,6 +1,6 @@
-//! Commands for the cluster's status, members and leader, and for the maintenance of a node.
+//! Commands for the cluster's status, members and leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -350,40 +350,4 @@ pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
         (_, None) => output::line("no node leads")?,
     }
     Ok(leader.is_some())
-}
-
-/// Runs a maintenance operation on one endpoint after another, and prints the results. Fails at the
-/// end unless it was done on all.
-pub(super) fn maintain(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
-    let (endpoints, mut failures) = client.answering()?;
-    let mut nodes: Vec<(String, BTreeMap<String, Value>)> = Vec::new();
-    for endpoint in endpoints {
-        match client.ask_long(&endpoint, HttpRequest::post(target, None)) {
-            Ok(done) => nodes.push((endpoint, done)),
-            Err(error) => failures.push(error),
-        }
-    }
-    for (endpoint, done) in nodes.iter().filter(|_| !json) {
-        output::line(&format!("{:<24}{endpoint}", "node"))?;
-        for (name, value) in done.iter().filter(|(_, value)| !value.is_null()) {
-            output::line(&format!("{:<24}{value}", name.replace('_', " ")))?;
-        }
-    }
-    let Some((_, first)) = nodes.first() else {
-        return Err(CtlError::most_informative(failures));
-    };
-    if !failures.is_empty() {
-        let why: Vec<_> = failures.iter().map(CtlError::node_message).collect();
-        let (done, all, why) = (nodes.len(), client.endpoints().len(), why.join("; "));
-        return Err(CtlError::Partial {
-            message: format!("done on {done} of {all} nodes only: {why}"),
-            exit: CtlError::most_informative(failures).exit(),
-        });
-    }
-    if json {
-        let mut report = first.clone();
-        report.insert("nodes".to_owned(), json!(BTreeMap::from_iter(nodes)));
-        output::json(&report)?;
-    }
-    Ok(true)
 }

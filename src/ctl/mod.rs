@@ -6,8 +6,8 @@
 //! - `tls`: which certificates the client trusts.
 //! - `liveness`: whether a silent node is busy or hangs.
 //! - `discover_members`: who the members are, as the nodes report it.
-//! - `kv_commands`, `cluster`, `compare_members`, `backup`, `rolling_restart`: commands for a
-//!   running cluster.
+//! - `kv_commands`, `cluster`, `maintenance`, `compare_members`, `backup`, `rolling_restart`:
+//!   commands for a running cluster.
 //! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output.
 //! - `output_file`: files that a command makes.
@@ -25,6 +25,7 @@ mod endpoints;
 mod error;
 mod kv_commands;
 mod liveness;
+mod maintenance;
 mod output;
 mod output_file;
 mod progress;
@@ -166,6 +167,10 @@ enum CtlCommand {
     },
     /// Move the write-ahead log into the database and truncate it, on every endpoint
     Checkpoint,
+    /// Give the space of deleted data back, on every endpoint, while the nodes serve
+    ///
+    /// Each node copies its live data into a new file, and needs free space for that copy.
+    Compact,
     /// Make a Raft snapshot now, on every endpoint
     Snapshot,
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
@@ -302,8 +307,9 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
             change: Some(MembersCommand::Remove { id }),
         } => cluster::remove_member(&client()?, *id, json),
         CtlCommand::Leader { id } => cluster::leader(&client()?, *id, json),
-        CtlCommand::Checkpoint => cluster::maintain(&client()?, "/admin/checkpoint", json),
-        CtlCommand::Snapshot => cluster::maintain(&client()?, "/admin/snapshot", json),
+        CtlCommand::Checkpoint => maintenance::run(&client()?, "/admin/checkpoint", json),
+        CtlCommand::Compact => maintenance::compact(&client()?, json),
+        CtlCommand::Snapshot => maintenance::run(&client()?, "/admin/snapshot", json),
         CtlCommand::Digest => compare_members::digest(&client()?, json),
         CtlCommand::Backup(options) => backup::backup(&client()?, options, json),
         CtlCommand::RollingRestart(options) => rolling_restart::restart(&client()?, options, json),

@@ -5,7 +5,8 @@
 //! - Healthy: no problem on this node blocks requests, or is about to block them.
 //! - Migrating: the node migrates its data, and does not serve yet.
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
-//!   write-ahead log is large, or members hold different data. The problem may resolve by itself.
+//!   write-ahead log is large, members hold different data, or the node is behind its cluster. The
+//!   problem may resolve by itself.
 //! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
 //!   starting or stopping.
 //!
@@ -261,12 +262,13 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     let disk = degraded_if(disk_problem.is_some());
     let lock = degraded_if(status.locked.is_some());
     let data = degraded_if(status.difference.is_some());
+    let replication = degraded_if(status.behind.is_some());
     let wal_standing = wal.map_or(Healthy, |(wal, _)| wal);
     let removed = || "this node was removed from its cluster; stop it, or add it again".to_owned();
     let excluded = (status.membership == "removed").then(removed);
     let excluded = status.barred.clone().or(excluded);
     let membership = excluded.as_ref().map_or(Healthy, |_| Unhealthy);
-    let all = [storage, membership, wal_standing, lock, disk, data];
+    let all = [storage, membership, wal_standing, lock, disk, data, replication];
     let worst = all.into_iter().max().unwrap_or(Healthy);
     let checks = Checks {
         storage: storage.check(status.failed.clone()),
@@ -280,6 +282,7 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
         lock: Some(lock.check(status.locked.clone())),
         disk: Some(disk.check(disk_problem)),
         data: Some(data.check(status.difference.clone())),
+        replication: Some(replication.check(status.behind.clone())),
     };
     (worst, checks)
 }
@@ -388,6 +391,10 @@ mod tests {
             difference: Some("who".to_owned()),
             ..status()
         };
+        let behind = RaftStatus {
+            behind: Some("how far".to_owned()),
+            ..status()
+        };
         let failed = RaftStatus {
             failed: Some("gone".to_owned()),
             ..status()
@@ -397,6 +404,7 @@ mod tests {
             (stalled, "degraded", "disk"),
             (locked, "degraded", "lock"),
             (different, "degraded", "data"),
+            (behind, "degraded", "replication"),
             (failed, "unhealthy", "storage"),
         ] {
             let rendered = json(&serving(&status));

@@ -72,6 +72,7 @@ fn body(
         disk_full: status.full,
         storage_locked: status.locked,
         disk_stalled: status.stalled,
+        behind: status.behind,
         members_differ: status.difference,
         failed: status.failed,
         migration: migration.cloned().map(self::migration),
@@ -147,7 +148,7 @@ mod tests {
                 "reclaimable_bytes": 1024, "compaction_bytes": null,
             },
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
-            "failed": null,
+            "behind": null, "failed": null,
             "migration": null, "recovery": null, "events": [],
             "requests": {"seconds": 0, "total": 0, "failed": 0},
         });

@@ -11,7 +11,6 @@ use super::RequestError;
 use super::apply_blocked::ApplyCondition;
 use super::disk_health::DiskHealth;
 use crate::blocking_pool::OPERATORS;
-use crate::format::entry::{Entry, Payload};
 use crate::format::write_result::WriteResult;
 use crate::storage::StateMachine;
 use crate::storage::disk_reserve::{Claim, Demand, Lack, POLL_INTERVAL, Space};
@@ -106,17 +105,17 @@ impl WriteGate {
         }
     }
 
-    /// Waits until this follower has room for a leader's entries. It falls behind meanwhile, but
-    /// keeps the space that it needs to stop and to start.
-    pub(super) async fn until_room_for(&self, entries: &[Entry]) {
-        let demands = entries.iter().filter_map(|entry| match &entry.payload {
-            Payload::Normal(request) => Some(Demand::of(request)),
-            Payload::Blank | Payload::Membership(_) => None,
-        });
-        let demands: Vec<_> = demands.collect();
-        while !self.space.admit_replicated(&demands) {
+    /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes. Without room
+    /// it falls behind, but keeps the space that it needs to stop and to start.
+    pub(super) async fn admit_replicated(&self, demands: &[Demand]) -> bool {
+        let deadline = Instant::now() + SPACE_TIME;
+        while !self.space.admit_replicated(demands) {
+            if Instant::now() >= deadline {
+                return false;
+            }
             sleep(POLL_INTERVAL).await;
         }
+        true
     }
 
     /// Whether this node could lead, as far as its disk is concerned.

@@ -13,6 +13,7 @@ mod renewed_certificates;
 mod replication;
 mod restore;
 mod secret_rotation;
+mod small_disks;
 mod stalled_disks;
 mod two_releases;
 mod untrusted_peers;

@@ -165,6 +165,10 @@ pub(crate) struct Status {
     /// for how long.
     #[schema(required)]
     pub(crate) disk_stalled: Option<String>,
+    /// Null if this node keeps up with its cluster; else a message that says how far it is behind.
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) behind: Option<String>,
     /// Null if no difference between members was found; else a message that names the members.
     #[schema(required)]
     pub(crate) members_differ: Option<String>,
@@ -331,6 +335,9 @@ pub(crate) struct Checks {
     /// Whether all members hold the same data, as far as they were compared.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) data: Option<Check>,
+    /// Whether this node applies committed entries within seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replication: Option<Check>,
 }
 
 /// Result of one check.

@@ -256,6 +256,7 @@ const CHECKS = {
   wal: ["Write-ahead log", "`fuser -v state-machine.db` lists the processes that may read an old state."],
   lock: ["Lock", "Nothing is applied until the other process lets go of the database: end its transaction, or the process."],
   disk: ["Disk", "Writes are accepted again once the disk has space and answers. Space: `df -h`, and move old backups to another machine. A disk that does not answer: `dmesg` and `iostat -x 1`."],
+  replication: ["Up to date", "Linearizable reads on this node wait until it has caught up. If it does not, its disk, processor or network is too slow for the load."],
   data: ["Same data", "The members hold different data. Restart nothing before you know which member is right: `aspenctl digest` names those that differ."],
 };
 

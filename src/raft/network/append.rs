@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
+use openraft::EntryPayload;
 use openraft::errors::{Fatal, RPCError};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
@@ -39,6 +40,8 @@ use crate::raft::Raft;
 use crate::raft::types::{
     RaftLogId, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
+use crate::raft::write_gate::WriteGate;
+use crate::storage::disk_reserve::Demand;
 
 pub(in crate::raft) type Results<'s> =
     BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
@@ -264,14 +267,15 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
 pub(in crate::raft) fn receive(
     raft: &Raft,
     local: &Arc<LocalNode>,
+    gate: &Arc<WriteGate>,
     from: u64,
     messages: Streaming<Bytes>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let refusal_reason = Arc::new(Mutex::new(None));
     let refusal_slot = Arc::clone(&refusal_reason);
-    let (owned_raft, local) = (raft.clone(), Arc::clone(local));
+    let (owned_raft, local, gate) = (raft.clone(), Arc::clone(local), Arc::clone(gate));
     let appends = stream::unfold(messages, move |mut messages| {
-        let (raft, local) = (owned_raft.clone(), Arc::clone(&local));
+        let (raft, local, gate) = (owned_raft.clone(), Arc::clone(&local), Arc::clone(&gate));
         let refusal_slot = Arc::clone(&refusal_slot);
         async move {
             // A broken connection ends the stream in the same way as a closed one.
@@ -283,7 +287,9 @@ pub(in crate::raft) fn receive(
                         let committed = append.leader_commit.as_ref().map(to_log_id);
                         local.leader_contact.record_append(vote, committed);
                     }
-                    Some((append, messages))
+                    // If the stream ends here, the leader sends these entries again.
+                    let has_room = gate.admit_replicated(&demands(&append)).await;
+                    has_room.then_some((append, messages))
                 }
                 Err(why) => {
                     let what = format!("an append that was refused: {why}");
@@ -300,6 +306,15 @@ pub(in crate::raft) fn receive(
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
     });
     answers.chain(refusal).boxed()
+}
+
+/// The disk space that the writes in `append` may take.
+fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
+    let writes = append.entries.iter().filter_map(|entry| match &entry.payload {
+        EntryPayload::Normal(request) => Some(request),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    });
+    writes.map(Demand::of).collect()
 }
 
 fn encode_answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {

@@ -81,7 +81,10 @@ impl StreamingService<Bytes> for Rpc {
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
             let answers = match path.as_str() {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
-                APPEND => append::receive(&service.raft, service.local(), from, messages),
+                APPEND => {
+ let gate = &service.leader.context.gate;
+ append::receive(&service.raft, service.local(), gate, from, messages)
+}
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
                 _ => return Err(Status::unimplemented("no such request")),
             };

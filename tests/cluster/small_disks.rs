@@ -1,0 +1,73 @@
+//! A cluster whose members compact their data, or fill their disks.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use common::client::{ask, put, until, value};
+use common::cluster::Cluster;
+use common::disk::is_root;
+use common::finished;
+use common::node::get;
+use common::paths::ctl_program;
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out() {
+    let cluster = Cluster::slow_to_elect(&["sqlite", "redb", "sqlite"]).started();
+    let leader = cluster.address(cluster.leader());
+    put(leader, "kept", "value");
+    put(leader, "large", &"v".repeat(3_000_000));
+    assert_eq!(ask(leader, "DELETE", "/api/kv/large", None).status, 200);
+    let mut compact = Command::new(ctl_program());
+    for id in [1, 2] {
+        assert_eq!(value(cluster.address(id), "large"), None);
+        compact.args(["--endpoint", &format!("http://{}", cluster.address(id))]);
+    }
+    let run = finished(&compact.arg("compact").output().unwrap());
+    assert_eq!(run.code, 0, "{run:?}");
+    let lines: Vec<_> = run.out.lines().collect();
+    assert!(
+        lines[0].starts_with("node 1: from 2.") && lines[0].ends_with(" KiB"),
+        "{run:?}"
+    );
+    assert!(lines[1].starts_with("node 2: from "), "{run:?}");
+    assert!(
+        lines[2].starts_with("Not compacted") && lines[2].ends_with("node 3"),
+        "{run:?}"
+    );
+    put(leader, "kept", "later");
+    for id in cluster.ids() {
+        assert_eq!(value(cluster.address(id), "kept").as_deref(), Some("later"));
+    }
+}
+
+/// The leader has space, and goes on with the third member.
+#[test]
+fn a_follower_that_fills_up_falls_behind_and_can_still_stop_and_start() {
+    if !is_root("a follower on a small disk") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"; 3], 256 * MIB);
+    put(cluster.address(1), "first", "value");
+    let follower = cluster.followers()[0];
+    let other = cluster.address(cluster.others(follower)[0]);
+    assert!(value(cluster.address(follower), "first").is_some());
+    cluster.disk(follower).leave_free(14 * MIB);
+    let body = json!({ "value": "v".repeat(100_000) });
+    for n in 0..150 {
+        let write = || ask(other, "PUT", &format!("/api/kv/{n}"), Some(&body));
+        until(write, |answer| answer.status == 200);
+    }
+    let health = || get(cluster.address(follower), "/health");
+    until(health, |health| {
+        health.json()["checks"]["disk"]["status"] == "degraded"
+    });
+    assert!(cluster.disk(follower).free() >= MIB);
+    cluster.stop(follower);
+    let address = cluster.start(follower);
+    assert_eq!(get(address, "/api/kv/first?consistency=stale").status, 200);
+    cluster.disk(follower).free_up();
+    until(|| get(address, "/api/kv/149"), |read| read.status == 200);
+}
