@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::client::{Client, HttpRequest, ask_in_parallel};
 use super::discover_members::{ReachableNode, Survey};

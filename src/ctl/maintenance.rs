@@ -53,7 +53,9 @@ pub(super) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
     let left = Vec::from_iter(&members - &asked);
     if !json && !left.is_empty() {
         let left = output::nodes(&left);
-        output::line(&format!("Not compacted, because no --endpoint names them: {left}"))?;
+        output::line(&format!(
+            "Not compacted, because no --endpoint names them: {left}"
+        ))?;
     }
     Ok(true)
 }

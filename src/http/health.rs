@@ -268,7 +268,15 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     let excluded = (status.membership == "removed").then(removed);
     let excluded = status.barred.clone().or(excluded);
     let membership = excluded.as_ref().map_or(Healthy, |_| Unhealthy);
-    let all = [storage, membership, wal_standing, lock, disk, data, replication];
+    let all = [
+        storage,
+        membership,
+        wal_standing,
+        lock,
+        disk,
+        data,
+        replication,
+    ];
     let worst = all.into_iter().max().unwrap_or(Healthy);
     let checks = Checks {
         storage: storage.check(status.failed.clone()),

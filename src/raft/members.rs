@@ -198,11 +198,17 @@ pub(super) async fn set_member(
     let node = BTreeMap::from([(id, BasicNode::new(peer))]);
     match metrics.membership_config.get_node(&id) {
         None => {
-            tracing::info!("Adding node {id} at {peer} as a learner");
+            tracing::info!(
+                target: "aspen::raft::members",
+                "Adding node {id} at {peer} as a learner"
+            );
             change(raft, ChangeMembers::AddNodes(node)).await?;
         }
         Some(known) if known.addr != peer => {
-            tracing::info!("Node {id} moves from {} to {peer}", known.addr);
+            tracing::info!(
+                target: "aspen::raft::members",
+                "Node {id} moves from {} to {peer}", known.addr
+            );
             change(raft, ChangeMembers::SetNodes(node)).await?;
         }
         Some(_) => {}
@@ -214,7 +220,7 @@ pub(super) async fn set_member(
     let mut new_voters = voters(&leader_metrics(raft)?);
     new_voters.insert(id);
     wait_for_quorum(raft, &new_voters, election_timeout).await?;
-    tracing::info!("Making node {id} a voter");
+    tracing::info!(target: "aspen::raft::members", "Making node {id} a voter");
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
 
@@ -286,7 +292,7 @@ pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
     require_member(&metrics, id)?;
     let mut new_voters = voters(&metrics);
     if !new_voters.remove(&id) {
-        tracing::info!("Removing node {id}, a learner");
+        tracing::info!(target: "aspen::raft::members", "Removing node {id}, a learner");
         return change(raft, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await;
     }
     if new_voters.is_empty() {
@@ -297,7 +303,7 @@ pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
         leadership_transfer::transfer(context, None).await?;
         return Err(Refusal::NotLeader);
     }
-    tracing::info!("Removing node {id}, a voter");
+    tracing::info!(target: "aspen::raft::members", "Removing node {id}, a voter");
     change(raft, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
 }
 

@@ -20,3 +20,20 @@ fn a_target_of_an_earlier_release_selects_what_it_selected() {
         }
     }
 }
+
+/// Without one, the target is the module's path, and changes when the file moves.
+#[test]
+fn every_message_names_its_target() {
+    for source in code_of_src() {
+        for level in ["trace", "debug", "info", "warn", "error", "event"] {
+            for arguments in source.code.split(&format!("{level}!(")).skip(1) {
+                let is_named = arguments.trim_start().starts_with("target: ");
+                assert!(
+                    is_named,
+                    "{}: {level}!({arguments:.80}",
+                    source.path.display()
+                );
+            }
+        }
+    }
+}

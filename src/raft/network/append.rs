@@ -310,10 +310,13 @@ pub(in crate::raft) fn receive(
 
 /// The disk space that the writes in `append` may take.
 fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
-    let writes = append.entries.iter().filter_map(|entry| match &entry.payload {
-        EntryPayload::Normal(request) => Some(request),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    });
+    let writes = append
+        .entries
+        .iter()
+        .filter_map(|entry| match &entry.payload {
+            EntryPayload::Normal(request) => Some(request),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
     writes.map(Demand::of).collect()
 }
 

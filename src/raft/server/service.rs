@@ -82,9 +82,9 @@ impl StreamingService<Bytes> for Rpc {
             let answers = match path.as_str() {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 APPEND => {
- let gate = &service.leader.context.gate;
- append::receive(&service.raft, service.local(), gate, from, messages)
-}
+                    let gate = &service.leader.context.gate;
+                    append::receive(&service.raft, service.local(), gate, from, messages)
+                }
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
                 _ => return Err(Status::unimplemented("no such request")),
             };
