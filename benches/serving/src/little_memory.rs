@@ -1,7 +1,11 @@
-//! Operations that read a whole state machine that is larger than memory, compared with a
-//! sequential read of its file. Each node has its own control group, and each measurement begins
+//! Operations that read a whole state machine that is larger than memory, compared with
+//! reading its file and writing it once. Each node has its own control group, and each measurement begins
 //! with an empty page cache. Puts run at the same time.
 
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +14,7 @@ use hyper::Method;
 use crate::client::{Client, Failure, aspen};
 use crate::cluster::{Cluster, dir_of};
 use crate::common::cgroup::Group;
-use crate::common::{Result, drop_caches, read_through, sync_disks};
+use crate::common::{Result, drop_caches, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill_by_steps};
 use crate::server::{Peer, Place, Server, Wrapping};
@@ -34,7 +38,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     for (order, step) in ORDERS {
         let (keys, mib) = (table::thousands(shape.keys), MEMORY_BYTES >> 20);
         println!("\n## {keys} keys in {mib} MiB, loaded {order}\n");
-        println!("| | took | the file in sequence | ratio | p99 of puts | failed |");
+        println!("| | took | reading and writing the file once | ratio | p99 of puts | failed |");
         println!("|---|---|---|---|---|---|");
         measure(bench, shape, step).await?;
     }
@@ -61,9 +65,9 @@ async fn measure(bench: &Bench, shape: Shape, step: u64) -> Result<()> {
     };
     let cluster = Cluster([(1, start(0)?), (2, start(1)?)].into());
     let leader = &cluster.0[&cluster.leader().await?];
-    let get = async |path| {
+    let ask = async |method, path| {
         let mut client = aspen::Client::connect(leader.port).await?;
-        client.drain(Method::GET, path).await
+        client.drain(method, path).await
     };
     let third = async || {
         let third = start(2).map_err(|error| error.to_string())?;
@@ -81,13 +85,56 @@ async fn measure(bench: &Bench, shape: Shape, step: u64) -> Result<()> {
         shape,
     };
     rows.print("3 s of puts alone", quiet).await?;
-    rows.print("digest", get("/admin/digest")).await?;
-    rows.print("backup", get("/admin/backup")).await?;
+    rows.print("digest", ask(Method::GET, "/admin/digest"))
+        .await?;
+    rows.print("backup", ask(Method::GET, "/admin/backup"))
+        .await?;
+    rows.print(
+        "`aspenctl backup`",
+        verified_backup(bench, leader, &groups[2]),
+    )
+    .await?;
+    rows.print("compaction", ask(Method::POST, "/admin/compact"))
+        .await?;
     rows.print("snapshot to a new node", third())
         .await?
         .kill()?;
     rows.print("start after a kill", third()).await?.stop()?;
     cluster.stop()
+}
+
+/// Runs `aspenctl backup` in `group`. That program must be beside the node's.
+async fn verified_backup(
+    bench: &Bench,
+    node: &Server,
+    group: &Group,
+) -> std::result::Result<(), Failure> {
+    let mut words = group.prefix();
+    words.push(bench.programs.node.with_file_name("aspenctl").into());
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).stdout(Stdio::null());
+    command.arg(format!("--endpoint=http://127.0.0.1:{}", node.port));
+    command
+        .arg("backup")
+        .arg(bench.dir.join("cluster/backup.db"));
+    match tokio::task::spawn_blocking(move || command.status()).await?? {
+        status if status.success() => Ok(()),
+        status => Err(format!("aspenctl backup: {status}").into()),
+    }
+}
+
+/// The seconds that it takes to read `path` in sequence, and to write and sync its bytes.
+fn read_and_write(path: &Path) -> Result<f64> {
+    let (began, copy) = (Instant::now(), path.with_file_name("../plain-copy"));
+    let (mut from, mut to) = (File::open(path)?, File::create(&copy)?);
+    let mut buffer = vec![0; 1 << 20];
+    while let read @ 1.. = from.read(&mut buffer)? {
+        to.write_all(&buffer[..read])?;
+    }
+    to.sync_all()?;
+    let took = began.elapsed().as_secs_f64();
+    std::fs::remove_file(copy)?;
+    Ok(took)
 }
 
 /// What all rows of a table share.
@@ -106,9 +153,7 @@ impl Rows<'_> {
     ) -> Result<T> {
         sync_disks();
         drop_caches()?;
-        let began = Instant::now();
-        read_through(&dir_of(self.bench, 1).join("data/state-machine.db"))?;
-        let in_sequence = began.elapsed().as_secs_f64();
+        let in_sequence = read_and_write(&dir_of(self.bench, 1).join("data/state-machine.db"))?;
         drop_caches()?;
         let (windows, targets) = (Arc::new(Windows::new(1)), [self.leader]);
         let shared = Arc::clone(&windows);

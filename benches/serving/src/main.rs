@@ -213,6 +213,7 @@ fn build() -> Result<PathBuf> {
     let target = target.unwrap_or_else(|| root().join("target"));
     let status = Command::new(cargo)
         .args(["build", "--release", "--locked", "--bin", "aspen-node"])
+        .args(["--bin", "aspenctl"])
         .arg("--target-dir")
         .arg(&target)
         .current_dir(root())

@@ -262,7 +262,8 @@ impl Source {
         }
         let checked = match &mut self.engine {
             Engine::Sqlite(reader) => {
-                let stopped = || self.stop.load(Ordering::Relaxed);
+                let stop = &self.stop;
+                let stopped = || stop.load(Ordering::Relaxed);
                 if let Some(complaint) = reader.check_integrity(&stopped)?.filter(|_| !stopped()) {
                     return Err(SourceError::SqliteDamaged {
                         path: self.path.clone(),

@@ -152,13 +152,13 @@ fn a_checkpoint_empties_the_wal_and_reports_what_it_moved() {
 
 /// The client of a write waits for them.
 #[test]
-fn a_new_value_adds_its_page_and_that_of_the_position_to_the_log() {
+fn a_new_value_adds_its_page_and_those_of_the_count_and_the_position_to_the_log() {
     let (_dir, store) = fixture(LARGE_THRESHOLD);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.sizes().wal.unwrap();
     store.apply(&[entry(2, "a", "2")]).unwrap();
     let frame = u64::from(sqlite::PAGE_BYTES) + 24;
-    assert_eq!(store.sizes().wal.unwrap(), before + 2 * frame);
+    assert_eq!(store.sizes().wal.unwrap(), before + 3 * frame);
 }
 
 #[test]

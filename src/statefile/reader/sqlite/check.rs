@@ -13,9 +13,12 @@
 //!   must have the same sum; a sum does not depend on the order. The hash function has a random
 //!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
-//! The other tables are small, and get SQLite's complete check.
+//! The first of these checks and the others run side by side, each on a connection of its own. The
+//! other tables are small, and get SQLite's complete check.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::OptionalExtension as _;
 
@@ -24,6 +27,7 @@ use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
 use crate::fs::sqlite_vfs::with_large_reads;
 use crate::statefile::reader::StopScan;
 use crate::system_resources::memory;
+use crate::threads;
 
 const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
@@ -33,7 +37,7 @@ impl SqliteReader {
     /// `stopped` is true, the result is meaningless.
     pub(crate) fn check_integrity(
         &self,
-        stopped: &dyn Fn() -> bool,
+        stopped: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<String>, SqliteError> {
         if !memory::can_hold(self.bytes()?) {
             return self.check_sequentially(stopped);
@@ -48,8 +52,34 @@ impl SqliteReader {
     /// Like `check_integrity`, but with sequential reads, for a file that is larger than memory.
     pub(in crate::statefile::reader) fn check_sequentially(
         &self,
-        stopped: &dyn Fn() -> bool,
+        stopped: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<String>, SqliteError> {
+        let is_damaged = AtomicBool::new(false);
+        // A scan of a damaged tree may be nearly endless.
+        let is_over = || stopped() || is_damaged.load(Ordering::Relaxed);
+        let compare = |reader: &Self| with_large_reads(|| reader.index_matches_table(&is_over));
+        let (complaint, compared) = std::thread::scope(|scope| {
+            let beside = Self::open(&self.path).ok().and_then(|second| {
+                threads::start_in(scope, "index", move || compare(&second)).ok()
+            });
+            let complaint = self.check_structure();
+            is_damaged.store(!matches!(complaint, Ok(None)), Ordering::Relaxed);
+            let compared = match beside {
+                Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                None => compare(self),
+            };
+            (complaint, compared)
+        });
+        if let Some(complaint) = complaint? {
+            return Ok(Some(complaint));
+        }
+        let (agree, rows) = compared?;
+        self.rows.set(Some(rows));
+        Ok((!agree).then(|| format!("table {KV} and its index disagree")))
+    }
+
+    /// Checks the pages of all trees, and the small tables completely.
+    fn check_structure(&self) -> Result<Option<String>, SqliteError> {
         if let Some(complaint) = with_large_reads(|| self.run_check("quick_check(1)"))? {
             return Ok(Some(complaint));
         }
@@ -60,8 +90,7 @@ impl SqliteReader {
                 return Ok(Some(complaint));
             }
         }
-        let agree = with_large_reads(|| self.index_matches_table(stopped))?;
-        Ok((!agree).then(|| format!("table {KV} and its index disagree")))
+        Ok(None)
     }
 
     /// Runs one of SQLite's own checks, and returns the first defect that it reports.
@@ -72,8 +101,8 @@ impl SqliteReader {
     }
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also
-    /// caches the number of rows.
-    fn index_matches_table(&self, stopped: &dyn Fn() -> bool) -> Result<bool, SqliteError> {
+    /// returns the number of rows.
+    fn index_matches_table(&self, stopped: &dyn Fn() -> bool) -> Result<(bool, u64), SqliteError> {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);
         self.scan_table(&mut |row, key, _| {
@@ -91,7 +120,6 @@ impl SqliteReader {
             difference = difference.wrapping_sub(hasher.hash_one((row, key)));
             StopScan::when(!matches!(is_found, Ok(true)) || stopped())
         })?;
-        self.rows.set(Some(rows));
-        Ok(self.context(is_found)? && difference == 0)
+        Ok((self.context(is_found)? && difference == 0, rows))
     }
 }

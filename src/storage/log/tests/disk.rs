@@ -353,6 +353,6 @@ fn opening_reads_few_of_the_entries_that_are_large() {
     let read = faults.read.load(Ordering::SeqCst);
     let more = read.saturating_sub(anyway);
     assert!(more < 8 << 20, "{read} bytes, {anyway} of them anyway");
-    let index = log.index_for_last(16 * SIZE as u64);
+    let index = log.index_for_last(16 * 2 * SIZE as u64);
     assert!((48..=49).contains(&index), "{index}");
 }
