@@ -233,6 +233,7 @@ impl Client {
                         }
                         failures.push(error);
                     }
+                    Err(error @ CtlError::Clusters(_)) => return Err(error),
                     answered => {
                         self.prefer(endpoint);
                         return answered;

@@ -176,7 +176,7 @@ fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     let bytes = std::fs::read(backup).unwrap();
     std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
     printed(&restore(half.to_str().unwrap()), 65);
-    printed(&restore(backup), 0);
+    assert!(printed(&restore(backup), 0).contains("A single node needs nothing more"));
     printed(&restore(backup), 73);
     let mut node = node_on(&new).arguments(["--node-id", "7"]).start();
     let address = node.ready();
