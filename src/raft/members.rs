@@ -226,7 +226,7 @@ pub(super) async fn set_member(
 
 /// Refuses an address that another member has, the demotion of a voter to a learner, and too many
 /// members or voters.
-fn check_member(
+pub(super) fn check_member(
     metrics: &ConsensusMetrics,
     id: u64,
     peer: &str,

@@ -50,6 +50,7 @@ mod disk_usage;
 mod election_timing;
 mod error;
 mod force_new_cluster;
+mod http_addresses;
 mod leadership_transfer;
 mod log_compaction;
 mod log_storage;

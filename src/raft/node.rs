@@ -130,9 +130,7 @@ impl Node {
             peers = start_consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             why = gate.until_exhausted() => return Err(StartError::Full(why)),
         };
-        if let Some(http) = presence.http {
-            peers.local().http.set(options.id, http);
-        }
+        peers.local().http.set(options.id, presence.http);
         let listener = server::listen(peers.local(), &options, presence.expects_peers).await?;
         let startup = Startup {
             network: Network {

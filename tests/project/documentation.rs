@@ -47,10 +47,11 @@ const FOREIGN: &[&str] = &[
     "--wait",
 ];
 /// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
-/// placeholder for any key, and variables of tests.
+/// placeholder for any key, the token of `aspen-rolling-restart`, and variables of tests.
 const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
     "ASPEN_SECTION__KEY",
+    "ASPEN_ADMIN_TOKEN",
     "ASPEN_REQUIRE_ALL_TESTS",
     "ASPEN_TEST_EXHAUSTIVE",
     "ASPEN_TEST_ONLY",

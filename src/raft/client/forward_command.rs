@@ -118,6 +118,14 @@ impl LeaderClient {
             },
             Err(error) => error,
         };
+        // If the change is impossible anyway, the operator need not repair the node first.
+        members::check_member(
+            &leadership_transfer::leader_metrics(raft)?,
+            id,
+            peer,
+            voter,
+            false,
+        )?;
         let why = Chain(&error);
         let is_former = local.is_recorded(id) && !members::is_member(raft, id);
         match error {

@@ -130,21 +130,7 @@ where
     };
     let is_for_requests = purpose == Purpose::Requests;
     let session_before = local.session(to);
-    let hello = Hello {
-        protocols: compatibility::protocols(),
-        cluster,
-        from: local.id(),
-        to,
-        process: local.process(),
-        purpose,
-        provisional: local.is_provisional(),
-        members_at: local.membership_index(),
-        addresses: [local.address_of(local.id()), local.address_of(to)],
-        feature_level: local.feature_level(),
-        admitted: local.leader_contact.is_admitted(),
-        history: local.history.clone(),
-    };
-    let hello = Introduced::by(local, hello);
+    let hello = Introduced::by(local, hello(local, cluster, to, purpose));
     write(stream, &hello).await?;
     let mut answer = read_introduced(stream).await?;
     if matches!(answer, (Verdict::Again, _)) {
@@ -202,6 +188,23 @@ where
         protocol,
         introduction,
     })
+}
+
+fn hello(local: &LocalNode, cluster: String, to: u64, purpose: Purpose) -> Hello {
+    Hello {
+        protocols: compatibility::protocols(),
+        cluster,
+        from: local.id(),
+        to,
+        process: local.process(),
+        purpose,
+        provisional: local.is_provisional(),
+        members_at: local.membership_index(),
+        addresses: [local.address_of(local.id()), local.address_of(to)],
+        feature_level: local.feature_level(),
+        admitted: local.leader_contact.is_admitted(),
+        history: local.history.clone(),
+    }
 }
 
 pub(in crate::raft) fn rejected(reason: impl Into<String>) -> HandshakeError {

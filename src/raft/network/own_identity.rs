@@ -55,7 +55,7 @@ pub(in crate::raft) struct LocalNode {
     /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
     pub(in crate::raft) refusals: Refusals,
-    pub(in crate::raft) http: super::handshake::introduction::HttpAddresses,
+    pub(in crate::raft) http: crate::raft::http_addresses::HttpAddresses,
     state: RwLock<LocalState>,
 }
 
