@@ -103,6 +103,8 @@ impl LeaderClient {
             return Err(Refusal::NotLeader);
         }
         let refused = |why: String| Err(Refusal::Refused(why));
+        // Until the cluster has agreed on its id, every joining node refuses.
+        let was_provisional = local.is_provisional();
         let error = match identify.await {
             Ok(found) if local.classify(id, found.process, &[]) == ProcessClass::OtherData => {
                 return refused(format!(
@@ -134,10 +136,7 @@ impl LeaderClient {
                  cluster.join = true forms its own. If its data is not needed, stop it, empty its \
                  data directory, and start it with cluster.join = true"
             )),
-            // Until the cluster has agreed on its id, every joining node refuses.
-            HandshakeError::Refused(_) if local.is_provisional() => {
-                Err(Refusal::NotYet(format!("the node at {peer} has {why}")))
-            }
+            HandshakeError::Refused(_) if was_provisional && !is_former => Ok(false),
             HandshakeError::Refused(_) => refused(format!("the node at {peer} has {why}")),
             _ if is_former || voter && !members::is_voter(raft, id) => {
                 Err(Refusal::NotYet(format!(
