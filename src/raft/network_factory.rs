@@ -22,6 +22,10 @@ use super::outgoing_snapshots::SnapshotFiles;
 use super::state_machine::{RaftSnapshot, SnapshotData};
 use super::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};
+use crate::storage::StorageError;
+
+/// The pause after a snapshot has found no room: openraft would ask for the next one at once.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
 
 /// The minimum timeout for connecting to a peer, and for opening a stream of appends. A heartbeat's
 /// own timeout may be too short for that.
@@ -173,6 +177,9 @@ impl RaftNetworkV2<Types> for Peer {
             self.link(&option).await.map_err(StreamingError::from)?;
             let (sending, began) = (self.snapshot_files.count_as_sending(), Instant::now());
             let copy = self.snapshot_files.make().await;
+            if copy.as_ref().is_err_and(StorageError::is_full) {
+                sleep(NO_ROOM_PAUSE).await;
+            }
             let copy = copy.map_err(|error| {
                 let error = super::reads::report_storage_failure(error);
                 StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))

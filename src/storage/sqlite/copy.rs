@@ -78,8 +78,14 @@ impl SharedDatabase {
     pub(super) fn compact(&self, to: &Path, log: &Log) -> Result<(), StorageError> {
         // The copy would lose a table that an operator has added.
         self.pool.read(|it| Ok(schema::check(it, &self.path)))??;
+        // A descriptor that is opened later would not learn of an error in the writeback. And one
+        // that is closed after the exchange would drop SQLite's locks.
+        let file = durable::open(to).map_err(|source| StorageError::file(to, source))?;
+        let applied = self.write_snapshot(to)?;
+        durable::fsync(&file, to)?;
+        drop(file);
         let mut follower = Follower {
-            applied: self.write_snapshot(to)?,
+            applied,
             log,
             stop: &self.stop,
         };
