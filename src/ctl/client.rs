@@ -287,7 +287,7 @@ impl Seen {
     /// Records an endpoint's answer to [`STATUS`]. Fails if it is of another cluster.
     fn note(&mut self, endpoint: &str, answer: &Result<Status, CtlError>) -> Result<(), CtlError> {
         // A node that has just started, or waits to be added, has no cluster id yet.
-        if let Some(id) = answer.as_ref().ok().and_then(|it| it.cluster_id.as_ref()) {
+        if let Some(id) = answer.as_ref().ok().and_then(Status::serving_cluster) {
             let first = || (id.clone(), endpoint.to_owned());
             let (known, other) = self.cluster.get_or_insert_with(first);
             if known != id {

@@ -101,9 +101,9 @@ impl Survey {
     fn add(&mut self, endpoint: String, answer: Result<Status, CtlError>) {
         let known = self.nodes.values();
         let known = known
-            .filter_map(|node| node.status.cluster_id.as_ref())
+            .filter_map(|node| node.status.serving_cluster())
             .next();
-        let answer = answer.and_then(|status| match (known, &status.cluster_id) {
+        let answer = answer.and_then(|status| match (known, status.serving_cluster()) {
             (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
                 endpoint: endpoint.clone(),
                 why: format!("is node {} of another cluster, {id}", status.node_id),

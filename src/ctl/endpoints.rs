@@ -23,6 +23,7 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
+        require_none_dropped(&connection.endpoints)?;
         let mut found = Self {
             urls: connection.endpoints.clone(),
             ..Self::default()
@@ -45,7 +46,7 @@ impl Endpoints {
                 return Err(CtlError::Usage(why));
             }
             *endpoint = endpoint.trim_end_matches('/').to_owned();
-            if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
+            if !is_url(endpoint) {
                 let why =
                     format!("{endpoint} is not the URL of a node, such as http://10.0.0.1:8080");
                 return Err(CtlError::Usage(why));
@@ -53,6 +54,29 @@ impl Endpoints {
         }
         Ok(found)
     }
+}
+
+/// The parser keeps only the `--endpoint` options after the command, if there are some before it,
+/// too. Nodes that the user has named must not be left out in silence.
+fn require_none_dropped(parsed: &[String]) -> Result<(), CtlError> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let options = words.take_while(|word| word != "--");
+    let given = options.filter(|word| word == "--endpoint" || word.starts_with("--endpoint="));
+    if given.count() <= parsed.len() {
+        return Ok(());
+    }
+    let why = "give all --endpoint options before the command, or all after it";
+    Err(CtlError::Usage(why.to_owned()))
+}
+
+/// The HTTP client would use the default port in place of one that is out of range.
+fn is_url(text: &str) -> bool {
+    let Ok(url) = text.parse::<ureq::http::Uri>() else {
+        return false;
+    };
+    let authority = url.authority().map_or("", |authority| authority.as_str());
+    let has_port = url.host().is_none_or(|host| !authority.ends_with(host));
+    matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
 }
 
 #[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read

@@ -13,6 +13,7 @@ use super::discover_members::status_of;
 use super::error::CtlError;
 use super::{output, progress};
 use crate::format::api::answers::{Compacted, Status};
+use crate::threads;
 
 /// How often a node is asked how far its compaction is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,7 +66,8 @@ fn compact_with_progress(client: &Client, endpoint: &str) -> Result<Compacted, C
     let (running, ended) = channel::<()>();
     let done = std::thread::scope(|scope| {
         let bar = &bar;
-        scope.spawn(move || {
+        // Without this thread, the bar only stands still.
+        let _ = threads::start_in(scope, "progress", move || {
             let waits = || ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout);
             while !bar.is_hidden() && waits() {
                 let status = client.ask_briefly(endpoint, HttpRequest::get("/status"));

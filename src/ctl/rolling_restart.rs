@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct RollingOptions {
     /// Command that restarts one node, required unless --dry-run is given; {host} and {url} are
     /// replaced by the node's host and URL
-    #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run")]
+    #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     restart: Option<String>,
     /// Run all checks and restart nothing
     #[arg(long)]

@@ -49,10 +49,10 @@ pub(super) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
     }
     let why = format!(
         "node {from} lists node {own} as a member of cluster {}, but the data directory of node \
-         {own} was emptied or replaced: remove the node (aspenctl members remove {own}), and add \
-         one with an id that was never used, an empty data directory and cluster.join = true. Only \
-         if that cluster is given up, keep this node on its own: stop it, and run aspenctl \
-         new-cluster",
+         {own} was emptied or replaced: remove it on another member (aspenctl members remove \
+         {own}), and add a node with an id that was never used, an empty data directory and \
+         cluster.join = true. Only if that cluster is given up, keep this node on its own: stop \
+         it, and run aspenctl new-cluster",
         sanitize(&hello.cluster)
     );
     let reason = why.clone();

@@ -120,11 +120,7 @@ pub(super) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
-    let first_pair = Range {
-        limit: 1,
-        ..Range::default()
-    };
-    let has_keys = !machine.scan(&first_pair)?.pairs.is_empty();
+    let has_keys = has_keys(machine);
     Ok(OpenedLog {
         recovery: force_new_cluster::recovery(&log)?,
         is_unwritten: !has_keys && is_unwritten(&log, &applied)?,
@@ -157,6 +153,17 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
             return Ok(false);
         }
     }
+}
+
+/// Whether the state machine holds a key. One that cannot be read counts, too.
+fn has_keys(machine: &dyn StateMachine) -> bool {
+    let first_pair = Range {
+        limit: 1,
+        ..Range::default()
+    };
+    !machine
+        .scan(&first_pair)
+        .is_ok_and(|page| page.pairs.is_empty())
 }
 
 /// Whether the cluster has no id, and the log shows no write.

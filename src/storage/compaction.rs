@@ -6,14 +6,13 @@
 //! 4. One rename replaces the file. Both files hold the same state, so a crash is safe at any point.
 //!    The next start removes whichever has the temporary name.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::apply::MetadataChange;
-use super::log::Log;
 use super::{Applied, StorageError};
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::LogId;
-use crate::telemetry::Chain;
 
 /// Bytes of entries in one transaction of the copy.
 const BATCH_BYTES: u64 = 4 << 20;
@@ -24,14 +23,17 @@ const SHORT_ROUND_BYTES: usize = 256 << 10;
 const MAX_ROUNDS: usize = 8;
 
 /// The metadata records that change with a batch of entries.
-pub(super) type Records = [(&'static str, Vec<u8>)];
+pub(super) type ChangedRecords = [(&'static str, Vec<u8>)];
+
+/// Reads the entries in a range from the Raft log, up to about so many bytes; or says why not.
+pub type ReadLog<'a> = &'a dyn Fn(Range<u64>, u64) -> Result<Vec<Entry>, String>;
 
 /// A copy of the state machine that follows the Raft log.
 pub(super) struct Follower<'a> {
     /// What the copy has applied.
     pub(super) applied: Applied,
     /// The caller keeps it from being purged.
-    pub(super) log: &'a Log,
+    pub(super) log: ReadLog<'a>,
     pub(super) stop: &'a AtomicBool,
 }
 
@@ -53,7 +55,7 @@ impl Follower<'_> {
     pub(super) fn catch_up(
         &mut self,
         last: Option<LogId>,
-        mut apply: impl FnMut(&[Entry], &Records) -> Result<(), StorageError>,
+        mut apply: impl FnMut(&[Entry], &ChangedRecords) -> Result<(), StorageError>,
     ) -> Result<usize, StorageError> {
         let next_after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
         let mut bytes = 0;
@@ -62,9 +64,8 @@ impl Follower<'_> {
                 return Err(StorageError::Closed);
             }
             let next = next_after(self.applied.last_applied);
-            let entries = self.log.read(next..next_after(last), BATCH_BYTES);
-            let entries =
-                entries.map_err(|error| StorageError::Behind(Chain(&error).to_string()))?;
+            let entries = (self.log)(next..next_after(last), BATCH_BYTES);
+            let entries = entries.map_err(StorageError::Behind)?;
             let change = MetadataChange::of(&entries, &self.applied);
             let follows = entries
                 .first()

@@ -42,7 +42,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some space \
-     (df -h), or delete keys and run `aspenctl compact`, and writes are taken again",
+     (df -h), or delete keys, and writes are taken again; `aspenctl compact` gives the space of \
+     deleted keys back",
     dir.display()
 )]
 pub struct NoSpace {

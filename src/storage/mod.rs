@@ -35,9 +35,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+pub use self::compaction::ReadLog;
 use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
-use self::log::Log;
 pub use self::snapshot_file::inspect_snapshot;
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
@@ -228,13 +228,13 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
-    /// Reading and applying continue meanwhile, apart from a moment at the end. `log` must not be
-    /// purged during the call. Returns false for an engine without a file.
+    /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
+    /// be purged during the call. Returns false for an engine without a file.
     ///
     /// # Errors
     /// When the disk fails or has no room for the copy, or another program uses the file. The
     /// content stays the same in any case. The caller must remove the file at `to`, if it is left.
-    fn compact(&self, _to: &Path, _log: &Log) -> Result<bool, StorageError> {
+    fn compact(&self, _to: &Path, _log: ReadLog<'_>) -> Result<bool, StorageError> {
         Ok(false)
     }
 

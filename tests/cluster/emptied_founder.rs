@@ -82,6 +82,9 @@ fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
     let (emptied, address) = start(&cluster, 1);
     assert_barred(address);
     assert_eq!(value(others[0].1, "key").as_deref(), Some("of the cluster"));
+    // Its own cluster id does not keep a client from the members.
+    let endpoints = [address, others[0].1].map(|it| format!("--endpoint=http://{it}"));
+    ctl(&[&endpoints[0], &endpoints[1], "get", "key"]);
     drop(others);
     emptied.stop().with(0);
     let (_emptied, address) = start(&cluster, 1);

@@ -19,8 +19,7 @@ use serde_json::{Value, json};
 const MIB: u64 = 1 << 20;
 /// Enough for a node and some seconds of writes.
 const DISK: u64 = 160 * MIB;
-/// Less than the 8 MiB that a node keeps free of such a disk (`storage::space`)
-/// for what is in the log already, and more than half of that.
+/// Less than the reserve of such a disk, and enough for deletes.
 const NEARLY_FULL: u64 = 6 * MIB;
 const BACKENDS: [&str; 3] = ["sqlite", "redb", "memory"];
 
@@ -41,8 +40,8 @@ fn launch(disk: &Disk, backend: &str) -> Node {
         .start()
 }
 
-/// Every way to write `key`.
-fn every_write(key: &str) -> [(&'static str, String, Option<Value>); 5] {
+/// Every way to set `key`.
+fn every_write(key: &str) -> [(&'static str, String, Option<Value>); 4] {
     let path = format!("/api/kv/{key}");
     let batch = json!({ "set": [{ "key": key, "value": "batch" }], "delete": [] });
     [
@@ -53,7 +52,6 @@ fn every_write(key: &str) -> [(&'static str, String, Option<Value>); 5] {
             path.clone(),
             Some(json!({ "value": "cas", "expect": null })),
         ),
-        ("DELETE", path, None),
         ("POST", "/api/kv".into(), Some(batch)),
     ]
 }
@@ -93,6 +91,7 @@ fn on_a_nearly_full_disk_a_node_serves_reads_and_refuses_writes_until_there_is_s
 fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     let (node, address) = start(disk, backend);
     put(address, "before", "a value");
+    put(address, "unneeded", "a value");
     disk.leave_free(NEARLY_FULL);
     let write = || ask(address, "PUT", "/api/kv/k", Some(&json!({ "value": "v" })));
     // The result of the last disk check is cached briefly.
@@ -119,11 +118,12 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     assert_degraded(&get(address, "/health"), backend);
     assert!(get(address, "/status").json()["disk_full"].is_string());
     assert_eq!(get(address, "/livez").status, 200);
+    assert_eq!(ask(address, "DELETE", "/api/kv/unneeded", None).status, 200);
 
     disk.free_up();
     until(|| get(address, "/health"), is_healthy);
     let index = put(address, "after", "a value");
-    assert_eq!(Some(index), last.as_u64().map(|last| last + 1));
+    assert_eq!(Some(index), last.as_u64().map(|last| last + 2));
     node.stop().with(0);
     let (node, address) = start(disk, backend);
     assert_eq!(value(address, "k"), old_value);

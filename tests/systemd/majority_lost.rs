@@ -9,8 +9,10 @@ use common::rig::cluster::{Cluster, IDS, api};
 /// The shell block of docs/cluster.md that contains `what`.
 fn commands(what: &str) -> String {
     let page = include_str!("../../docs/cluster.md");
-    let block = page.split("```").find(|block| block.contains(what));
-    let lines = block.unwrap().strip_prefix("sh\n").unwrap().lines();
+    let mut blocks = page
+        .split("```")
+        .filter_map(|part| part.strip_prefix("sh\n"));
+    let lines = blocks.find(|block| block.contains(what)).unwrap().lines();
     lines
         .map(|line| format!("{}\n", line.trim_start()))
         .collect()

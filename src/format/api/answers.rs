@@ -221,6 +221,11 @@ pub(crate) struct Recovery {
 }
 
 impl Status {
+    /// The cluster that this node serves. A barred node serves none, whatever id its data has.
+    pub(crate) fn serving_cluster(&self) -> Option<&String> {
+        self.cluster_id.as_ref().filter(|_| self.barred.is_none())
+    }
+
     /// A sort key for Raft logs: a more up-to-date log has a greater key. openraft allows several
     /// leaders in one term and orders them by node id, so that id comes before the index.
     pub(crate) fn last_log(&self) -> impl Ord + use<> {

@@ -12,7 +12,7 @@ use crate::fs::durable;
 use crate::raft::{CommandError, RequestError};
 use crate::storage::log::Log;
 use crate::storage::{self, StateMachine, StorageError};
-use crate::telemetry::{events, milliseconds};
+use crate::telemetry::{Chain, events, milliseconds};
 
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.
@@ -43,7 +43,8 @@ fn compact(machine: &dyn StateMachine, to: &Path, log: &Log) -> Result<Compacted
     let (began, before) = (Instant::now(), machine.sizes().database);
     // Closed at once: closing it later would drop SQLite's locks on the new state machine.
     drop(durable::create_new(to)?);
-    let compacted = machine.compact(to, log);
+    let read = |range, bytes| log.read(range, bytes).map_err(|it| Chain(&it).to_string());
+    let compacted = machine.compact(to, &read);
     let discarded = storage::discard_snapshot(to);
     let (compacted, after) = (compacted?, machine.sizes().database);
     discarded?;

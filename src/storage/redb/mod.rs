@@ -31,9 +31,9 @@ use self::replace::PageCount;
 use self::scan::{Row, each_row, metadata_records, send_rows};
 use self::write::apply_rows;
 use super::apply::MetadataChange;
+use super::compaction::ReadLog;
 use super::digest::Digesting;
 use super::disk_reserve::{Demand, PageGauge, Pages};
-use super::log::Log;
 use super::pagination::{self, Collector};
 use super::{
     Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
@@ -393,7 +393,7 @@ impl StateMachine for RedbEngine {
         self.install(from)
     }
 
-    fn compact(&self, to: &Path, log: &Log) -> Result<bool, StorageError> {
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
         self.compact_into(to, log).map(|()| true)
     }
 

@@ -23,8 +23,7 @@ use crate::fs::{durable, names};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
 use crate::statefile::{copy_rows, writer};
-use crate::storage::compaction::Follower;
-use crate::storage::log::Log;
+use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a
@@ -70,7 +69,7 @@ impl RedbEngine {
     }
 
     /// See [`compaction`](crate::storage::compaction). `to` is an empty file.
-    pub(super) fn compact_into(&self, to: &Path, log: &Log) -> Result<(), StorageError> {
+    pub(super) fn compact_into(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
         let mut follower = Follower {
             applied: self.copy_live_data(to)?,
             log,

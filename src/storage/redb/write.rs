@@ -7,13 +7,13 @@ use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::RecordError;
 use crate::storage::apply;
-use crate::storage::compaction::Records;
+use crate::storage::compaction::ChangedRecords;
 
 /// Applies entries and sets metadata records, in the transaction `write`.
 pub(super) fn apply_rows(
     write: &WriteTransaction,
     entries: &[Entry],
-    records: &Records,
+    records: &ChangedRecords,
 ) -> Result<Vec<Outcome>, redb::Error> {
     let outcomes = apply::apply(&mut RedbRows::of(write)?, entries)?;
     let mut meta = write.open_table(META)?;

@@ -21,8 +21,7 @@ use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::statefile::writer;
-use crate::storage::compaction::Follower;
-use crate::storage::log::Log;
+use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
 use crate::system_resources::memory;
 
@@ -75,7 +74,7 @@ impl SharedDatabase {
 
     /// Replaces the database with a copy of its live data, made in the empty file `to`: see
     /// [`compaction`](crate::storage::compaction).
-    pub(super) fn compact(&self, to: &Path, log: &Log) -> Result<(), StorageError> {
+    pub(super) fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
         // The copy would lose a table that an operator has added.
         self.pool.read(|it| Ok(schema::check(it, &self.path)))??;
         // A descriptor that is opened later would not learn of an error in the writeback. And one

@@ -41,8 +41,8 @@ use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::SqliteWriter;
 use super::apply::MetadataChange;
+use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
-use super::log::Log;
 use super::pagination::{self, Collector};
 use super::{
     Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
@@ -377,7 +377,7 @@ impl StateMachine for SqliteEngine {
         self.database.checkpoint().map(Some)
     }
 
-    fn compact(&self, to: &Path, log: &Log) -> Result<bool, StorageError> {
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
         self.database.compact(to, log).map(|()| true)
     }
 

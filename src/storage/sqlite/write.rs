@@ -24,7 +24,7 @@ use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
 use crate::storage::apply::{self, Rows};
-use crate::storage::compaction::Records;
+use crate::storage::compaction::ChangedRecords;
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
 /// writes to random keys seldom read the file. It is the largest part of a node's memory budget of
@@ -106,7 +106,7 @@ impl SqliteWriter {
         &self,
         last_applied: Option<LogId>,
         entries: &[Entry],
-        records: &Records,
+        records: &ChangedRecords,
     ) -> rusqlite::Result<Result<Vec<Outcome>, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
@@ -147,7 +147,7 @@ impl SqliteWriter {
 pub(super) fn apply_rows(
     connection: &Connection,
     entries: &[Entry],
-    records: &Records,
+    records: &ChangedRecords,
 ) -> rusqlite::Result<Vec<Outcome>> {
     let outcomes = apply::apply(&mut Statements::prepare(connection)?, entries)?;
     let mut set = connection.prepare_cached(

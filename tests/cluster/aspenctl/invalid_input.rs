@@ -34,6 +34,16 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
     }
     assert!(!dir.join("data").exists());
     printed(&offline(&["members", "add", "4", "nonsense"]), 64);
+    // These asked port 80, and left out the first endpoint.
+    printed(
+        &offline(&["--endpoint=http://127.0.0.1:99999", "get", "a"]),
+        64,
+    );
+    let [first, second] = [
+        "--endpoint=http://127.0.0.1:1",
+        "--endpoint=http://127.0.0.1:2",
+    ];
+    printed(&offline(&[first, "get", "a", second]), 64);
     for keys in [&["get", ""][..], &["put", "", "x"], &["delete", ""]] {
         let refused = offline(keys);
         assert_eq!(printed(&refused, 64), "");

@@ -96,10 +96,12 @@ fn every_member_knows_the_api_of_the_others_even_on_all_addresses() {
 fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing() {
     let machines = Machines::new();
     let _first = machines.start(1, 1);
-    let _alone = ready(machines.launch(2, 2).env("ASPEN_CLUSTER__JOIN", "false"));
+    let alone = ready(machines.launch(2, 2).env("ASPEN_CLUSTER__JOIN", "false"));
     let refused = machines.add(2, 2);
-    assert_eq!(printed(&refused, 75), "");
+    assert_eq!(printed(&refused, 65), "");
     assert!(text(&refused).contains("cluster.join"), "{refused:?}");
+    drop(alone);
+    printed(&machines.add(2, 2), 75);
     // This one waits to join, under another id.
     let _other = machines.start(3, 3);
     let refused = machines.add(4, 3);
