@@ -52,8 +52,12 @@ fn assert_live_data_only(file: &Path) {
     let count = |word: &[u8]| bytes.windows(word.len()).filter(|at| *at == word).count() as u64;
     assert_eq!(count(b"removed---"), 0, "{file:?}");
     assert!(count(b"remains---") >= KEYS / 10, "{file:?}");
-    let written = KEYS as usize * VALUE_BYTES;
-    assert!(bytes.len() < written / 2, "{file:?}: {}", bytes.len());
+    let written = KEYS * VALUE_BYTES as u64;
+    assert!(
+        (bytes.len() as u64) < written / 2,
+        "{file:?}: {}",
+        bytes.len()
+    );
 }
 
 fn digest(address: SocketAddr) -> Value {

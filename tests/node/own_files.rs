@@ -22,7 +22,7 @@ fn start(disk: &Disk, backend: &str) -> (Node, SocketAddr) {
 
 /// Keys in no order, so that a batch changes many pages.
 fn key(n: u64) -> String {
-    format!("{:08x}-{n}", n.wrapping_mul(2_654_435_761) as u32)
+    format!("{:08x}-{n}", n * 2_654_435_761 % (1 << 32))
 }
 
 /// Four clients write batches of `pairs` values of `bytes` until each is refused. Returns the
