@@ -23,9 +23,8 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        require_none_dropped(&connection.endpoints)?;
         let mut found = Self {
-            urls: connection.endpoints.clone(),
+            urls: with_those_before_the_command(&connection.endpoints),
             ..Self::default()
         };
         if found.urls.is_empty() {
@@ -56,17 +55,22 @@ impl Endpoints {
     }
 }
 
-/// The parser keeps only the `--endpoint` options after the command, if there are some before it,
-/// too. Nodes that the user has named must not be left out in silence.
-fn require_none_dropped(parsed: &[String]) -> Result<(), CtlError> {
+/// All `--endpoint` options of the command line. If there are some on both sides of the command,
+/// the parser keeps only those after it.
+fn with_those_before_the_command(parsed: &[String]) -> Vec<String> {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    let options = words.take_while(|word| word != "--");
-    let given = options.filter(|word| word == "--endpoint" || word.starts_with("--endpoint="));
-    if given.count() <= parsed.len() {
-        return Ok(());
+    let mut words = words.take_while(|word| word != "--");
+    let mut all = Vec::new();
+    while let Some(word) = words.next() {
+        all.extend(match word.as_str() {
+            "--endpoint" => words.next(),
+            word => word.strip_prefix("--endpoint=").map(str::to_owned),
+        });
     }
-    let why = "give all --endpoint options before the command, or all after it";
-    Err(CtlError::Usage(why.to_owned()))
+    match all.ends_with(parsed) && !parsed.is_empty() {
+        true => all,
+        false => parsed.to_vec(),
+    }
 }
 
 /// The HTTP client would use the default port in place of one that is out of range.

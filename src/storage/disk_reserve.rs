@@ -2,13 +2,13 @@
 //! node's files may grow.
 //!
 //! An entry in the log has to be applied, and the node must still be able to checkpoint, stop and
-//! start. All sizes derive from one [`unit`] of the volume:
+//! start. All sizes derive from one `unit` of the volume:
 //!
 //! - *The reserve* is one unit, plus what the node's files can still grow by without new data (see
-//!   [`Measurement::of`]). With less free space the disk is full: writes that add data are refused.
+//!   `Measurement::of`). With less free space the disk is full: writes that add data are refused.
 //! - Deletes go on in the reserve. Only a quarter of a unit is kept from them, for a stop and a
 //!   start.
-//! - Every write [claims](Space::claim) the most that it can take, until a measurement has seen its
+//! - Every write *claims* the most that it can take, until a measurement has seen its
 //!   effect. So neither a burst nor a large value passes between two measurements.
 //!
 //! A query for free space blocks if the file system hangs. So a background thread repeats the
@@ -29,11 +29,11 @@ use crate::fs::names::{self, DataDir};
 use crate::fs::{self, durable};
 use crate::threads::{self, NoThread};
 
-/// Twice the largest [`unit`].
+/// Twice the largest `unit`.
 pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
 /// On a small file system, two units are its size divided by this: 5 %, as in ext4.
 pub const RESERVE_DIVISOR: u64 = 20;
-/// The smallest [`unit`]. The reserve then has room for the largest batch of deletes.
+/// The smallest `unit`. The reserve then has room for the largest batch of deletes.
 const MIN_UNIT_BYTES: u64 = 4 << 20;
 /// How often the space is measured.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -43,7 +43,11 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
         "--endpoint=http://127.0.0.1:1",
         "--endpoint=http://127.0.0.1:2",
     ];
-    printed(&offline(&[first, "get", "a", second]), 64);
+    let asked = text(&offline(&[first, "get", "a", second]));
+    assert!(
+        asked.contains("127.0.0.1:1") && asked.contains("127.0.0.1:2"),
+        "{asked}"
+    );
     for keys in [&["get", ""][..], &["put", "", "x"], &["delete", ""]] {
         let refused = offline(keys);
         assert_eq!(printed(&refused, 64), "");
