@@ -11,19 +11,20 @@
 //! 5. [`system_resources`]: resources that a process can run out of, such as disk space.
 //! 6. [`fs`]: the data directory: its file names, its lock, and the only code that changes files.
 //! 7. [`format`](mod@format): the formats of files and messages.
-//! 8. [`config`]: turns command line, environment and configuration file into validated settings,
+//! 8. `typed`: reads what people type and save.
+//! 9. [`config`]: turns command line, environment and configuration file into validated settings,
 //!    and rewrites that file after a migration.
-//! 9. [`telemetry`], [`systemd_notify`]: messages to the journal and to systemd.
-//! 10. [`statefile`]: reads, copies and verifies the file of a state machine, of either engine.
-//! 11. [`migration`]: turns whatever is on disk into storage that may be opened.
-//! 12. [`offline`]: manual migration, for `aspen-migrate`.
-//! 13. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
-//! 14. [`certificate`]: certificates and keys for TLS.
-//! 15. [`lingering_close`]: how the listeners for clients and for peers close a connection.
-//! 16. [`raft`]: the node; the only module that uses openraft.
-//! 17. [`http`]: the API.
-//! 18. [`service`]: start order, signals, stop order.
-//! 19. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
+//! 10. [`telemetry`], [`systemd_notify`]: messages to the journal and to systemd.
+//! 11. [`statefile`]: reads, copies and verifies the file of a state machine, of either engine.
+//! 12. [`migration`]: turns whatever is on disk into storage that may be opened.
+//! 13. [`offline`]: manual migration, for `aspen-migrate`.
+//! 14. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
+//! 15. [`certificate`]: certificates and keys for TLS.
+//! 16. [`lingering_close`]: how the listeners for clients and for peers close a connection.
+//! 17. [`raft`]: the node; the only module that uses openraft.
+//! 18. [`http`]: the API.
+//! 19. [`service`]: start order, signals, stop order.
+//! 20. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
 //!
 //! The three programs in `src/bin/` only parse their arguments and call this library.
 
@@ -50,3 +51,4 @@ pub mod system_resources;
 pub mod systemd_notify;
 pub mod telemetry;
 pub mod threads;
+mod typed;
