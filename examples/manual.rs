@@ -168,6 +168,9 @@ fn configuration() -> Vec<(String, String)> {
         if let Some(default) = key.default {
             text += &format!(" Default: {default}.");
         }
+        if key.secret {
+            text += &format!(" {}_file names a file that holds it.", key.path);
+        }
         if let Some(short) = key.short {
             text += &format!(" Environment: {short}.");
         }

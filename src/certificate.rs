@@ -17,6 +17,7 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 use crate::exit::Exit;
 use crate::fs::{durable, shell_quote};
+use crate::typed::encoding;
 
 /// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
 /// expiry, so the warnings appear only if the automatic renewal has failed.
@@ -229,7 +230,7 @@ fn read_file(path: &Path, (what, setting): ConfiguredFile) -> Result<Vec<u8>, Tl
             true => Err(io::Error::other(format!(
                 "it has more than {MAX_BYTES} bytes"
             ))),
-            false => Ok(bytes),
+            false => Ok(encoding::pem(&bytes)),
         }
     });
     read.map_err(|source| TlsError::Read {

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 
 use super::ConfigError;
 use super::command_line::Overrides;
-use super::environment::CONFIG_VARIABLE;
+use super::foreign_variables::{CONFIG_VARIABLE, is_config_variable, is_ours};
 use super::fragments::{ConfigProblem, ConfigSource, Origin};
-use super::invisible_characters::Invisible;
+use super::near_toml;
 use crate::fs::durable;
+use crate::typed::encoding::{self, Encoding};
+use crate::typed::{path, words};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -28,22 +30,21 @@ pub(super) fn read_file(
 ) -> Result<Option<(PathBuf, Vec<u8>)>, ConfigError> {
     let variable = variables.iter().find(|(name, value)| {
         // A value that is not Unicode is refused later, when the environment is checked.
-        name == CONFIG_VARIABLE && !value.is_empty() && value.to_str().is_some()
+        is_config_variable(name) && is_ours(name, value) && value.to_str().is_some()
     });
     let (path, named_by) = match (&overrides.config, variable) {
         (Some(path), _) => (path.as_path(), Some("--config")),
         (None, Some((_, value))) => (Path::new(value), Some(CONFIG_VARIABLE)),
         (None, None) => (default_file, None),
     };
-    if let Some((place, invisible)) = named_by.zip(Invisible::find(&path.to_string_lossy())) {
-        let message = format!("found {path:?}, which {invisible}; remove that, expected a path");
-        return Err(ConfigError::Invalid(vec![ConfigProblem {
-            place: place.into(),
+    let path = path::of_option(path.into()).map_err(|message| {
+        ConfigError::Invalid(vec![ConfigProblem {
+            place: named_by.unwrap_or_default().into(),
             key: None,
             message,
-        }]));
-    }
-    let path = path.to_owned();
+        }])
+    })?;
+    let path = path::or_standard_input(&path).to_owned();
     match (durable::read_file_or_pipe(&path, MAX_FILE + 1), named_by) {
         (Ok(bytes), _) => Ok(Some((path, bytes))),
         (Err(source), _) if source.kind() != io::ErrorKind::NotFound => {
@@ -64,23 +65,19 @@ impl ConfigSource {
             source.refuse(&locate(path, "", 0), None, message);
             return source;
         }
-        let text = match std::str::from_utf8(bytes) {
-            Ok(text) => text,
-            Err(error) => {
-                let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                let valid = std::str::from_utf8(valid).unwrap_or_default();
-                let at = locate(path, valid, valid.len());
-                let message = "found a byte that is not UTF-8, expected TOML";
-                source.refuse(&at, None, message.into());
-                return source;
-            }
-        };
-        match toml_edit::Document::parse(text) {
+        let (text, encoding) = encoding::decode(bytes);
+        if let Some(at) = uncertain_character(&text).filter(|_| encoding == Encoding::CodePage) {
+            let message = "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
+            source.refuse(&locate(path, &text, at), None, message.into());
+            return source;
+        }
+        let text = &near_toml::repaired(&text);
+        match toml_edit::Document::parse(text.as_str()) {
             Ok(document) => {
                 let place = |span: Option<Range<usize>>| {
                     locate(path, text, span.map_or(0, |span| span.start))
                 };
-                source.walk(&[], document.as_table(), &place);
+                source.walk(&[], document.as_table(), text, &place);
             }
             Err(error) => {
                 let start = error.span().map_or(text.len(), |span| span.start);
@@ -95,6 +92,20 @@ impl ConfigSource {
         }
         source
     }
+}
+
+/// The offset of the first character outside the comments that is not ASCII. Only ASCII is the
+/// same in all code pages.
+fn uncertain_character(text: &str) -> Option<usize> {
+    let mut start = 0;
+    text.split_inclusive('\n').find_map(|line| {
+        let setting = words::without_comment(line);
+        let is_certain = setting.starts_with('#') || setting.is_ascii();
+        let found = line.find(|c: char| !c.is_ascii()).filter(|_| !is_certain);
+        let found = found.map(|at| start + at);
+        start += line.len();
+        found
+    })
 }
 
 /// The line and column of a byte offset in `text`. The offset may be the end of `text`.

@@ -1,26 +1,24 @@
 //! Reads secrets from systemd's credentials (`LoadCredential=`).
 
-use std::ffi::{OsStr, OsString};
-use std::io::{self, Read as _};
-use std::os::unix::ffi::OsStrExt as _;
+use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::fragments::{ConfigSource, Origin};
 use super::keys_and_defaults::KEYS;
+use super::value_types::Raw;
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
+use crate::typed::secret;
 
 /// The directories from which systemd loads the units' credentials. Only root can read them there.
 pub(super) const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
-/// The maximum number of bytes that are read from a credential's file. A valid secret is much
-/// shorter.
-const MAX_CREDENTIAL: u64 = 4096;
 
 impl ConfigSource {
     /// Reads systemd's credentials. The value of a secret key is the content of the file with the
-    /// key's name, without trailing white space. Other files are ignored. If systemd passes no
+    /// key's name, without white space around it. Other files are ignored. If systemd passes no
     /// credentials directory, this function appends the key's name to each of `store_prefixes`, and
     /// reads the first such file that exists.
     #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
@@ -47,14 +45,8 @@ impl ConfigSource {
             else {
                 continue;
             };
-            let mut bytes = Vec::new();
-            let read = opened.and_then(|file| file.take(MAX_CREDENTIAL).read_to_end(&mut bytes));
-            match read {
-                Ok(_) => {
-                    let text = bytes.trim_ascii_end();
-                    let path: Vec<_> = key.path.split('.').collect();
-                    source.add_text(&path, OsStr::from_bytes(text), origin);
-                }
+            match opened.and_then(secret::read) {
+                Ok(text) => source.add(key, key.path.into(), Raw::Text(&text), origin),
                 Err(error)
                     if error.kind() == io::ErrorKind::PermissionDenied
                         && !store_prefixes.is_empty() =>

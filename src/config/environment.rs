@@ -2,13 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 
-use super::foreign_variables::{is_ours, is_service_link};
+use super::foreign_variables::{is_config_variable, is_ours, is_service_link};
 use super::fragments::{ConfigSource, NOT_UNICODE, Origin};
-use super::invisible_characters::is_invisible;
-use super::keys_and_defaults::{self as keys, KEYS};
+use super::key_names;
+use super::keys_and_defaults::KEYS;
+use crate::typed::invisible::is_invisible;
 
-/// The variable that names the configuration file.
-pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
 /// The only variable of Aspen's configuration that other Rust programs read as well.
 const RUST_LOG: &str = "RUST_LOG";
 const RUST_LOG_HINT: &str =
@@ -31,14 +30,16 @@ impl ConfigSource {
         // Short names come first, because a later value overrides an earlier one and the long name
         // must win. Sorting by name as well keeps the messages in the same order each time.
         let is_short = |name: &OsStr| KEYS.iter().any(|key| key.short.is_some_and(|s| name == s));
-        ours.sort_by_key(|(name, _)| (!is_short(name), name));
+        // A name in lower case comes before both.
+        let is_upper = |name: &OsStr| name.to_ascii_uppercase() == name;
+        ours.sort_by_key(|(name, _)| (is_upper(name), !is_short(name), name));
         for (name, value) in ours {
             let text = name.to_string_lossy();
             let shown = text.replace(is_invisible, "\u{fffd}");
             let origin = Origin::Environment(shown.clone());
-            let Some(path) = name.to_str().and_then(keys::env_path) else {
-                if shown != CONFIG_VARIABLE {
-                    source.refuse(&origin, None, keys::unknown_env_message(&text));
+            let Some(path) = name.to_str().and_then(key_names::env_path) else {
+                if !is_config_variable(name) {
+                    source.refuse(&origin, None, key_names::unknown_env_message(&text));
                 } else if value.to_str().is_none() {
                     source.refuse(&origin, None, NOT_UNICODE.into());
                 }

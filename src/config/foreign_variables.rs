@@ -2,9 +2,13 @@
 
 use std::ffi::OsStr;
 
-use super::invisible_characters::is_invisible;
-use super::keys_and_defaults::{ENV_PREFIX, KEYS};
+use super::key_names::env_path;
+use super::keys_and_defaults::ENV_PREFIX;
+use crate::fs::durable;
+use crate::typed::words;
 
+/// The variable that names the configuration file.
+pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
 /// The prefix of the variables that control this crate's tests. In debug builds the configuration
 /// ignores them; in release builds it reports them as unknown.
 const TEST_PREFIX: &str = "ASPEN_TEST_";
@@ -12,14 +16,22 @@ const TEST_PREFIX: &str = "ASPEN_TEST_";
 /// Whether a variable is named like one of the configuration, and is not empty. It may still belong
 /// to other software: see [`is_service_link`].
 pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
-    let name = name.to_string_lossy();
-    let is_for_tests = cfg!(debug_assertions) && name.starts_with(TEST_PREFIX);
-    let mut short_names = KEYS.iter().filter_map(|key| key.short);
-    // A program that reads variables from a file may leave the file's byte order mark before the
-    // first name.
-    let visible = name.trim_start_matches(|c| c == ' ' || is_invisible(c));
-    let is_our_name = short_names.any(|short| visible == short) || visible.starts_with(ENV_PREFIX);
-    !value.is_empty() && !is_for_tests && is_our_name
+    let text = name.to_string_lossy();
+    let is_for_tests = cfg!(debug_assertions) && text.starts_with(TEST_PREFIX);
+    // A name in lower case may be a script's own, so it counts only if it is known.
+    let is_our_name = words::trim(&text).starts_with(ENV_PREFIX)
+        || is_config_variable(name)
+        || env_path(&text).is_some();
+    // `""` may be the name of a directory with data.
+    let is_empty = || {
+        let is_blank = words::unquoted(&value.to_string_lossy()).is_empty();
+        value.is_empty() || is_blank && !durable::exists(value.as_ref())
+    };
+    is_our_name && !is_for_tests && !is_empty()
+}
+
+pub(super) fn is_config_variable(name: &OsStr) -> bool {
+    words::trim(&name.to_string_lossy()).eq_ignore_ascii_case(CONFIG_VARIABLE)
 }
 
 /// Whether Kubernetes or Docker set the variable, for a service named "aspen" or "aspen-...". They

@@ -11,11 +11,24 @@ use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 use toml_edit::TableLike;
 
-use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
-use super::value_types::{Raw, SettingKind};
+use super::key_names::{self, KeyLookup};
+use super::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
+use super::value_types::{Doubt, Raw, Reading, SettingKind};
+use crate::typed::words::{self, Misread};
 
 /// The path of the table of members. One environment variable can set the whole table.
 const MEMBERS: &str = "cluster.initial_members";
+/// The keys that any release has written into `[cluster.migrated]`.
+const RECORD_KEYS: [&str; 8] = [
+    "from",
+    "to",
+    "at",
+    "fingerprint",
+    "keys",
+    "last_applied",
+    "backup",
+    "version",
+];
 pub(super) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
 /// Where a value comes from. `Display` gives the text for operators.
@@ -85,6 +98,20 @@ pub(super) struct Fragment {
     pub(super) path: String,
     pub(super) value: Value,
     pub(super) origin: Origin,
+    pub(super) doubt: Option<Doubt>,
+}
+
+impl Fragment {
+    /// A problem with this value, which counts if the value takes effect.
+    pub(super) fn refusal(&self) -> Option<ConfigProblem> {
+        let Some(Doubt::Refusal(cause)) = &self.doubt else {
+            return None;
+        };
+        let found = Raw::Text(self.value.as_str()?).to_string();
+        let expected = "the path written out (a directory that has this very name must exist)";
+        let message = Misread::Because(cause.clone()).message(&found, expected);
+        Some(problem(&self.origin, Some(self.path.clone()), message))
+    }
 }
 
 impl Provider for Fragment {
@@ -114,6 +141,8 @@ pub(super) struct ConfigSource {
     /// The keys of secrets whose stored credential this process has no permission to read. The
     /// service may still get these secrets from systemd.
     pub(super) unreadable_secrets: Vec<String>,
+    /// The paths of files that hold secrets, until they are read.
+    pub(super) secret_files: Vec<Fragment>,
 }
 
 impl ConfigSource {
@@ -130,38 +159,48 @@ impl ConfigSource {
 
     /// Checks and adds a value that is given as text; `path` is the path of a key.
     pub(super) fn add_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
-        let Some(KeyLookup::Key(key)) = keys::lookup(path) else {
-            return;
-        };
         let Some(text) = value.to_str() else {
             return self.refuse(&origin, Some(path.join(".")), NOT_UNICODE.into());
+        };
+        let key = match key_names::lookup(path) {
+            Some(KeyLookup::Key(key)) => key,
+            Some(KeyLookup::FileOf(key)) => return self.add_file(key, Raw::Text(text), origin),
+            _ => return,
         };
         if !matches!(key.kind, SettingKind::Members) {
             return self.check_id_and_add(key, path, Raw::Text(text), origin);
         }
+        let text = words::bare(text);
         match text.parse::<toml_edit::Value>() {
             Ok(toml_edit::Value::InlineTable(table)) => {
                 self.members_origin = Some(origin.clone());
-                self.walk(path, &table, &|_| origin.clone());
+                self.walk(path, &table, text, &|_| origin.clone());
             }
-            _ => self.refuse_value(key, path.join("."), Raw::Text(text), &origin),
+            _ => self.add(key, path.join("."), Raw::Text(text), origin),
         }
     }
 
-    /// Adds or refuses every item of a TOML table, recursively. Skips the table `cluster.migrated`,
-    /// which holds no settings. `place` turns a position in the text into an origin.
+    /// Adds or refuses every item of a TOML table, recursively. The table `cluster.migrated` holds
+    /// no settings. `place` turns a position in `text` into an origin.
     pub(super) fn walk(
         &mut self,
         parent: &[&str],
         table: &dyn TableLike,
+        text: &str,
         place: &dyn Fn(Option<Range<usize>>) -> Origin,
     ) {
         for (name, item) in table.iter() {
-            let path: Vec<&str> = parent.iter().copied().chain([name]).collect();
+            let spelt = words::name(name);
+            let spelt = if spelt.is_empty() { name } else { &spelt };
+            let path: Vec<&str> = parent.iter().copied().chain([spelt]).collect();
             let name_at = || place(table.key(name).and_then(toml_edit::Key::span));
             let value_at = || place(item.span());
-            let Some(known) = keys::lookup(&path) else {
-                let message = keys::unknown_key_message(&path);
+            let raw = item.as_value().map(|value| match value.is_float() {
+                true => Raw::Float(value.span().and_then(|at| text.get(at)).unwrap_or_default()),
+                false => Raw::Toml(value),
+            });
+            let Some(known) = key_names::lookup(&path) else {
+                let message = key_names::unknown_key_message(&path);
                 self.refuse(&name_at(), Some(toml_path(&path)), message);
                 continue;
             };
@@ -169,8 +208,8 @@ impl ConfigSource {
                 matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Members));
             let is_record =
                 matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Record));
-            match (known, item.as_table_like(), item.as_value()) {
-                (_, Some(_), _) if is_record => {}
+            match (known, item.as_table_like(), raw) {
+                (_, Some(record), _) if is_record => self.check_record(record, place),
                 (KeyLookup::Section, Some(inner), _)
                     if inner.is_empty() && is_member(&path.join(".")) =>
                 {
@@ -178,14 +217,15 @@ impl ConfigSource {
                     self.refuse(&name_at(), Some(toml_path(&path)), message.into());
                 }
                 (known, Some(inner), _) if is_members || matches!(known, KeyLookup::Section) => {
-                    self.walk(&path, inner, place);
+                    self.walk(&path, inner, text, place);
                 }
-                (KeyLookup::Key(key), None, Some(value)) => {
-                    self.check_id_and_add(key, &path, Raw::Toml(value), value_at());
+                (KeyLookup::Key(key), None, Some(raw)) => {
+                    self.check_id_and_add(key, &path, raw, value_at());
                 }
-                (known, _, value) => {
-                    let (found, at) = match value {
-                        Some(value) => (Raw::Toml(value).to_string(), value_at()),
+                (KeyLookup::FileOf(key), None, Some(raw)) => self.add_file(key, raw, value_at()),
+                (known, _, raw) => {
+                    let (found, at) = match raw {
+                        Some(raw) => (raw.to_string(), value_at()),
                         None if item.is_table() => ("a table".into(), name_at()),
                         None => ("an array of tables".into(), name_at()),
                     };
@@ -196,13 +236,31 @@ impl ConfigSource {
         }
     }
 
+    /// Refuses settings in `[cluster.migrated]`. Releases up to 0.2.0 wrote that table at the end of
+    /// the file, where it captures the lines that an operator appends.
+    fn check_record(
+        &mut self,
+        record: &dyn TableLike,
+        place: &dyn Fn(Option<Range<usize>>) -> Origin,
+    ) {
+        for (name, item) in record.iter() {
+            if !RECORD_KEYS.contains(&name) || item.is_table_like() {
+                let at = place(record.key(name).and_then(toml_edit::Key::span));
+                let message = "found a key in the node's note of a migration, where it has no \
+                               effect; expected it above [cluster.migrated], in its own table";
+                let path = toml_path(&["cluster", "migrated", name]);
+                self.refuse(&at, Some(path), message.into());
+            }
+        }
+    }
+
     /// Checks the member's id, if the path has one, then calls [`Self::add`].
     fn check_id_and_add(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
         let ids = key
             .path
             .split('.')
             .zip(path)
-            .filter(|(own, _)| *own == keys::ANY_ID);
+            .filter(|(own, _)| *own == ANY_ID);
         for (_, id) in ids {
             // Each id has one valid spelling, so that 1 and 01 are not two members.
             if !id
@@ -217,45 +275,73 @@ impl ConfigSource {
         self.add(key, path.join("."), raw, origin);
     }
 
-    fn add(&mut self, key: &'static Key, path: String, raw: Raw<'_>, origin: Origin) {
-        match key.kind.accept(raw) {
-            Some(value) => self.fragments.push(Fragment {
-                key,
-                path,
-                value,
-                origin,
-            }),
-            None => self.refuse_value(key, path, raw, &origin),
-        }
+    pub(super) fn add(&mut self, key: &'static Key, path: String, raw: Raw<'_>, origin: Origin) {
+        let read = self.read(key, &key.kind, path, raw, origin);
+        self.fragments.extend(read);
     }
 
-    fn refuse_value(&mut self, key: &Key, path: String, raw: Raw<'_>, origin: &Origin) {
-        let expected = key.kind.expected();
+    fn add_file(&mut self, key: &'static Key, raw: Raw<'_>, origin: Origin) {
+        let path = format!("{}{FILE_SUFFIX}", key.path);
+        let read = self.read(key, &SettingKind::Path, path, raw, origin);
+        self.secret_files.extend(read);
+    }
+
+    /// The fragment, unless `raw` is refused as a value of `kind`.
+    fn read(
+        &mut self,
+        key: &'static Key,
+        kind: &SettingKind,
+        path: String,
+        raw: Raw<'_>,
+        origin: Origin,
+    ) -> Option<Fragment> {
+        let misread = match kind.read(raw, key.unit()) {
+            Ok(Reading { value, doubt }) => {
+                return Some(Fragment {
+                    key,
+                    path,
+                    value,
+                    origin,
+                    doubt,
+                });
+            }
+            Err(misread) => misread,
+        };
         let found = match key.secret {
             true => "a value that is not shown".into(),
             false => raw.to_string(),
         };
-        let message = if let Some(invisible) = key.kind.invisible(raw) {
-            format!("found {found}, which {invisible}; remove that, expected {expected}")
-        } else if let Some(meant) = key.kind.suggestion(raw) {
-            format!("found {found}, expected {expected}; did you mean \"{meant}\"?")
-        } else {
-            format!("found {found}, expected {expected}")
-        };
-        self.refuse(origin, Some(path), message);
+        let mut message = misread.message(&found, &kind.expected());
+        if let Some(meant) = kind.suggestion(raw) {
+            message.push_str(&format!("; did you mean \"{meant}\"?"));
+        }
+        self.refuse(&origin, Some(path), message);
+        None
     }
 
     pub(super) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
-        let place = match origin {
-            Origin::File { column, .. } => format!("{origin} column {column}"),
-            _ => origin.to_string(),
-        };
-        self.problems.push(ConfigProblem {
-            place,
-            key,
-            message,
-        });
+        self.problems.push(problem(origin, key, message));
     }
+}
+
+fn problem(origin: &Origin, key: Option<String>, message: String) -> ConfigProblem {
+    let place = match origin {
+        Origin::File { column, .. } => format!("{origin} column {column}"),
+        _ => origin.to_string(),
+    };
+    ConfigProblem {
+        place,
+        key,
+        message,
+    }
+}
+
+/// The fragments of `given` that no later one overrides.
+pub(super) fn effective(given: &[Fragment]) -> impl Iterator<Item = &Fragment> {
+    let is_last = |(at, fragment): &(usize, &Fragment)| {
+        given[at + 1..].iter().all(|it| it.path != fragment.path)
+    };
+    given.iter().enumerate().filter(is_last).map(|(_, it)| it)
 }
 
 /// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If

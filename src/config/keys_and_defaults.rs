@@ -3,20 +3,22 @@
 //! This one table drives validation of the command line, the environment and the file. It also
 //! drives `--check-config`, the names in the environment, and the test of the packaged template.
 
-use super::invisible_characters::Invisible;
+use std::time::Duration;
+
 use super::settings::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
     MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, Verify,
 };
 pub use super::value_types::SettingKind;
-use super::value_types::closest;
 
 /// The segment of a [`Key::path`] that stands for any member's id.
 pub const ANY_ID: &str = "ID";
 /// The prefix of Aspen's environment variables.
 pub const ENV_PREFIX: &str = "ASPEN_";
 /// The separator of path segments in the name of an environment variable.
-const ENV_JOINER: &str = "__";
+pub(super) const ENV_JOINER: &str = "__";
+/// Appended to a secret's key, it makes the key of a file that holds the secret.
+pub(super) const FILE_SUFFIX: &str = "_file";
 
 /// One known key.
 #[derive(Clone, Debug)]
@@ -70,8 +72,17 @@ impl Key {
         format!("{ENV_PREFIX}{}", joined.to_ascii_uppercase())
     }
 
+    /// The unit of a key that holds a duration. Its name ends in that unit.
+    pub(super) fn unit(&self) -> Option<Duration> {
+        match self.path.rsplit_once('_')?.1 {
+            "ms" => Some(Duration::from_millis(1)),
+            "seconds" => Some(Duration::from_secs(1)),
+            _ => None,
+        }
+    }
+
     /// If this key's path begins with `path`, the number of segments that follow. Otherwise `None`.
-    fn segments_after(&self, path: &[&str]) -> Option<usize> {
+    pub(super) fn segments_after(&self, path: &[&str]) -> Option<usize> {
         let mut own = self.path.split('.');
         path.iter()
             .all(|segment| own.next().is_some_and(|o| o == *segment || o == ANY_ID))
@@ -285,194 +296,3 @@ pub static KEYS: &[Key] = &[
         "A file to which the text log is also written.",
     ),
 ];
-
-/// The result of looking up a path.
-pub(super) enum KeyLookup {
-    /// A key with a value.
-    Key(&'static Key),
-    /// A table that contains keys or further tables.
-    Section,
-}
-
-impl KeyLookup {
-    /// Describes the valid content, in words that follow "expected".
-    pub(super) fn expected(&self) -> String {
-        match self {
-            Self::Key(key) => key.kind.expected(),
-            Self::Section => "a table".into(),
-        }
-    }
-}
-
-/// Finds the key or section at `path`.
-pub(super) fn lookup(path: &[&str]) -> Option<KeyLookup> {
-    if let Some(key) = KEYS.iter().find(|key| key.segments_after(path) == Some(0)) {
-        return Some(KeyLookup::Key(key));
-    }
-    let section = KEYS.iter().any(|key| key.segments_after(path).is_some());
-    section.then_some(KeyLookup::Section)
-}
-
-/// The message for an unknown path. It suggests the most similar known name, or else lists the
-/// known names in the same table.
-pub(super) fn unknown_key_message(path: &[&str]) -> String {
-    let sections = KEYS.iter().flat_map(|key| {
-        let dots = key.path.match_indices('.');
-        dots.map(|(at, _)| &key.path[..at])
-    });
-    let names = KEYS.iter().map(|key| key.path).chain(sections);
-    if let Some(meant) = closest(&path.join("."), names) {
-        return format!("unknown key, did you mean {meant}?");
-    }
-    let parent = path.get(..path.len().saturating_sub(1)).unwrap_or_default();
-    let mut known: Vec<&str> = Vec::new();
-    for key in KEYS
-        .iter()
-        .filter(|key| key.segments_after(parent) > Some(0))
-    {
-        let name = key.path.split('.').nth(parent.len()).unwrap_or_default();
-        if !known.contains(&name) {
-            known.push(name);
-        }
-    }
-    format!("unknown key, expected one of {}", known.join(", "))
-}
-
-/// The path segments of the key that an environment variable sets. `None` if the name has lower
-/// case letters, or is not that of a key that can be set.
-pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
-    if let Some(key) = KEYS.iter().find(|key| key.short == Some(name)) {
-        return Some(key.path.split('.').map(str::to_owned).collect());
-    }
-    let rest = name.strip_prefix(ENV_PREFIX)?;
-    if rest.chars().any(|c| c.is_ascii_lowercase()) {
-        return None;
-    }
-    let path: Vec<_> = rest
-        .split(ENV_JOINER)
-        .map(str::to_ascii_lowercase)
-        .collect();
-    let segments: Vec<_> = path.iter().map(String::as_str).collect();
-    match lookup(&segments) {
-        Some(KeyLookup::Key(key)) if !matches!(key.kind, SettingKind::Record) => Some(path),
-        _ => None,
-    }
-}
-
-/// Names that other programs use, each with Aspen's name for that setting.
-const NAMES_IN_OTHER_PROGRAMS: [(&str, &str); 3] = [
-    ("LOG_LEVEL", "LOG__FILTER"),
-    ("LISTEN", "HTTP__LISTEN"),
-    ("PORT", "HTTP__LISTEN"),
-];
-
-/// The message for an unknown environment variable.
-pub(super) fn unknown_env_message(name: &str) -> String {
-    if let Some(invisible) = Invisible::find(name) {
-        return format!("unknown name, which {invisible}; remove that");
-    }
-    let settable = || {
-        KEYS.iter()
-            .filter(|key| !matches!(key.kind, SettingKind::Record))
-    };
-    let short = settable().filter_map(|key| key.short.map(str::to_owned));
-    let names = settable().map(Key::env_name).chain(short);
-    // Compare without the prefix: all names share it, so it says nothing about similarity.
-    let names: Vec<_> = names
-        .chain(["ASPEN_CONFIG".into()])
-        .filter_map(|name| name.strip_prefix(ENV_PREFIX).map(str::to_owned))
-        .collect();
-    let word = name.to_ascii_uppercase();
-    let word = word.strip_prefix(ENV_PREFIX).unwrap_or(&word);
-    let usual = NAMES_IN_OTHER_PROGRAMS
-        .iter()
-        .find(|(usual, _)| *usual == word);
-    // The operator may have omitted the table's name.
-    let with_table_name = || {
-        names
-            .iter()
-            .find(|name| name.ends_with(&format!("{ENV_JOINER}{word}")))
-    };
-    let meant = usual
-        .map(|(_, meant)| *meant)
-        .or_else(|| with_table_name().map(String::as_str));
-    match meant.or_else(|| closest(word, names.iter().map(String::as_str))) {
-        Some(meant) => format!("unknown name, did you mean {ENV_PREFIX}{meant}?"),
-        None => format!(
-            "unknown name, expected {ENV_PREFIX} and a key's path joined by {ENV_JOINER}, \
-             such as ASPEN_CLUSTER__SQLITE__POOL_SIZE"
-        ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used)]
-    use super::super::value_types::Raw;
-    use super::*;
-
-    #[test]
-    fn every_default_is_a_value_of_its_own_kind() {
-        for key in KEYS {
-            if let Some(default) = key.default {
-                assert!(
-                    key.kind.accept(Raw::Text(default)).is_some(),
-                    "{}",
-                    key.path
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn every_name_in_the_environment_leads_back_to_its_key() {
-        for key in KEYS
-            .iter()
-            .filter(|key| !matches!(key.kind, SettingKind::Record))
-        {
-            for name in key
-                .short
-                .into_iter()
-                .map(str::to_owned)
-                .chain([key.env_name()])
-            {
-                let path = env_path(&name.replace("__ID__", "__7__"))
-                    .expect(&name)
-                    .join(".");
-                assert_eq!(path.replace(".7.", ".ID."), key.path);
-            }
-        }
-    }
-
-    #[test]
-    fn names_are_suggested_only_when_they_are_alike() {
-        assert!(
-            unknown_key_message(&["cluster", "storage_backnd"])
-                .contains("did you mean cluster.storage_backend?")
-        );
-        assert!(
-            unknown_key_message(&["pool_size"]).contains("did you mean cluster.sqlite.pool_size?")
-        );
-        assert!(unknown_key_message(&["clutser"]).contains("did you mean cluster?"));
-        assert_eq!(
-            unknown_key_message(&["xyz"]),
-            "unknown key, expected one of node, http, cluster, raft, migration, log"
-        );
-        assert_eq!(
-            unknown_key_message(&["migration", "qqqqqqqqqqq"]),
-            "unknown key, expected one of backup, keep_backups, verify"
-        );
-        for (name, meant) in [
-            ("ASPEN_DATADIR", "ASPEN_DATA_DIR"),
-            ("ASPEN_TOKEN", "ASPEN_HTTP__TOKEN"),
-            ("ASPEN_LOG_LEVEL", "ASPEN_LOG__FILTER"),
-        ] {
-            let about = unknown_env_message(name);
-            assert!(about.contains(&format!("did you mean {meant}?")), "{about}");
-        }
-        assert!(
-            unknown_env_message("ASPEN_QQQQQQQQQQQQQQQQ")
-                .contains("expected ASPEN_ and a key's path")
-        );
-    }
-}

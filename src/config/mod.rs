@@ -4,8 +4,9 @@
 //! Precedence, highest first: the command line, the environment, systemd's credentials (secrets
 //! only), the file, the defaults. All problems are reported at once, by place and key.
 //!
-//! - [`keys_and_defaults`] is the table of what may be set.
-//! - `command_line`, `environment`, `credentials` and `config_file` each read one source.
+//! - [`keys_and_defaults`] is the table of what may be set; `key_names` finds a name in it.
+//! - `command_line`, `environment`, `credentials`, `secret_files` and `config_file` each read one
+//!   source.
 //! - `fragments` checks each value alone, and merges the values by precedence.
 //! - `cross_key_checks` finds conflicts between values.
 //! - [`settings`] has the types that the rest of the program sees.
@@ -26,11 +27,13 @@ mod default_data_dir;
 mod environment;
 mod foreign_variables;
 mod fragments;
-mod invisible_characters;
+mod key_names;
 pub mod keys_and_defaults;
 pub mod log_filter;
+mod near_toml;
 mod report;
 pub mod rewrite;
+mod secret_files;
 pub mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,14 +42,18 @@ mod value_types;
 pub use command_line::Overrides;
 pub use config_file::DEFAULT_FILE;
 pub use fragments::{ConfigProblem, Origin};
-pub use invisible_characters::{Invisible, visible_path};
 pub use settings::Settings;
-pub use value_types::is_address;
+
+pub use crate::typed::address::is_address;
+pub use crate::typed::invisible::Invisible;
+pub use crate::typed::path::visible_path;
 
 use crate::exit::Exit;
 use crate::system_resources::cure;
 use credentials::{CREDENTIAL_STORES, credential_prefixes};
 use fragments::{ConfigSource, Fragment};
+use secret_files::ReadBy;
+use value_types::Doubt;
 
 /// A conflict between values that are each valid alone.
 struct SettingsConflict {
@@ -156,8 +163,7 @@ pub fn load(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
 ) -> Result<Loaded, ConfigError> {
-    let conflicts = cross_key_checks::conflicts;
-    load_with(overrides, environment, default_file, &[], conflicts)
+    load_with(overrides, environment, default_file, &[], ReadBy::Node)
 }
 
 /// Like [`load`], but gives the configuration that the service would see: includes the secrets that
@@ -170,11 +176,8 @@ pub fn load_as_service(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
 ) -> Result<Loaded, ConfigError> {
-    let (stores, conflicts) = (
-        CREDENTIAL_STORES.map(Path::new),
-        cross_key_checks::conflicts,
-    );
-    load_with(overrides, environment, default_file, &stores, conflicts)
+    let stores = CREDENTIAL_STORES.map(Path::new);
+    load_with(overrides, environment, default_file, &stores, ReadBy::Node)
 }
 
 /// The settings of the node on this machine, for a client that only needs to find the node's API.
@@ -189,8 +192,13 @@ pub fn of_local_node(
 ) -> Result<Settings, ConfigError> {
     let overrides = Overrides::default();
     let stores = CREDENTIAL_STORES.map(Path::new);
-    let no_conflicts = |_: &Settings| Vec::new();
-    let loaded = load_with(&overrides, environment, default_file, &stores, no_conflicts)?;
+    let loaded = load_with(
+        &overrides,
+        environment,
+        default_file,
+        &stores,
+        ReadBy::Client,
+    )?;
     Ok(loaded.settings)
 }
 
@@ -199,7 +207,7 @@ fn load_with(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
     credential_stores: &[&Path],
-    conflicts: fn(&Settings) -> Vec<SettingsConflict>,
+    reader: ReadBy,
 ) -> Result<Loaded, ConfigError> {
     let variables: Vec<_> = environment.into_iter().collect();
     let file = config_file::read_file(overrides, &variables, default_file)?;
@@ -207,11 +215,11 @@ fn load_with(
     let from_file = file
         .as_ref()
         .map(|(path, bytes)| ConfigSource::file(path, bytes));
-    let from_file = from_file.unwrap_or_default();
+    let from_file = from_file.unwrap_or_default().with_secret_files(reader);
     let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
     let prefixes = credential_prefixes(credential_stores, config_path, default_file);
     let credentials = ConfigSource::credentials(&variables, &prefixes);
-    let environment = ConfigSource::environment(&variables);
+    let environment = ConfigSource::environment(&variables).with_secret_files(reader);
     let command_line = ConfigSource::command_line(overrides);
 
     let given = [
@@ -237,10 +245,11 @@ fn load_with(
         environment.problems,
         fallback.problems,
         command_line.problems,
+        Vec::from_iter(fragments::effective(&given).filter_map(Fragment::refusal)),
     ]
     .concat();
     let unreadable = credentials.unreadable_secrets;
-    let settings = settings_of(&figment, problems, unreadable, conflicts)?;
+    let settings = settings_of(&figment, problems, unreadable, reader)?;
     Ok(Loaded {
         settings,
         file: file.map(|(path, _)| path),
@@ -256,7 +265,7 @@ fn settings_of(
     figment: &Figment,
     mut problems: Vec<ConfigProblem>,
     unreadable_secrets: Vec<String>,
-    conflicts: fn(&Settings) -> Vec<SettingsConflict>,
+    reader: ReadBy,
 ) -> Result<Settings, ConfigError> {
     let settings = match figment.extract::<Settings>() {
         Ok(settings) => settings,
@@ -281,7 +290,11 @@ fn settings_of(
     let mut unavailable_keys = unreadable_secrets;
     unavailable_keys.retain(|key| figment.find_value(key).is_err());
     unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
-    for conflict in conflicts(&settings) {
+    let conflicts = match reader {
+        ReadBy::Node => cross_key_checks::conflicts(&settings),
+        ReadBy::Client => Vec::new(),
+    };
+    for conflict in conflicts {
         let is_consequence = conflict
             .related_keys
             .iter()
@@ -342,6 +355,24 @@ impl Loaded {
     pub fn has_file_values(&self) -> bool {
         let mut given = self.given.iter();
         given.any(|fragment| matches!(fragment.origin, Origin::File { .. }))
+    }
+
+    /// The values in effect that are probably not what was meant: each one's key, and a sentence.
+    pub(crate) fn doubts(&self) -> impl Iterator<Item = (&str, String)> {
+        fragments::effective(&self.given).filter_map(|fragment| {
+            let Some(Doubt::Warning(doubt)) = &fragment.doubt else {
+                return None;
+            };
+            let (key, origin) = (&fragment.path, &fragment.origin);
+            let sentence = match fragment.key.secret {
+                true => format!("{key} in {origin} {doubt}; {key}_file names a file that holds it"),
+                false => {
+                    let value = report::shown(fragment.key, &fragment.value);
+                    format!("{key} = {value} in {origin} {doubt}")
+                }
+            };
+            Some((key.as_str(), sentence))
+        })
     }
 
     /// The values that one source gives and another overrides with a different value.

@@ -53,6 +53,9 @@ impl Loaded {
         for contradiction in self.contradictions() {
             let _ = writeln!(text, "# Note: {contradiction}");
         }
+        for (_, doubt) in self.doubts() {
+            let _ = writeln!(text, "# Warning: {doubt}");
+        }
         for name in &self.foreign_variables {
             let _ = writeln!(
                 text,

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::settings::{Backend, BackupKind, InitialMember, LogFormat, Secret, Verify};
 use super::*;
 
-mod invisible_characters;
+mod as_typed;
 mod problems;
 mod protection;
 
@@ -135,7 +135,6 @@ fn every_key_can_be_set_in_the_file() {
         18446744073709551615 = { peer = "node-3.example.org:7000", http = "[fe80::3]:8080" }
         [cluster.migrated]
         from = "redb"
-        anything = ["that", { an = "old" }, "version wrote"]
         [migration]
         backup = "link"
         keep_backups = 1

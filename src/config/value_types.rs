@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use figment::value::Value;
 
-use super::invisible_characters::Invisible;
 use super::settings::{MAX_TOKEN, MIN_DISTINCT_CHARS, MIN_SECRET, MIN_TOKEN};
+use crate::typed::path::{self, TypedPath};
+use crate::typed::words::{self, Misread};
+use crate::typed::{address, quantity, secret};
 
 /// How many characters of an invalid value a message shows: enough to recognise it.
 const MAX_SHOWN_CHARS: usize = 80;
@@ -18,6 +20,15 @@ const MIN_SIMILARITY: f64 = 0.7;
 /// Two names get at least this similarity if one contains the other, such as `storage_backend` and
 /// `backend`.
 const SUBSTRING_SIMILARITY: f64 = 0.8;
+/// Names that other programs have for a choice, each with Aspen's name.
+const SYNONYMS: [(&str, &str); 6] = [
+    ("sqlite3", "sqlite"),
+    ("in_memory", "memory"),
+    ("inmemory", "memory"),
+    ("hardlink", "link"),
+    ("journal", "journald"),
+    ("plain", "text"),
+];
 
 /// What a key may hold.
 #[derive(Clone, Debug)]
@@ -56,20 +67,31 @@ pub(super) enum Raw<'a> {
     Text(&'a str),
     /// A value with a type: from the file, or from a table of members in an environment variable.
     Toml(&'a toml_edit::Value),
+    /// A float in the file, as it is written: `1.000` may mean a thousand.
+    Float(&'a str),
+}
+
+/// A value that is understood.
+pub(super) struct Reading {
+    pub(super) value: Value,
+    pub(super) doubt: Option<Doubt>,
+}
+
+/// What is wrong with a value, if it takes effect. A placeholder that is overridden does no harm.
+#[derive(Clone, Debug)]
+pub(super) enum Doubt {
+    Warning(String),
+    Refusal(String),
 }
 
 impl Raw<'_> {
-    fn integer(&self) -> Option<u64> {
+    /// The value as text, whatever its type, without blanks, quotes and comment.
+    fn bare(&self) -> Result<String, Misread> {
         match self {
-            Self::Text(text) => text.parse().ok(),
-            Self::Toml(value) => u64::try_from(value.as_integer()?).ok(),
-        }
-    }
-
-    fn bool(&self) -> Option<bool> {
-        match self {
-            Self::Text(text) => text.parse().ok(),
-            Self::Toml(value) => value.as_bool(),
+            Self::Toml(toml_edit::Value::Integer(number)) => Ok(number.value().to_string()),
+            Self::Toml(toml_edit::Value::Boolean(truth)) => Ok(truth.value().to_string()),
+            Self::Float(text) => Ok((*text).to_owned()),
+            _ => Ok(words::bare(self.text().ok_or(Misread::Invalid)?).to_owned()),
         }
     }
 
@@ -77,6 +99,7 @@ impl Raw<'_> {
         match self {
             Self::Text(text) => Some(text),
             Self::Toml(value) => value.as_str(),
+            Self::Float(_) => None,
         }
     }
 }
@@ -89,12 +112,12 @@ impl fmt::Display for Raw<'_> {
             let more = if shown.len() < text.len() { "..." } else { "" };
             return write!(f, "{shown:?}{more}");
         }
-        let Self::Toml(value) = self else {
-            return Ok(());
+        let value = match self {
+            Self::Toml(value) => value,
+            Self::Float(text) | Self::Text(text) => return write!(f, "the float {text}"),
         };
         match value {
             toml_edit::Value::Integer(v) => write!(f, "the integer {}", v.value()),
-            toml_edit::Value::Float(v) => write!(f, "the float {}", v.value()),
             toml_edit::Value::Boolean(v) => write!(f, "the boolean {}", v.value()),
             toml_edit::Value::Datetime(v) => write!(f, "the date {}", v.value()),
             toml_edit::Value::InlineTable(_) => write!(f, "a table"),
@@ -104,50 +127,61 @@ impl fmt::Display for Raw<'_> {
 }
 
 impl SettingKind {
-    /// The value, if it is valid for this kind.
-    pub(super) fn accept(&self, raw: Raw<'_>) -> Option<Value> {
-        if self.invisible(raw).is_some() {
-            return None;
-        }
-        let text = raw.text();
-        match self {
-            Self::Integer(range) => raw.integer().filter(|n| range.contains(n)).map(Value::from),
-            Self::Bytes(range) => {
-                let bytes = raw.integer().or_else(|| parse_size(text?));
-                bytes.filter(|n| range.contains(n)).map(Value::from)
-            }
-            Self::Bool => raw.bool().map(Value::from),
-            Self::Choice(names) => text.filter(|t| names.contains(t)).map(Value::from),
-            Self::Listen => {
-                let address: SocketAddr = text?.parse().ok()?;
-                Some(address.to_string().into())
-            }
-            Self::Address => text.filter(|t| is_address(t)).map(Value::from),
-            Self::Path => text.filter(|t| !t.is_empty()).map(Value::from),
-            Self::Token => text.filter(|t| is_token(t)).map(Value::from),
-            Self::Secret => {
-                let is_strong = |t: &&str| {
-                    let different: BTreeSet<_> = t.bytes().collect();
-                    t.len() >= MIN_SECRET && different.len() >= MIN_DISTINCT_CHARS
-                };
-                let secret = text.filter(|t| is_token(t)).filter(is_strong);
-                secret.map(Value::from)
-            }
-            Self::Filter => {
-                let parses = |t: &&str| super::log_filter::parse(t).is_ok();
-                text.filter(parses).map(Value::from)
-            }
-            Self::Members | Self::Record => None,
-        }
+    /// Reads a value of this kind. An integer with a `unit` is a duration.
+    pub(super) fn read(&self, raw: Raw<'_>, unit: Option<Duration>) -> Result<Reading, Misread> {
+        let whole_text = || raw.text().ok_or(Misread::Invalid);
+        let bare = raw.bare()?;
+        let word = || words::visible(&bare);
+        let within = |range: &RangeInclusive<u64>, n| match range.contains(&n) {
+            true => Ok(Value::from(n)),
+            false => Err(Misread::Invalid),
+        };
+        let value = match (self, unit) {
+            (Self::Path, _) => return read_path(whole_text()?),
+            (Self::Token | Self::Secret, _) => return self.read_secret(raw),
+            (Self::Integer(range), None) => within(range, quantity::integer(word()?)?)?,
+            (Self::Integer(range), Some(unit)) => match words::name(&bare).as_str() {
+                "never" | "off" => within(range, 0)?,
+                _ => within(range, quantity::duration(word()?, unit)?)?,
+            },
+            (Self::Bytes(range), _) => within(range, quantity::size(word()?)?)?,
+            (Self::Bool, _) => words::boolean(word()?)?.into(),
+            (Self::Choice(names), _) => choice(word()?, names)?.into(),
+            (Self::Listen, _) => address::to_listen_on(word()?)?.to_string().into(),
+            (Self::Address, _) => address::to_connect_to(word()?)?.into(),
+            // A filter may have white space between its parts, and refuses other invisible
+            // characters itself.
+            (Self::Filter, _) if super::log_filter::parse(&bare).is_ok() => bare.into(),
+            (Self::Filter | Self::Members | Self::Record, _) => return Err(Misread::Invalid),
+        };
+        Ok(Reading { value, doubt: None })
     }
 
-    /// The first invisible character in the value, if any. Always `None` for a filter: it may have
-    /// white space between its parts, and its parser refuses other invisible characters.
-    pub(super) fn invisible(&self, raw: Raw<'_>) -> Option<Invisible> {
-        match self {
-            Self::Filter => None,
-            _ => Invisible::find(raw.text()?),
-        }
+    /// Quotes may be part of a secret. They are in a string of TOML. They stay in the cluster's
+    /// secret too, because nodes of release 0.2.0 keep them, and would refuse this node.
+    fn read_secret(&self, raw: Raw<'_>) -> Result<Reading, Misread> {
+        let literal = words::trim(raw.text().ok_or(Misread::Invalid)?);
+        let bare = words::bare(literal);
+        let candidates = match (self, raw) {
+            (Self::Token, Raw::Text(_)) => [bare, literal],
+            _ => [literal, bare],
+        };
+        let is_valid = |text: &&str| {
+            let different: BTreeSet<_> = text.bytes().collect();
+            let is_strong = text.len() >= MIN_SECRET && different.len() >= MIN_DISTINCT_CHARS;
+            is_token(text) && (is_strong || matches!(self, Self::Token))
+        };
+        let cause = secret::doubt(bare).map(str::to_owned);
+        let Some(text) = candidates.into_iter().find(is_valid) else {
+            words::visible(bare)?;
+            return Err(cause.map_or(Misread::Invalid, Misread::Because));
+        };
+        let quotes = (text != bare).then(|| "has quotes around it".to_owned());
+        let warning = |cause| Doubt::Warning(format!("{cause}, and is itself the secret"));
+        Ok(Reading {
+            value: text.into(),
+            doubt: cause.or(quotes).map(warning),
+        })
     }
 
     /// Describes the valid values. An error message puts this text after the word "expected".
@@ -188,13 +222,34 @@ impl SettingKind {
     /// The valid name that a misspelt value probably means.
     pub(super) fn suggestion(&self, raw: Raw<'_>) -> Option<&'static str> {
         match self {
-            Self::Choice(names) => closest(raw.text()?, names.iter().copied()),
+            Self::Choice(names) => closest(&words::name(raw.text()?), names.iter().copied()),
             _ => None,
         }
     }
 }
 
-/// Units of [`SettingKind::Bytes`], largest first.
+fn choice(word: &str, names: &[&'static str]) -> Result<&'static str, Misread> {
+    let word = words::name(word);
+    let is_meant = |name: &&str| *name == word || SYNONYMS.contains(&(&word, name));
+    let name = names.iter().copied().find(is_meant);
+    name.ok_or(Misread::Invalid)
+}
+
+fn read_path(text: &str) -> Result<Reading, Misread> {
+    let (path, doubt) = match path::read(text) {
+        TypedPath::Meant(path) => (path, None),
+        TypedPath::InUse(path, cause) => {
+            let warning = format!("{cause}, but exists under this very name, and is used so");
+            (path, Some(Doubt::Warning(warning)))
+        }
+        TypedPath::Unclear(Misread::Because(cause)) => (text.into(), Some(Doubt::Refusal(cause))),
+        TypedPath::Unclear(misread) => return Err(misread),
+    };
+    let value = path.to_str().ok_or(Misread::Invalid)?.into();
+    Ok(Reading { value, doubt })
+}
+
+/// The units in which messages give a [`SettingKind::Bytes`], largest first.
 const UNITS: [(&str, u64); 4] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -202,20 +257,7 @@ const UNITS: [(&str, u64); 4] = [
     ("KiB", 1 << 10),
 ];
 
-/// The number of bytes that a whole number with a unit stands for.
-fn parse_size(text: &str) -> Option<u64> {
-    let (name, unit) = UNITS.iter().find(|(name, _)| text.ends_with(name))?;
-    let number = text.strip_suffix(name)?.trim_end();
-    // `parse` would accept a sign.
-    let digits = number.bytes().all(|byte| byte.is_ascii_digit());
-    number
-        .parse::<u64>()
-        .ok()
-        .filter(|_| digits)?
-        .checked_mul(*unit)
-}
-
-/// Formats a size in the largest unit that leaves no remainder. [`parse_size`] reads this form.
+/// Formats a size in the largest unit that leaves no remainder.
 fn format_size(bytes: u64) -> String {
     let whole = UNITS.iter().find(|(_, unit)| bytes.is_multiple_of(*unit));
     whole.map_or_else(
@@ -228,33 +270,6 @@ fn format_size(bytes: u64) -> String {
 fn is_token(text: &str) -> bool {
     let fits = (MIN_TOKEN..=MAX_TOKEN).contains(&text.len());
     fits && text.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-/// Whether `text` is `HOST:PORT`, with a host name or an IP address. Port 0 and addresses such as
-/// `0.0.0.0` are refused, because nobody can connect to them.
-pub fn is_address(text: &str) -> bool {
-    if let Ok(address) = text.parse::<SocketAddr>() {
-        return address.port() != 0 && !address.ip().is_unspecified();
-    }
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    let is_host_name =
-        host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(is_name_char);
-    // Other software reads a name that ends in a number as an IPv4 address. A valid IPv4 address
-    // was handled above, so such a name is refused.
-    let ends_in_number = host
-        .rsplit('.')
-        .next()
-        .is_some_and(|last| last.parse::<u64>().is_ok());
-    let port_is_digits = port.bytes().all(|b| b.is_ascii_digit());
-    // 253 is the longest name that DNS can hold.
-    is_host_name
-        && !ends_in_number
-        && host.len() <= 253
-        && port_is_digits
-        && port.parse::<u16>().is_ok_and(|p| p != 0)
 }
 
 /// The candidate most similar to `word`, if any is similar enough. Only the part after the last dot
@@ -292,46 +307,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_a_number_or_a_number_with_a_unit() {
-        let kind = SettingKind::Bytes(1..=1 << 40);
-        let read = |text| kind.accept(Raw::Text(text))?.to_u128();
-        assert_eq!(read("1048576"), Some(1 << 20));
-        for (text, bytes) in [
-            ("1KiB", 1 << 10),
-            ("256MiB", 1 << 28),
-            ("2 GiB", 1 << 31),
-            ("1TiB", 1 << 40),
-        ] {
-            assert_eq!(read(text), Some(bytes), "{text}");
-            assert_eq!(
-                u128::from(super::parse_size(text).unwrap_or_default()),
-                bytes
-            );
-        }
-        for bad in [
-            "",
-            "0",
-            "MiB",
-            "1MB",
-            "1mib",
-            "-1MiB",
-            "+1MiB",
-            "1.5GiB",
-            "2TiB",
-            "99999999TiB",
-            "1 MiB ",
-        ] {
-            assert_eq!(read(bad), None, "{bad}");
-        }
-        assert_eq!(
-            kind.expected(),
-            "bytes from 1 to 1TiB, such as 1048576 or \"1MiB\""
-        );
-    }
-
-    #[test]
     fn a_token_is_long_enough_and_one_word() {
-        let read = |text: &str| SettingKind::Token.accept(Raw::Text(text)).is_some();
+        let read = |text: &str| SettingKind::Token.read(Raw::Text(text), None).is_ok();
         for good in [
             &"x".repeat(MIN_TOKEN),
             &"~".repeat(MAX_TOKEN),
@@ -346,7 +323,6 @@ mod tests {
             &"x".repeat(MAX_TOKEN + 1),
             "0123456789 abcdef",
             "0123456789abcdefä",
-            "0123456789abcdef\n",
             "(openssl rand -hex 24)",
         ] {
             assert!(!read(bad), "{bad}");
@@ -355,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_peer_secret_must_be_hard_to_guess() {
-        let read = |text: &str| SettingKind::Secret.accept(Raw::Text(text)).is_some();
+        let read = |text: &str| SettingKind::Secret.read(Raw::Text(text), None).is_ok();
         for good in [
             "b6c5a1f0e7d24938a1b2c3d4e5f60718",
             "b6c5a1f0e7d24938a1b2c3d4e5f60718293a4b5c6d7e8f90",
@@ -372,38 +348,6 @@ mod tests {
             "b6c5a1f0e7d24938 a1b2c3d4e5f60718",
         ] {
             assert!(!read(bad), "{bad}");
-        }
-    }
-
-    #[test]
-    fn an_address_is_a_host_that_can_be_connected_to_and_a_port() {
-        for good in [
-            "10.0.0.1:7000",
-            "[::1]:1",
-            "node-1:65535",
-            "a.example.org:80",
-        ] {
-            assert!(is_address(good), "{good}");
-        }
-        for bad in [
-            "",
-            ":",
-            "10.0.0.1",
-            ":7000",
-            "node:0",
-            "node:65536",
-            "0.0.0.0:7000",
-            "[::]:7000",
-            "::1:7000",
-            "10.0.0.256:7000",
-            "10.0.0:7000",
-            "-x:7000",
-            "a b:7000",
-            "http://a:80",
-            "node:+1",
-            "[::1:7000",
-        ] {
-            assert!(!is_address(bad), "{bad}");
         }
     }
 }

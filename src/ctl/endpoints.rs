@@ -7,6 +7,9 @@ use super::ConnectionOptions;
 use super::error::CtlError;
 use super::tls::LocalCertificate;
 use crate::config::{self, Invisible};
+use crate::typed::path::or_standard_input;
+use crate::typed::words::{self, Misread};
+use crate::typed::{address, secret};
 
 /// The nodes to ask, and what is needed for that.
 #[derive(Default)]
@@ -23,36 +26,52 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        let mut found = Self {
-            urls: with_those_before_the_command(&connection.endpoints),
-            ..Self::default()
-        };
-        if found.urls.is_empty() {
+        let mut lists = with_those_before_the_command(&connection.endpoints);
+        if lists.is_empty() {
             let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
-            let named = named.to_string_lossy();
-            let named = named.split([',', ' ']).filter(|url| !url.is_empty());
-            found.urls.extend(named.map(str::to_owned));
+            let named = named.to_string_lossy().into_owned();
+            lists.extend(Some(named).filter(|list| !address::split_list(list).is_empty()));
         }
         let token = connection.token_file.as_deref().map(read_token);
         let token = token.transpose()?;
-        if found.urls.is_empty() {
-            found = local_node()?;
+        let mut found = match lists.is_empty() {
+            true => local_node()?,
+            false => Self::default(),
+        };
+        for list in &lists {
+            let mut named = address::split_list(list);
+            // An empty option is an error: it must not select the node on this machine.
+            named.resize(named.len().max(1), "");
+            for endpoint in named {
+                let url = url_of(endpoint, connection).map_err(|misread| {
+                    let expected = "the URL of a node, such as http://10.0.0.1:8080";
+                    CtlError::Usage(misread.message(&format!("{endpoint:?}"), expected))
+                })?;
+                found.urls.push(url);
+            }
         }
         found.token = token.or(found.token);
-        for endpoint in &mut found.urls {
-            if let Some(invisible) = Invisible::find(endpoint) {
-                let why = format!("the address {endpoint:?} {invisible}; remove that");
-                return Err(CtlError::Usage(why));
-            }
-            *endpoint = endpoint.trim_end_matches('/').to_owned();
-            if !is_url(endpoint) {
-                let why =
-                    format!("{endpoint} is not the URL of a node, such as http://10.0.0.1:8080");
-                return Err(CtlError::Usage(why));
-            }
-        }
         Ok(found)
     }
+}
+
+/// Completes an endpoint without a scheme. A token does not leave the machine unencrypted unless
+/// the URL says so.
+fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, Misread> {
+    let endpoint = words::visible(endpoint)?;
+    let url = match endpoint.split_once("://") {
+        Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+        None => {
+            let (address, is_loopback) = address::of_api(endpoint)?;
+            let sends_token = connection.token_file.is_some() && !is_loopback;
+            match connection.cacert.is_some() || sends_token {
+                true => format!("https://{address}"),
+                false => format!("http://{address}"),
+            }
+        }
+    };
+    let url = url.trim_end_matches('/');
+    is_url(url).then(|| url.to_owned()).ok_or(Misread::Invalid)
 }
 
 /// All `--endpoint` options of the command line. If there are some on both sides of the command,
@@ -85,9 +104,9 @@ fn is_url(text: &str) -> bool {
 
 #[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
 fn read_token(path: &Path) -> Result<String, CtlError> {
-    let text = std::fs::read_to_string(path).map_err(CtlError::file("read the token in", path))?;
-    // Trailing white space is ignored, as it is when the node reads a systemd credential.
-    let token = text.trim_ascii_end();
+    let text = std::fs::File::open(or_standard_input(path)).and_then(secret::read);
+    let text = text.map_err(CtlError::file("read the token in", path))?;
+    let token = words::bare(&text);
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let invisible =
             Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));

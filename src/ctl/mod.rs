@@ -43,8 +43,10 @@ use serde_json::json;
 
 use self::client::Client;
 use self::error::CtlError;
-use crate::config::{Invisible, is_address, visible_path};
+use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
+use crate::typed::address::of_peer as parse_address;
+use crate::typed::quantity;
 use crate::{system_resources, telemetry};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
@@ -68,7 +70,7 @@ pub struct CtlArguments {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Connection")]
 struct ConnectionOptions {
-    /// Where a node's API is, such as http://10.0.0.1:8080; may be repeated
+    /// Where a node's API is, such as http://10.0.0.1:8080; may be a list, or be repeated
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<String>,
     /// File that holds the token which the API needs
@@ -79,7 +81,7 @@ struct ConnectionOptions {
     cacert: Option<PathBuf>,
     /// Give up on a request, with its repeats, after so many seconds [default: 30, and an hour
     /// while a node reads all its data]
-    #[arg(long, value_name = "SECONDS", global = true, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "SECONDS", global = true, value_parser = parse_timeout)]
     timeout: Option<u64>,
 }
 
@@ -236,14 +238,10 @@ fn parse_key(text: &str) -> Result<String, InvalidWrite> {
     }
 }
 
-/// Checks the address of a node before it is sent or written anywhere.
-fn parse_address(text: &str) -> Result<String, String> {
-    match (Invisible::find(text), is_address(text)) {
-        (Some(invisible), _) => Err(format!("it {invisible}; remove that")),
-        (None, true) => Ok(text.to_owned()),
-        (None, false) => {
-            Err("other nodes need a host and a port, such as 10.0.0.1:7000".to_owned())
-        }
+fn parse_timeout(text: &str) -> Result<u64, String> {
+    match quantity::seconds(text)? {
+        0 => Err("a timeout is at least one second".to_owned()),
+        seconds => Ok(seconds),
     }
 }
 

@@ -7,6 +7,7 @@
 //! has the node's host name.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,8 +26,10 @@ use ureq::unversioned::transport::{
 };
 
 use super::error::CtlError;
+use super::output;
 use crate::certificate;
-use crate::fs::durable;
+use crate::typed::encoding;
+use crate::typed::path::or_standard_input;
 
 /// Adds TLS to the connections whose URL begins with `https`.
 #[derive(Clone, Debug)]
@@ -53,11 +56,13 @@ impl ClientTls {
         local: Option<LocalCertificate>,
     ) -> Result<Self, CtlError> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match authorities {
-            Some(path) => read_authorities(path)?,
+        match authorities {
+            Some(path) => read_authorities(path, &mut roots)?,
             // Unreadable certificates are skipped: a connection that needs one fails with an error.
-            None => rustls_native_certs::load_native_certs().certs,
-        });
+            None => {
+                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            }
+        }
         let builder = builder().map_err(|error| CtlError::Transient(error.to_string()))?;
         let remote_config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
         Ok(Self {
@@ -94,14 +99,30 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error
 /// machine's trust store.
 const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 
-fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
+fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlError> {
     let failed = CtlError::file("read the authorities in", path);
-    let pem = durable::read_regular_following_links(path, MAX_CA_FILE_BYTES).map_err(failed)?;
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
-    match certificates.is_empty() {
-        true => Err(failed(io::Error::other("there is no certificate in it"))),
-        false => Ok(certificates),
+    let mut bytes = Vec::new();
+    let file = File::open(or_standard_input(path)).map_err(failed)?;
+    let read = file.take(MAX_CA_FILE_BYTES).read_to_end(&mut bytes);
+    read.map_err(failed)?;
+    let pem = encoding::pem(&bytes);
+    let added = CertificateDer::pem_slice_iter(&pem).map(|der| roots.add(der.ok()?).ok());
+    let damaged = added.filter(Option::is_none).count();
+    // Windows exports a certificate as DER, unless told otherwise.
+    if roots.is_empty() && roots.add(bytes.into()).is_err() {
+        return Err(failed(io::Error::other(match damaged {
+            0 => "there is no certificate in it",
+            _ => "its certificate is damaged or cut short; copy the file again",
+        })));
     }
+    if damaged > 0 {
+        let path = path.display();
+        output::stderr_line(&format!(
+            "aspenctl: {damaged} of the certificates in {path} are damaged, and are not used"
+        ));
+    }
+    Ok(())
 }
 
 fn to_ureq_error(error: rustls::Error) -> ureq::Error {

@@ -132,8 +132,15 @@ impl Auth {
             return Ok(());
         }
         let tokens = self.0.read();
-        let presented = bearer_token(headers).and_then(PaddedToken::new);
-        let decided = tokens.decide(requirement, presented.as_ref());
+        let decide = |token: Option<&[u8]>| {
+            tokens.decide(requirement, token.and_then(PaddedToken::new).as_ref())
+        };
+        let presented = bearer_token(headers);
+        // The node removes the quotes that an environment file leaves. Its clients may not.
+        let decided = decide(presented).or_else(|refused| match presented {
+            Some([b'"', token @ .., b'"'] | [b'\'', token @ .., b'\'']) => decide(Some(token)),
+            _ => Err(refused),
+        });
         decided.map_err(|refused| match refused {
             AuthFailure::Unknown => ApiError::new(
                 Code::Unauthorized,

@@ -170,6 +170,14 @@ impl Lifecycle {
             settings.node.data_dir.display(),
         );
         let loaded = &self.configuration.loaded;
+        for (key, doubt) in loaded.doubts() {
+            tracing::warn!(
+                target: "aspen::service::start_order",
+                MESSAGE_ID = events::CONFIG_DOUBTFUL,
+                ASPEN_SETTING = key,
+                "Configuration: {doubt}"
+            );
+        }
         for contradiction in loaded.contradictions() {
             tracing::warn!(
                 target: "aspen::service::start_order",

@@ -59,6 +59,8 @@ events! {
     /// The configuration file and the environment or command line disagree. The message says which
     /// value takes effect.
     CONFIG_CONTRADICTION = "5013be15716e4e74b0f00b5323f79060" [ASPEN_SETTING, ASPEN_CONFIG];
+    /// A setting is used as it is written, but looks like a mistake.
+    CONFIG_DOUBTFUL = "7c1d0b6e52a94f0c8d3e9a41b5f2c867" [ASPEN_SETTING];
     /// The log file cannot be opened or written.
     LOG_FILE_UNAVAILABLE = "66253629e5ca4e0f9aac63e69b4d4b93" [ASPEN_LOG_FILE];
     /// Lines of the text log were lost, because an output refused them or was too slow.

@@ -10,12 +10,31 @@ use crate::fs::durable;
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tracing::Level;
 
 /// Readable by the group, so that log collectors need not be root.
 const MODE: u32 = 0o640;
+
+/// A stream that stands in for the file. It cannot be opened by its path if it is a socket, or
+/// another user's pipe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StandardStream {
+    Output,
+    Error,
+}
+
+impl StandardStream {
+    pub(super) fn named(path: &Path) -> Option<Self> {
+        match path.to_str()? {
+            "-" | "/dev/stdout" | "/dev/fd/1" | "/proc/self/fd/1" => Some(Self::Output),
+            "/dev/stderr" | "/dev/fd/2" | "/proc/self/fd/2" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
 
 /// A file to which lines are appended.
 #[derive(Debug)]
@@ -52,7 +71,11 @@ impl TextLogFile {
     /// stays in use. A new file gets [`MODE`] regardless of the umask; an existing file keeps its
     /// mode.
     pub(super) fn reopen(&self) -> io::Result<()> {
-        let file = durable::open_text_log(&self.path, MODE)?;
+        let file = match StandardStream::named(&self.path) {
+            Some(StandardStream::Output) => io::stdout().as_fd().try_clone_to_owned()?.into(),
+            Some(StandardStream::Error) => io::stderr().as_fd().try_clone_to_owned()?.into(),
+            None => durable::open_text_log(&self.path, MODE)?,
+        };
         let mut state = self.state.lock();
         // Without a rotation, this is the same file, and its last line is still incomplete.
         let is_same = |old: &File| inode(old).is_some_and(|old| inode(&file) == Some(old));

@@ -24,7 +24,7 @@ use crate::config::settings::{LogFormat, LogSettings};
 use crate::exit::Exit;
 use crate::panics;
 use crate::threads::{self, NoThread};
-use file::TextLogFile;
+use file::{StandardStream, TextLogFile};
 use queue::Queue;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
@@ -57,7 +57,7 @@ pub enum TelemetryError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// The log file could not be opened.
-    #[error("Cannot open the log file {path}; create its directory, or let the node write to it")]
+    #[error("Cannot open the log file {path}; {}", file_advice(source))]
     File {
         /// The log file.
         path: PathBuf,
@@ -73,6 +73,16 @@ pub enum TelemetryError {
     /// The subscriber that holds the filter no longer exists.
     #[error("Cannot change the log filter; restart the node to change it")]
     Reload(#[source] reload::Error),
+}
+
+fn file_advice(error: &io::Error) -> &'static str {
+    use io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem};
+    match error.kind() {
+        NotFound | PermissionDenied | ReadOnlyFilesystem => {
+            "create its directory, or let the node write to it"
+        }
+        _ => "check that log.file names a file, on a disk that works",
+    }
 }
 
 impl TelemetryError {
@@ -228,7 +238,12 @@ pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     let (main, journal_error) =
         main_output(settings.format, journal::is_stderr, journal::check_socket);
     let (main, main_queue) = start_main_output(main)?;
-    let (subscriber, handle) = assemble(filter, main, settings.file.as_deref())?;
+    // Standard error has every line already, unless the journal is asked for by name.
+    let file = settings.file.as_deref().filter(|path| {
+        let is_stderr = StandardStream::named(path) == Some(StandardStream::Error);
+        !is_stderr || settings.format == LogFormat::Journald && !journal::is_stderr()
+    });
+    let (subscriber, handle) = assemble(filter, main, file)?;
     let opened = handle.reopen_file();
     subscriber.try_init().map_err(TelemetryError::Init)?;
     let file_queue = handle.file.as_ref().map(|(_, queue)| queue.clone());

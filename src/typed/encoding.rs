@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use super::words;
+
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// How the characters of a file are stored.
@@ -21,8 +23,8 @@ impl Encoding {
     /// By the byte order mark, or by the zero byte of a first character that is ASCII.
     fn of(start: &[u8]) -> Self {
         match start {
-            [0xff, 0xfe, ..] | [1.., 0, ..] => Self::Utf16Le,
-            [0xfe, 0xff, ..] | [0, 1.., ..] => Self::Utf16Be,
+            [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Self::Utf16Le,
+            [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Self::Utf16Be,
             _ => Self::Utf8,
         }
     }
@@ -50,6 +52,16 @@ pub(crate) fn decode(bytes: &[u8]) -> (String, Encoding) {
             Encoding::CodePage,
         ),
     }
+}
+
+/// A PEM file as its parser needs it: UTF-8, with nothing around the lines. A byte order mark may
+/// be in the middle, where two files were joined.
+pub(crate) fn pem(bytes: &[u8]) -> Vec<u8> {
+    let (text, _) = decode(bytes);
+    let text = text.replace("----------BEGIN", "-----\n-----BEGIN");
+    let lines = text.split(['\n', '\r', '\u{feff}']).map(words::trim);
+    let lines: Vec<_> = lines.filter(|line| !line.is_empty()).chain([""]).collect();
+    lines.join("\n").into_bytes()
 }
 
 /// Reads `file` as UTF-8 without a byte order mark. Bytes that are neither UTF-16 nor valid UTF-8
@@ -156,8 +168,9 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(common::seed::cases(256))]
         #[test]
-        fn decoding_and_encoding_keep_every_byte(bytes: Vec<u8>) {
+        fn decoding_and_encoding_keep_every_byte(bytes in proptest::collection::vec(0..=u8::MAX, 0..12)) {
             let (text, encoding) = decode(&bytes);
             assert_eq!(encoding.encode(&text), bytes);
         }

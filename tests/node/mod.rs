@@ -33,3 +33,4 @@ mod status_page_cluster;
 mod stopped_threads;
 mod stuck_logs;
 mod tls_and_auth;
+mod typed_input;

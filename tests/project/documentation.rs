@@ -274,6 +274,8 @@ fn every_key_and_variable_that_is_named_exists() {
         .collect();
     let mut variables: BTreeSet<String> = VARIABLES.iter().map(|name| (*name).to_owned()).collect();
     variables.extend(KEYS.iter().map(|key| key.env_name()));
+    let secrets = KEYS.iter().filter(|key| key.secret);
+    variables.extend(secrets.map(|key| key.env_name() + "_FILE"));
     variables.extend(KEYS.iter().filter_map(|key| key.short.map(str::to_owned)));
     let fields = events::ALL.iter().flat_map(|event| event.fields);
     variables.extend(fields.map(|field| (*field).to_owned()));
@@ -285,7 +287,8 @@ fn every_key_and_variable_that_is_named_exists() {
                 .all(|c| c.is_ascii_alphanumeric() || "._".contains(c));
             if dotted && word.contains('.') && sections.contains(section) {
                 assert!(
-                    KEYS.iter().any(|key| key.path.starts_with(word)),
+                    KEYS.iter().any(|key| key.path.starts_with(word)
+                        || key.secret && word.strip_suffix("_file") == Some(key.path)),
                     "{}: {word}",
                     path.display()
                 );

@@ -164,8 +164,8 @@ fn order() -> Vec<String> {
             .split_once(". ")
             .filter(|(n, _)| n.parse::<u8>().is_ok());
         let Some((_, item)) = numbered else { continue };
-        let links = item.split("[`").skip(1);
-        order.extend(links.map(|link| link.split('`').next().unwrap().to_owned()));
+        let names = item.split_once(": ").unwrap().0.split('`');
+        order.extend(names.skip(1).step_by(2).map(str::to_owned));
     }
     order.push("bin".to_owned());
     order

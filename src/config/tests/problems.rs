@@ -116,14 +116,14 @@ fn a_problem_is_one_line_whatever_the_names_in_it() {
 fn a_value_of_the_wrong_type_is_refused() {
     assert_eq!(
         wrong(
-            "node.id = \"3\"\nhttp.insecure = 1\ncluster.sqlite.pool_size = 1.5\nlog.filter = true\n\
-             log.file = [\"a\"]\nmigration.backup = 1979-05-27\nmigration.verify = { a = 1 }\ncluster.peer_listen = 7000\n"
+            "node.id = \"x\"\nhttp.insecure = 2\ncluster.sqlite.pool_size = 1.5\nlog.filter = true\n\
+             log.file = [\"a\"]\nmigration.backup = 1979-05-27\nmigration.verify = { a = 1 }\ncluster.peer_listen = 70000\n"
         ),
         [
-            "file FILE line 1 column 11: node.id: found \"3\", expected an integer of at least 1",
-            "file FILE line 2 column 17: http.insecure: found the integer 1, expected true or false",
+            "file FILE line 1 column 11: node.id: found \"x\", expected an integer of at least 1",
+            "file FILE line 2 column 17: http.insecure: found the integer 2, expected true or false",
             "file FILE line 3 column 28: cluster.sqlite.pool_size: found the float 1.5, expected an integer from 1 to 1024",
-            "file FILE line 8 column 23: cluster.peer_listen: found the integer 7000, expected an IP address and a port, such as \"127.0.0.1:8080\"",
+            "file FILE line 8 column 23: cluster.peer_listen: found the integer 70000, expected an IP address and a port, such as \"127.0.0.1:8080\"",
             "file FILE line 4 column 14: log.filter: found the boolean true, expected a log filter, such as \"info\" or \"info,aspen=debug\"",
             "file FILE line 5 column 12: log.file: found an array, expected a path",
             "file FILE line 6 column 20: migration.backup: found the date 1979-05-27, expected one of \"auto\", \"copy\", \"link\"",
@@ -191,10 +191,10 @@ fn an_unknown_choice_is_refused_with_the_closest_one() {
 #[test]
 fn an_invalid_address_is_refused() {
     for bad in [
-        "localhost:8080",
+        "node-1:8080",
         "127.0.0.1",
         "127.0.0.1:99999",
-        ":8080",
+        "https://127.0.0.1:8080",
         "127.0.0.1: 8080",
     ] {
         assert_eq!(
@@ -275,7 +275,9 @@ fn a_syntax_error_is_reported_with_line_and_column() {
 fn a_file_that_is_not_text_is_reported_with_line_and_column() {
     assert_eq!(
         Given::file(b"[node]\nid = \xff\n").problems(),
-        ["file FILE line 2 column 6: found a byte that is not UTF-8, expected TOML"]
+        [
+            "file FILE line 2 column 6: found a byte that is not UTF-8, expected a file that is saved as UTF-8"
+        ]
     );
     let large = "# more\n".repeat(200_000);
     assert_eq!(
@@ -288,8 +290,6 @@ fn a_file_that_is_not_text_is_reported_with_line_and_column() {
 fn an_unknown_name_in_the_environment_is_refused() {
     let given = Given::nothing()
         .env("ASPEN_STORAGE_BACKENT", "redb")
-        .env("ASPEN_CLUSTER_STORAGE_BACKEND", "redb")
-        .env("ASPEN_cluster__storage_backend", "redb")
         .env("ASPEN_CLUSTER__MIGRATED", "{}")
         .env("ASPEN_", "x")
         .env("SOMETHING_ELSE", "x");
@@ -298,10 +298,9 @@ fn an_unknown_name_in_the_environment_is_refused() {
         given.problems(),
         [
             format!("environment ASPEN_: {unknown}"),
-            "environment ASPEN_CLUSTER_STORAGE_BACKEND: unknown name, did you mean ASPEN_CLUSTER__STORAGE_BACKEND?".into(),
             "environment ASPEN_CLUSTER__MIGRATED: ".to_owned() + unknown,
-            "environment ASPEN_STORAGE_BACKENT: unknown name, did you mean ASPEN_STORAGE_BACKEND?".into(),
-            "environment ASPEN_cluster__storage_backend: unknown name, did you mean ASPEN_CLUSTER__STORAGE_BACKEND?".into(),
+            "environment ASPEN_STORAGE_BACKENT: unknown name, did you mean ASPEN_STORAGE_BACKEND?"
+                .into(),
         ]
     );
 }
@@ -380,10 +379,10 @@ fn all_problems_of_all_sources_are_reported_at_once() {
 
 #[test]
 fn a_refused_value_is_not_also_a_conflict() {
-    let problems = wrong("http = { listen = \"0.0.0.0:1\", insecure = \"yes\" }\n");
+    let problems = wrong("http = { listen = \"0.0.0.0:1\", insecure = \"yep\" }\n");
     assert_eq!(
         problems,
-        ["file FILE line 1 column 43: http.insecure: found \"yes\", expected true or false"]
+        ["file FILE line 1 column 43: http.insecure: found \"yep\", expected true or false"]
     );
 }
 
@@ -447,7 +446,7 @@ proptest! {
         for problem in source.problems {
             let place = problem.place.strip_prefix("file /etc/c.toml line ").expect("file and line");
             let line: usize = place.split(' ').next().and_then(|n| n.parse().ok()).expect("a line");
-            let lines = bytes.iter().filter(|byte| **byte == b'\n').count() + 1;
+            let lines = bytes.iter().filter(|byte| b"\n\r".contains(byte)).count() + 1;
             prop_assert!((1..=lines).contains(&line), "{problem}");
             prop_assert!(problem.message.contains("expected") || problem.message.contains("did you mean")
                 || problem.message.starts_with("not valid TOML: "), "{problem}");
@@ -473,7 +472,10 @@ proptest! {
                 let place = format!("environment {name}");
                 prop_assert!(problems.iter().all(|p| p.place == place));
             }
-            other => prop_assert!(value.is_empty() || name == "ASPEN_CONFIG", "{other:?}"),
+            other => {
+                let is_empty = crate::typed::words::unquoted(&value.to_string_lossy()).is_empty();
+                prop_assert!(is_empty || name == "ASPEN_CONFIG", "{other:?}");
+            }
         }
     }
 }

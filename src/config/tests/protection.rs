@@ -263,7 +263,7 @@ fn the_secrets_of_a_unit_are_found_where_root_keeps_them() {
             ..Overrides::default()
         };
         let stores = [Path::new("/nonexistent"), &store];
-        let loaded = load_with(&overrides, [], &default_file, &stores, |_| Vec::new());
+        let loaded = load_with(&overrides, [], &default_file, &stores, ReadBy::Client);
         assert_eq!(loaded.unwrap().settings.http.token, token.map(Secret::new));
     }
 }

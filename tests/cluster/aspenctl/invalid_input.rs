@@ -65,20 +65,19 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
     assert_eq!(json["exit_code"], 69);
 }
 
-/// Regression: with a carriage return at the end of `--data-dir`, `restore` created the cluster in
-/// the wrong directory.
+/// Regression: with a carriage return in `--data-dir`, `restore` created the cluster in the wrong
+/// directory.
 #[test]
 fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     let dir = scratch();
-    let odd = format!("{}/data\r", dir.display());
+    let odd = format!("{}/data\r/node", dir.display());
     let (odd, unreachable) = (odd.as_str(), "--endpoint=http://127.0.0.1:1");
     for arguments in [
         &["verify", odd][..],
         &["new-cluster", "--yes", "--data-dir", odd],
         &["restore", "--from=x", "--data-dir", odd, "--node-id=1"],
         &["restore", "--from", odd, "--data-dir=x", "--node-id=1"],
-        &["members", "add", "4", "10.0.0.4:7000\r"],
-        &["--endpoint=http://127.0.0.1:1\r", "members"],
+        &["members", "add", "4", "10.0.0.4\r:7000"],
         &[unreachable, "backup", odd],
         &[unreachable, "export", odd],
         &[unreachable, "import", odd],
@@ -93,10 +92,10 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     assert_eq!(listing(&dir), [""; 0]);
 
     let mut named = Command::new(ctl_program());
-    named.env("ASPENCTL_ENDPOINTS", "http://127.0.0.1:1\r");
+    named.env("ASPENCTL_ENDPOINTS", "http://127.0.0.1\u{200b}:1");
     printed(&run_with_input(named.arg("members"), ""), 64);
     let token = dir.join("token");
-    std::fs::write(&token, "the-token-of-clients\u{200b}\r\n").unwrap();
+    std::fs::write(&token, "the-token-of\u{200b}-clients\r\n").unwrap();
     let refused = offline(&[
         unreachable,
         "--token-file",

@@ -62,14 +62,13 @@ fn odd_file_names_are_file_names_like_any_other() {
     }
 }
 
-/// With an invisible character at the end of its name, the node would not find the target.
+/// With an invisible character in its name, the node would not find the target.
 #[test]
 fn a_path_with_an_invisible_character_is_refused_and_the_character_is_named() {
     let work = legacy_node();
     for (source, target, named) in [
-        (REDB, "x.db\r", "U+000D"),
-        (REDB, "x.db ", "U+0020"),
-        ("\u{feff}x.redb", "x.db", "U+FEFF"),
+        (REDB, "x\r.db", "U+000D"),
+        ("./\u{feff}x.redb", "x.db", "U+FEFF"),
     ] {
         let refused = run(&mut tool(&work, source, target));
         assert_eq!(refused.code, 64, "{}", refused.err);

@@ -1,10 +1,6 @@
 //! Finds invisible characters in paths, names, addresses and tokens.
 
-use std::ffi::OsString;
 use std::fmt;
-use std::path::PathBuf;
-
-use clap::builder::{OsStringValueParser, TypedValueParser};
 
 /// An invisible character in a path, name, address or token. It may come from an editor, from text
 /// copied from a web page, or from Windows line ends. A path with such a character names the wrong
@@ -55,7 +51,7 @@ impl fmt::Display for Invisible {
 /// Whether `c` is a control character, white space other than the plain space, or a character that
 /// Unicode does not render (`Default_Ignorable_Code_Point` in
 /// <https://www.unicode.org/Public/UCD/latest/ucd/DerivedCoreProperties.txt>).
-pub(super) fn is_invisible(c: char) -> bool {
+pub(crate) fn is_invisible(c: char) -> bool {
     let ignorable = matches!(c,
         '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}'..='\u{1160}' | '\u{17b4}'..='\u{17b5}'
         | '\u{180b}'..='\u{180f}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
@@ -63,15 +59,4 @@ pub(super) fn is_invisible(c: char) -> bool {
         | '\u{ffa0}' | '\u{fff0}'..='\u{fff8}' | '\u{1bca0}'..='\u{1bca3}'
         | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}');
     c.is_control() || (c.is_whitespace() && c != ' ') || ignorable
-}
-
-/// Parses a path on the command line. Refuses a path with an invisible character.
-#[must_use]
-pub fn visible_path() -> impl TypedValueParser<Value = PathBuf> {
-    OsStringValueParser::new().try_map(|given: OsString| {
-        match Invisible::find(&given.to_string_lossy()) {
-            Some(invisible) => Err(format!("the path {given:?} {invisible}; remove that")),
-            None => Ok(PathBuf::from(given)),
-        }
-    })
 }

@@ -1,0 +1,219 @@
+//! Values and files as people type and save them mean the same as their clean form.
+
+use super::*;
+use crate::typed::encoding::Encoding;
+
+const TOKEN: &str = "0123456789abcdef";
+const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
+
+fn with(name: &str, value: &str) -> Given {
+    let given = Given::nothing().env("ASPEN_HTTP__INSECURE", "true");
+    let mut given = given.env("ASPEN_RAFT__ELECTION_TIMEOUT_MS", "5000");
+    given.environment.retain(|(set, _)| set != name);
+    given.env(name, value)
+}
+
+fn doubts(given: &Given) -> Vec<String> {
+    let loaded = given.load().unwrap();
+    loaded.doubts().map(|(_, doubt)| doubt).collect()
+}
+
+#[test]
+fn a_variable_means_the_same_whatever_an_environment_file_leaves_around_it() {
+    let members = r#"{ 1 = { peer = "a:1", http = "a:2" } }"#;
+    for (name, clean) in [
+        ("ASPEN_NODE_ID", "7"),
+        ("ASPEN_DATA_DIR", "/srv/aspen"),
+        ("ASPEN_HTTP_ADDR", "127.0.0.1:81"),
+        ("ASPEN_HTTP__TOKEN", TOKEN),
+        ("ASPEN_STORAGE_BACKEND", "redb"),
+        ("ASPEN_CLUSTER__JOIN", "true"),
+        ("ASPEN_CLUSTER__INITIAL_MEMBERS", members),
+        ("ASPEN_RAFT__LOG_KEEP", "2GiB"),
+        ("RUST_LOG", "warn,aspen=debug"),
+    ] {
+        let expected = with(name, clean).settings();
+        assert_ne!(expected, with("OTHER", "").settings());
+        for form in ["@\r", " @ ", "'@'", "“@”", "\u{feff}@\u{a0}", "'@' # why\r"] {
+            let typed = form.replace('@', clean);
+            assert_eq!(with(name, &typed).settings(), expected, "{typed:?}");
+        }
+        let lower = name.to_ascii_lowercase();
+        for spelt in [lower, format!("\u{feff}{name} "), name.replace("__", "_")] {
+            assert_eq!(with(&spelt, clean).settings(), expected, "{spelt:?}");
+        }
+    }
+    for unset in ["\r", "\"\"", "''"] {
+        let given = Given::nothing().env("ASPEN_DATA_DIR", unset);
+        assert_eq!(given.settings(), Given::nothing().settings());
+    }
+    with("aspen_version", "a script's own").settings();
+}
+
+#[test]
+fn a_line_of_the_file_means_the_same_in_its_usual_spellings() {
+    let members = "cluster.initial_members.1 = { peer = 'a:1', http = 'a:2' }";
+    for (clean, typed) in [
+        ("cluster.storage_backend = 'redb'", "' Redb '"),
+        ("cluster.storage_backend = 'redb'", "redb # for now"),
+        ("cluster.storage_backend = 'redb'", "“redb”"),
+        ("cluster.storage_backend = 'sqlite'", "'SQLite3'"),
+        ("cluster.sqlite.pool_size = 20", "'20'"),
+        ("cluster.sqlite.pool_size = 20", "20.0"),
+        ("cluster.sqlite.pool_size = 20", "\u{a0}20\u{a0}"),
+        ("cluster.join = true", "True"),
+        ("cluster.join = true", "'yes'"),
+        ("cluster.join = true", "1"),
+        ("http.listen = '127.0.0.1:81'", "'localhost:81'"),
+        ("http.listen = '127.0.0.1:81'", "127.0.0.1:81"),
+        ("http.listen = '127.0.0.1:81'", "'http://LocalHost:81/'"),
+        ("http.listen = '0.0.0.0:81'", "':81'"),
+        ("raft.log_keep = 256000000", "256MB"),
+        ("raft.election_timeout_ms = 1500", "'1.5s'"),
+        ("raft.compare_seconds = 43200", "'12h'"),
+        ("raft.compare_seconds = 0", "'never'"),
+        ("node.data_dir = '/srv/aspen'", "/srv/aspen"),
+        (members, "{ Peer = 'http://a:1', HTTP = 'https://a:2/' }"),
+    ] {
+        let (key, _) = clean.split_once(" = ").unwrap();
+        let read = |line: &str| Given::file(format!("http.insecure = true\n{line}\n")).settings();
+        assert_eq!(read(&format!("{key} = {typed}")), read(clean), "{typed}");
+    }
+}
+
+#[test]
+fn a_file_means_the_same_however_it_is_saved() {
+    let clean = "# Zoë's node\n[cluster]\nstorage_backend = \"redb\" # für heute\n";
+    let expected = Given::file(clean).settings();
+    assert_eq!(expected.cluster.storage_backend, Backend::Redb);
+    let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
+    for saved in [
+        Encoding::Utf8.encode(&windows),
+        Encoding::Utf16Le.encode(&windows),
+        Encoding::Utf16Be.encode(&windows),
+        Encoding::CodePage.encode(clean),
+        clean.replace('\n', "\r").into(),
+        clean.replace('\n', "\r\r\n").into(),
+        clean.replace("[cluster]", "\u{feff}[Cluster]").into(),
+        clean.replace("storage_b", "Storage-B").into(),
+    ] {
+        assert_eq!(Given::file(&saved).settings(), expected, "{saved:?}");
+    }
+    let unknown_code_page = Encoding::CodePage.encode("node.data_dir = '/Zoë'");
+    let problem = &Given::file(unknown_code_page).problems()[0];
+    assert!(problem.contains("column 21: found a byte that is not UTF-8"));
+}
+
+#[test]
+fn a_value_with_two_meanings_is_refused_with_the_cause() {
+    for (line, cause) in [
+        ("http.listen = 8080", "this machine alone or for all"),
+        ("http.listen = ':8080'", "which other machines can reach"),
+        ("http.max_connections = 1.000", "separator of thousands"),
+        ("raft.compare_seconds = '1M'", "minutes or months"),
+        ("raft.compare_seconds = '1500ms'", "not a multiple of 1s"),
+        ("http.token = '${TOKEN}'", "looks like a placeholder"),
+        ("http.token = {{ token }}", "not valid TOML"),
+        ("http.token = 0123456789abcdef#2", "not valid TOML"),
+    ] {
+        let problems = Given::file(line).problems();
+        assert!(problems[0].contains(cause), "{line}: {problems:?}");
+    }
+}
+
+/// Regression: each of these became a directory of that name, with a healthy, empty node.
+#[test]
+fn a_path_that_a_shell_would_have_changed_is_expanded_or_refused() {
+    let home = std::env::home_dir().unwrap();
+    for typed in ["~/aspen", "\"~/aspen\""] {
+        let settings = with("ASPEN_DATA_DIR", typed).settings();
+        assert_eq!(settings.node.data_dir, home.join("aspen"));
+    }
+    for (typed, cause) in [
+        ("$HOME/aspen", "a variable"),
+        ("/srv/${name}/aspen", "a variable"),
+        ("/srv/node-$ID", "a variable"),
+        ("%APPDATA%/aspen", "a variable"),
+        ("%h/aspen", "a variable"),
+        ("{{ data_dir }}", "a variable"),
+        ("/srv/aspen # data", "a comment"),
+        ("\"/srv/aspen", "a quote"),
+        ("\"/srv\"/aspen", "a quote"),
+        ("~aspen/data", "only a shell expands"),
+        ("C:\\aspen", "Windows"),
+        ("/da\u{200b}ta", "a zero width space (U+200B)"),
+    ] {
+        let problems = with("ASPEN_DATA_DIR", typed).problems();
+        assert!(problems[0].contains(cause), "{typed}: {problems:?}");
+    }
+    for path in ["/data dir/node 1", "/Öl/数据", "/a#1/100%/it's \"so\" $"] {
+        let given = with("ASPEN_DATA_DIR", path);
+        assert_eq!(given.settings().node.data_dir, Path::new(path));
+        assert_eq!(doubts(&given), [""; 0]);
+    }
+}
+
+#[test]
+fn a_placeholder_that_is_overridden_does_no_harm() {
+    let given = Given::file("node.data_dir = '${DATA}'").env("ASPEN_DATA_DIR", "/srv");
+    assert_eq!(given.settings().node.data_dir, Path::new("/srv"));
+}
+
+#[test]
+fn every_secret_can_come_from_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("secret");
+    let saved = Encoding::Utf16Le.encode(&format!("\u{feff}{SECRET}\r\n"));
+    std::fs::write(&file, saved).unwrap();
+    let secrets = || keys_and_defaults::KEYS.iter().filter(|key| key.secret);
+    let lines = |suffix: &str, value: &str| -> String {
+        let line = |key: &keys_and_defaults::Key| format!("{}{suffix} = '{value}'\n", key.path);
+        secrets().map(line).collect()
+    };
+    let expected = Given::file(lines("", SECRET)).settings();
+    let named = lines("_file", file.to_str().unwrap());
+    assert_eq!(Given::file(&named).settings(), expected);
+    let variable = |given: Given, key: &keys_and_defaults::Key| {
+        given.env(&format!("{}_FILE", key.env_name()), &file)
+    };
+    let by_variables = secrets().fold(Given::nothing(), variable);
+    assert_eq!(by_variables.settings(), expected);
+
+    let both = Given::file(format!("{named}http.token = '{TOKEN}'")).problems();
+    assert!(both[0].contains("found http.token and http.token_file"));
+    let mistaken = Given::file(format!("http.token_file = '{TOKEN}'"));
+    let problem = &mistaken.problems()[0];
+    assert!(problem.contains("No such file") && !problem.contains(TOKEN));
+    of_local_node([], &mistaken.path()).unwrap();
+}
+
+#[test]
+fn a_doubtful_secret_is_used_with_a_warning_that_does_not_show_it() {
+    let quoted = format!("\"{SECRET}\"");
+    for (name, value, doubt) in [
+        ("ASPEN_HTTP__TOKEN", "/run/secrets/aspen", "path of a file"),
+        ("ASPEN_HTTP__TOKEN", "${ASPEN_API_TOKEN}", "placeholder"),
+        ("ASPEN_HTTP__TOKEN", "<your-token-here>", "placeholder"),
+        ("ASPEN_HTTP__TOKEN", "CHANGE_ME_CHANGE_ME", "placeholder"),
+        ("ASPEN_CLUSTER__SECRET", &quoted, "quotes"),
+    ] {
+        let given = with(name, value);
+        let Settings { http, cluster, .. } = given.settings();
+        assert_eq!(http.token.or(cluster.secret), Some(Secret::new(value)));
+        let report = given.load().unwrap().report();
+        assert!(doubts(&given)[0].contains(doubt), "{report}");
+        assert!(report.contains("# Warning: ") && !report.contains(value));
+    }
+    let base64 = with("ASPEN_HTTP__TOKEN", "/q3k+Xb/8vTfWm2LJ0ZsYp9A");
+    assert_eq!(doubts(&base64), [""; 0]);
+}
+
+/// Regression: a token that was appended after a migration was ignored, and the API stayed open.
+#[test]
+fn a_setting_in_the_note_of_a_migration_is_refused() {
+    let text = format!("[http]\n[cluster.migrated]\nfrom = 'redb'\ntoken = '{TOKEN}'\n");
+    let problems = Given::file(text).problems();
+    let expected =
+        "file FILE line 4 column 1: cluster.migrated.token: found a key in the node's note";
+    assert!(problems[0].starts_with(expected), "{problems:?}");
+}
