@@ -108,7 +108,7 @@ impl Fragment {
             return None;
         };
         let found = Raw::Text(self.value.as_str()?).to_string();
-        let expected = "the path written out (a directory that has this very name must exist)";
+        let expected = "the path written out. If this is its real name, create it first";
         let message = Misread::Because(cause.clone()).message(&found, expected);
         Some(problem(&self.origin, Some(self.path.clone()), message))
     }
