@@ -365,23 +365,22 @@ impl<'p> DirectoryEntry<'p> {
         }
     }
 
-    /// Makes the directory's owner the owner of a file or directory that root has made.
+    /// Makes the directory's owner the owner of a file or directory that root has made. A root that
+    /// may not (no `CAP_CHOWN`, or NFS's `root_squash`) keeps it, as any other user does.
     fn give_to_owner(&self, made: &File) -> io::Result<()> {
-        if nix::unistd::geteuid().is_root() {
-            let (dir, created) = (self.directory.file().metadata()?, made.metadata()?);
-            if dir.uid() != created.uid() {
-                let given = std::os::unix::fs::fchown(made, Some(dir.uid()), Some(dir.gid()));
-                return given.map_err(|error| match error.raw_os_error() {
-                    Some(nix::libc::EINVAL) => refused(
-                        "its directory belongs to a user that does not exist in this user \
-                         namespace (container); map that user, or change the directory's owner"
-                            .into(),
-                    ),
-                    _ => error,
-                });
-            }
+        let dir = self.directory.file().metadata()?;
+        if !nix::unistd::geteuid().is_root() || dir.uid() == made.metadata()?.uid() {
+            return Ok(());
         }
-        Ok(())
+        match nix::unistd::fchown(made, Some(dir.uid().into()), Some(dir.gid().into())) {
+            Err(nix::Error::EPERM) => Ok(()),
+            Err(nix::Error::EINVAL) => Err(refused(
+                "its directory belongs to a user that does not exist in this user namespace \
+                 (container); map that user, or change the directory's owner"
+                    .into(),
+            )),
+            given => Ok(given?),
+        }
     }
 
     /// Opens the regular file of this name. Creates the file if it does not exist.

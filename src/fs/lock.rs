@@ -82,6 +82,13 @@ fn advice(error: &io::Error) -> String {
         }
         // Aspen's own errors already include advice.
         _ if error.get_ref().is_some() => return String::new(),
+        io::ErrorKind::PermissionDenied
+            if error.raw_os_error() == Some(nix::libc::EACCES)
+                && nix::unistd::geteuid().is_root() =>
+        {
+            "root is bound by permissions here, as in a container without CAP_DAC_OVERRIDE or on \
+             NFS: run as the owner of the directory and its files"
+        }
         _ => cure(error, "check that this user may write to its directory"),
     };
     format!("; {advice}")
