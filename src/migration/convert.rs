@@ -250,30 +250,39 @@ pub fn convert(
     request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
-    let converted = (|| {
-        control.observer.event(&MigrationEvent::Opening);
+    control.observer.event(&MigrationEvent::Opening);
+    let opened = (|| {
         let source = redb_open_progress::open(request.source, control)?;
-        let original = Arc::new(Original::of(&source)?);
-        let will_be_retired = request.backup.is_some();
-        let converted = run(request, source, &original, control);
-        converted.map_err(|error| original.explain(error, will_be_retired))
+        Ok((Arc::new(Original::of(&source)?), source))
     })();
-    converted.map_err(|error| {
-        let needed = preflight::estimate_backup_and_copy_bytes(request.source, request.backup)
-            + request.extra_bytes;
-        error.normalize(request.target, needed)
-    })
+    let (original, mut source) =
+        opened.map_err(|error: MigrationError| error.normalize(request.target, 0))?;
+    match run(request, &mut source, &original, control) {
+        Ok((record, unpublished)) => Ok(Converted {
+            source,
+            record,
+            unpublished,
+        }),
+        Err(error) => {
+            let error = original.explain(error, request.backup.is_some());
+            Err(preflight::with_needed_bytes(
+                error,
+                source,
+                request.planned_writes(),
+            ))
+        }
+    }
 }
 
 fn run(
     request: &Conversion<'_>,
-    mut source: Source,
+    source: &mut Source,
     original: &Arc<Original>,
     control: &Control<'_>,
-) -> Result<Converted, MigrationError> {
+) -> Result<(Record, Unpublished), MigrationError> {
     let planned = request.planned_writes();
     source.sort_in(durable::parent(request.target));
-    let (space, mut problems) = preflight::check(&source, planned)?;
+    let (space, mut problems) = preflight::check(source, planned)?;
 
     let mut seconds = Seconds::default();
     let cancelled = AtomicBool::new(false);
@@ -287,8 +296,8 @@ fn run(
     // all problems at once.
     let check_before_backup = space == FreeSpace::Tight || !problems.is_empty();
     if check_before_backup {
-        redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
-        problems.extend(preflight::check_rows(&mut source, planned)?);
+        redb_open_progress::check(source, FileRole::StateMachine, control)?;
+        problems.extend(preflight::check_rows(source, planned)?);
         fail_on_problems(problems)?;
         seconds.check = check_started.elapsed().as_secs_f64();
     }
@@ -297,14 +306,14 @@ fn run(
         let copied = (|| {
             let cancel_on_failure = SetOnDrop(&cancelled);
             if !check_before_backup {
-                redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
+                redb_open_progress::check(source, FileRole::StateMachine, control)?;
                 seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {
-                    fail_on_problems(preflight::check_row_sizes(&mut source, planned)?)?;
+                    fail_on_problems(preflight::check_row_sizes(source, planned)?)?;
                 }
             }
-            copy_and_verify(&mut source, request, &mut seconds, control)
+            copy_and_verify(source, request, &mut seconds, control)
                 .inspect(|_| std::mem::forget(cancel_on_failure))
         })();
         let wait_started = Instant::now();
@@ -314,7 +323,7 @@ fn run(
         seconds.backup = wait_started.elapsed().as_secs_f64();
         let (temporary, read, metadata) = copied?;
         let backup = backup?;
-        let mut record = request.record(&source, &read, &metadata, seconds);
+        let mut record = request.record(source, &read, &metadata, seconds);
         record.backup = backup.as_ref().map(|new| new.backup.path.clone());
         if request.target_kind == Kind::Sqlite {
             store_record(temporary.path(), &record)?;
@@ -325,11 +334,7 @@ fn run(
             backup,
             temporary,
         };
-        Ok(Converted {
-            source,
-            record,
-            unpublished,
-        })
+        Ok((record, unpublished))
     })
 }
 

@@ -71,7 +71,7 @@ pub enum MigrationError {
         why: Exhausted,
         /// The directory.
         dir: PathBuf,
-        /// Upper bound of the bytes that backup and copy needed; 0 if it is unknown.
+        /// Upper bound of the free bytes that were needed; 0 if it is unknown.
         needed: u64,
         /// Bytes free on the disk after all partial files were removed, if known.
         free: Option<u64>,
@@ -197,7 +197,7 @@ impl MigrationError {
         }
     }
 
-    fn exhausted_resource(&self) -> Option<Exhausted> {
+    pub(super) fn exhausted_resource(&self) -> Option<Exhausted> {
         use std::error::Error as _;
         let mut next: Option<&(dyn std::error::Error + 'static)> = self.source();
         // For a `transparent` variant, `source()` skips the inner error. Start at that error.

@@ -27,15 +27,17 @@ use crate::threads;
 pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
+/// What an empty redb file takes in addition.
+const FIXED_REDB_BYTES: u64 = 2 << 20;
 /// A migration makes 7 files: the copy, a new Raft log, a backup of each old file, the sorted rows,
 /// `migrations.jsonl` and the rewritten configuration file. The node then needs 2 more files beside
 /// its database and 1 beside its Raft log.
 const NEEDED_INODES: u64 = 10;
 
-/// Whether the free space exceeds a quick estimate, or the rows must be measured.
+/// Whether the free space exceeds a quick upper bound, or the rows must be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreeSpace {
-    /// The free space exceeds the estimate of what the migration writes, or its amount is unknown.
+    /// The free space exceeds an upper bound of what the migration writes, or its amount is unknown.
     /// The backup can then be made while the source's integrity is checked.
     Plenty,
     /// The free space may be too small. Call [`check_rows`] before the backup is made.
@@ -76,12 +78,14 @@ pub fn check(
     Ok((space, problems))
 }
 
-/// Estimates the bytes that the migration writes, without reading the rows.
+/// An upper bound of the bytes that the migration writes, without reading the rows. It is never
+/// less than what `measure` counts, so a run that skips measuring decides as the dry run does.
 fn estimate_written_bytes(source: &Source, planned: PlannedWrites<'_>) -> u64 {
     // The row count is not verified yet. If the count is wrong, the integrity check will report
     // that.
     let rows = source.rows().unwrap_or(0);
-    estimate_copy_bytes(source.identity().length, rows)
+    estimate_backup_and_copy_bytes(source.path(), None)
+        .saturating_add(max_redb_bytes(rows.min(source.identity().length), 0))
         .saturating_add(backup_bytes(source, planned.backup) + planned.extra_bytes)
         .saturating_add(source.sorting_bytes())
 }
@@ -105,23 +109,18 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Estimates the copy's size: twice the size of the source, because SQLite stores keys twice, plus
-/// the overhead of each row, which is at most eight bytes more than in redb.
-///
-/// This is not an upper bound. Keys of a little more than 1000 bytes can need more, because each
-/// index entry then takes an overflow page. If the estimate is too low, [`check`] can return
-/// [`FreeSpace::Plenty`] wrongly. The migration then fails when the disk fills during the copy,
-/// instead of before the copy. The source stays intact.
-fn estimate_copy_bytes(source_bytes: u64, rows: u64) -> u64 {
-    (2 * source_bytes + FIXED_BYTES).saturating_add(rows.saturating_mul(8))
-}
-
-/// Estimates the bytes that the backup and the copy of `source` take, without the overhead of each
-/// row. Returns 0 if the size of `source` cannot be read.
+/// An upper bound of the bytes that the backup and the copy of `source` take, without the overhead
+/// of each row. Returns 0 if the size of `source` cannot be read.
 #[must_use]
 pub fn estimate_backup_and_copy_bytes(source: &Path, backup: Option<BackupKind>) -> u64 {
+    /// SQLite takes most for keys of a little more than 1000 bytes: each index entry then has an
+    /// overflow page. redb takes most for long keys, too (see [`CopySize::bytes`]).
+    const MAX_GROWTH: u64 = 8;
+    let [wal, ..] = names::sqlite_companions(source);
+    let in_wal = durable::metadata(&wal).map_or(0, |metadata| metadata.len());
     durable::metadata(source).map_or(0, |metadata| {
-        backup::estimate_bytes(backup, source, &metadata) + estimate_copy_bytes(metadata.len(), 0)
+        let copy = MAX_GROWTH * (metadata.len() + in_wal) + FIXED_BYTES + FIXED_REDB_BYTES;
+        backup::estimate_bytes(backup, source, &metadata) + copy
     })
 }
 
@@ -168,7 +167,8 @@ pub fn dry_run_while_in_use<E: From<DurableError>>(
     // factor 4.
     let idempotency_bytes =
         metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
-    let needed = backup + size.sqlite_bytes() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
+    let needed =
+        backup + size.bytes(planned.kind) + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
     let dir = durable::parent(planned.target);
     problems.extend(check_space(dir, needed, planned.backup)?);
     Ok(LiveDryRun {
@@ -213,6 +213,22 @@ pub fn check_row_sizes(
     measure_with_fallback(source, planned).map(|(_, problems)| problems)
 }
 
+/// Normalizes `error`. If space ran out, it gets the bytes that the dry run asks for. That happens
+/// only in a write, and so after `source` was verified.
+pub(super) fn with_needed_bytes(
+    error: MigrationError,
+    mut source: Source,
+    planned: PlannedWrites<'_>,
+) -> MigrationError {
+    let needed = match error.exhausted_resource() {
+        Some(_) => measure_with_fallback(&mut source, planned).map_or(0, |(needed, _)| needed),
+        None => 0,
+    };
+    // Its sorted rows must not count as used space.
+    drop(source);
+    error.normalize(planned.target, needed)
+}
+
 /// Like `measure`. If the temporary file of sorted rows fails, measures again, reading through redb
 /// or SQLite.
 fn measure_with_fallback(
@@ -244,13 +260,9 @@ fn measure(
         idempotency_bytes += 4 * (2 * key.len() + record.len() + 32) as u64;
         Ok(())
     })?;
-    let copy = match planned.kind {
-        Kind::Sqlite => size.sqlite_bytes(),
-        _ => max_redb_bytes(size.rows, size.content),
-    };
     let needed = backup_bytes(source, planned.backup)
         + planned.extra_bytes
-        + copy
+        + size.bytes(planned.kind)
         + idempotency_bytes
         + FIXED_BYTES
         + RESERVE_BYTES;
@@ -370,6 +382,8 @@ struct CopySize {
     rows: u64,
     /// Bytes of all keys and values.
     content: u64,
+    /// Bytes of the keys of which few fit into a page.
+    long_keys: u64,
     /// The table's leaf pages, and all overflow pages.
     pages: u64,
     /// Bytes used in the table's last leaf page.
@@ -391,6 +405,9 @@ impl CopySize {
     fn add(&mut self, key_bytes: u64, row_bytes: u64) {
         self.rows += 1;
         self.content += row_bytes;
+        if key_bytes > PAGE / 8 {
+            self.long_keys += key_bytes;
+        }
         // A payload begins with its header's length, then the type of each column. The type of a
         // text of n bytes is 2n + 13 (https://sqlite.org/fileformat2.html#record_format).
         let text_type = |bytes: u64| varint_len(2 * bytes + 13);
@@ -421,10 +438,19 @@ impl CopySize {
         local + varint_len(payload) + POINTERS
     }
 
-    /// When rows are inserted in key order, table pages end up full and index pages 6/7 full. Inner
-    /// pages add at most 1%.
+    /// The size of the copy in the engine `kind`. redb repeats a key of each leaf in its inner
+    /// pages; that counts if keys are long.
+    fn bytes(&self, kind: Kind) -> u64 {
+        match kind {
+            Kind::Sqlite => self.sqlite_bytes(),
+            _ => max_redb_bytes(self.rows, self.content + self.long_keys / 2) + FIXED_REDB_BYTES,
+        }
+    }
+
+    /// When rows are inserted in key order, table pages end up full, and index pages at least 3/4
+    /// full. Inner pages add at most 1%.
     fn sqlite_bytes(&self) -> u64 {
-        let bytes = self.pages * PAGE + self.index_bytes * 7 / 6;
+        let bytes = self.pages * PAGE + self.index_bytes * 4 / 3;
         bytes + bytes / 100
     }
 }

@@ -12,6 +12,7 @@ mod full_disk;
 mod golden_files;
 mod guide;
 mod interruptions;
+mod long_keys;
 mod offline_tool;
 mod planted_links;
 mod raft_log;

@@ -3,12 +3,16 @@
 
 use std::sync::Arc;
 
+use proptest::prelude::*;
 use rusqlite::Connection;
 
 use super::*;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::redb_tables;
 use crate::format::sqlite::SCHEMA;
+use crate::migration::convert::{Conversion, convert};
+use crate::migration::history::{RunInfo, Verified};
+use crate::migration::progress::{Control, NoObserver};
 use crate::statefile::reader::tests::{some_leaves, sorted};
 
 /// Bytes that SQLite makes of so many rows, written in key order as a copy is.
@@ -38,6 +42,8 @@ fn the_size_of_a_copy_is_close_to_the_estimate_for_any_rows() {
         (5_000, 8, 60),
         (500, 21, 4_080),
         (150, 21, 8_200),
+        (1_000, 810, 1),
+        (500, 1_005, 1),
         (500, 2_000, 10),
         (2, 10, 5 << 20),
     ] {
@@ -207,11 +213,78 @@ fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     );
 }
 
-#[test]
-fn the_upper_bound_has_room_for_every_key_twice() {
-    let source = tempfile::NamedTempFile::new().unwrap();
-    source.as_file().set_len(10 << 20).unwrap();
-    assert!(estimate_backup_and_copy_bytes(source.path(), None) >= 20 << 20);
+/// Writes `rows` in key order, which gives the smallest source for them.
+macro_rules! write_source {
+    ($redb:ident, $path:expr, $rows:expr) => {{
+        let database = $redb::Database::create($path).unwrap();
+        let write = database.begin_write().unwrap();
+        let meta = $redb::TableDefinition::<&str, &[u8]>::new(redb_tables::META);
+        write.open_table(meta).unwrap();
+        let kv = $redb::TableDefinition::<&str, &str>::new(redb_tables::KV);
+        let mut kv = write.open_table(kv).unwrap();
+        for (key, value) in $rows {
+            kv.insert(key.as_str(), value.as_str()).unwrap();
+        }
+        drop(kv);
+        write.commit().unwrap();
+    }};
+}
+
+/// Lengths of all sizes, and those just beyond what fits into a page.
+fn length() -> impl Strategy<Value = usize> {
+    prop_oneof![
+        8..100_usize,
+        100..1_000_usize,
+        995..1_030_usize,
+        2_030..2_100_usize,
+        1_000..9_000_usize
+    ]
+}
+
+proptest! {
+    #![proptest_config(common::seed::cases(24))]
+
+    /// Regression: with keys of 1,005 bytes, a run filled the disk that the dry run had refused.
+    #[test]
+    fn a_real_copy_fits_into_what_is_measured_and_that_into_the_upper_bound(
+        key in length(),
+        value in prop_oneof![0..8_usize, length()],
+        is_legacy: bool,
+        (kind, for_legacy) in prop::sample::select(vec![
+            (Kind::Sqlite, false), (Kind::Sqlite, false), (Kind::Redb, false), (Kind::Redb, true),
+        ]),
+    ) {
+        let dir = common::memory::quick_dir();
+        let [path, target] = ["source.redb", "copy"].map(|name| dir.path().join(name));
+        let count = ((2 << 20) / (key + value)).min(3_000);
+        let rows = (0..count).map(|n| (format!("{n:0key$}"), "v".repeat(value)));
+        match is_legacy {
+            true => write_source!(redb2, &path, rows),
+            false => write_source!(redb, &path, rows),
+        }
+        let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes: 0, files_to_retire: &[] };
+        let source = Source::open(&path, Arc::default()).unwrap();
+        let measured = measure(&source, planned).unwrap().0 - RESERVE_BYTES;
+        prop_assert!(measured <= estimate_written_bytes(&source, planned));
+
+        let request = Conversion {
+            source: &path,
+            target: &target,
+            target_kind: kind,
+            for_legacy,
+            backup: None,
+            verify: Verified::None,
+            extra_bytes: 0,
+            files_to_retire: &[],
+            run_info: &RunInfo::now("a test"),
+        };
+        let control = Control { observer: &NoObserver, stop: Arc::default() };
+        let copy = convert(&request, &control).unwrap().handle_of_copy().unwrap();
+        let taken = backup::allocated_bytes(&copy.metadata().unwrap());
+        // A SQLite copy needs little of the fixed part, which would hide an error in these few rows.
+        let unused = if kind == Kind::Sqlite { FIXED_BYTES - (64 << 10) } else { 0 };
+        prop_assert!(taken <= measured - unused, "{taken} of {measured}");
+    }
 }
 
 #[test]
@@ -235,13 +308,6 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
     assert_eq!(most(by_copy, 1_000), copy + backup + 1_000);
     std::fs::copy(&path, dir.path().join("source.redb.backup-20260101-000000")).unwrap();
     assert_eq!(most(by_copy, 1_000), copy + 1_000);
-}
-
-#[test]
-fn the_estimate_is_not_much_more_than_twice_the_source() {
-    let source = tempfile::NamedTempFile::new().unwrap();
-    source.as_file().set_len(10 << 20).unwrap();
-    assert!(estimate_backup_and_copy_bytes(source.path(), None) < 30 << 20);
 }
 
 #[test]
