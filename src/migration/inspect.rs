@@ -3,6 +3,7 @@
 //! transaction, SQLite first rolls that transaction back. Before the rollback, nothing in the file
 //! can be trusted.
 
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -142,7 +143,7 @@ fn inspect_data_files(dir: &DataDir, backend: Backend) -> Result<Inventory, Insp
             Err(_) if ignore_errors => Ok(false),
             result => result,
         };
-        if inventory.redb.is_some() && !backup && is_empty()? {
+        if inventory.redb.is_some() && !backup && (is_blank(&dir.sqlite()) || is_empty()?) {
             // An earlier start found no data and created this empty database. The redb state
             // machine was put back later. So the database is a leftover.
             let files = existing(names::with_companions(&dir.sqlite()))?;
@@ -223,6 +224,20 @@ fn is_unused(path: &Path) -> Result<bool, InspectError> {
     }
     let database = SqliteReader::open(path)?;
     Ok(database.meta()?.is_empty() && database.newest_record()?.is_none() && database.rows()? == 0)
+}
+
+/// Whether `path` is what the `sqlite3` shell leaves if it is given a database that does not exist:
+/// no bytes, or no table, and no companion that could hold more.
+fn is_blank(path: &Path) -> bool {
+    let [wal, _, journal] = names::sqlite_companions(path);
+    let has_bytes = |path| durable::metadata(path).is_ok_and(|metadata| metadata.len() > 0);
+    let mut start = Vec::new();
+    let read = durable::open(path).and_then(|file| file.take(105).read_to_end(&mut start));
+    // The schema follows the header of 100 bytes: here a leaf page without cells
+    // (https://sqlite.org/fileformat2.html#b_tree_pages).
+    let has_no_table =
+        start.starts_with(b"SQLite format 3") && start.get(100..) == Some(&[13, 0, 0, 0, 0]);
+    read.is_ok_and(|length| length == 0 || has_no_table) && !has_bytes(&wal) && !has_bytes(&journal)
 }
 
 fn is_backup(path: &Path) -> Result<bool, InspectError> {
