@@ -1,6 +1,6 @@
 //! Records a migration in the configuration file.
 //!
-//! The file belongs to the operator: comments, order, white space, line ends, mode, owner,
+//! The file belongs to the operator: comments, order, white space, encoding, line ends, mode, owner,
 //! attributes and a symbolic link to it stay as they are. It is replaced atomically, and only when
 //! something in it has to change.
 //!
@@ -21,8 +21,10 @@ use super::config_file::MAX_FILE;
 use super::settings::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
+use crate::typed::encoding::decode;
 
 mod edit;
+mod named_data_dir;
 #[cfg(test)]
 mod tests;
 
@@ -75,7 +77,7 @@ pub enum RewriteOutcome {
 pub struct RewriteError {
     /// The file, as it was named.
     pub path: PathBuf,
-    /// The lines that the operator should add by hand.
+    /// The setting of the backend that the operator should write in place of the file's own.
     pub by_hand: String,
     /// What failed.
     #[source]
@@ -93,7 +95,7 @@ pub enum RewriteFailure {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// The file cannot be read, is too large, or is not UTF-8.
+    /// The file cannot be read, or is too large.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
@@ -152,7 +154,7 @@ pub enum RewriteFailure {
 /// configuration file `path`, or in the file that it is a link to.
 ///
 /// # Errors
-/// When the file cannot be rewritten. The error has the lines that the operator should add by hand.
+/// When the file cannot be rewritten. The error has the setting that the operator should write by hand.
 pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteError> {
     let mut rewritten = rewrite(path, migrated);
     for _ in 1..MAX_ATTEMPTS {
@@ -163,7 +165,7 @@ pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutco
     }
     rewritten.map_err(|failure| RewriteError {
         path: path.to_owned(),
-        by_hand: edit::by_hand(migrated),
+        by_hand: edit::by_hand(&text_of(path), migrated),
         failure,
     })
 }
@@ -171,8 +173,18 @@ pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutco
 /// Whether a configuration file records a migration. False if it cannot be read.
 #[must_use]
 pub fn records_migration(path: &Path) -> bool {
-    let text = durable::follow(path).map(|path| read(&path));
-    matches!(text, Ok(Ok((_, text))) if edit::has_record(&text))
+    edit::has_record(&text_of(path))
+}
+
+/// Whether a configuration file sets a backend other than `backend`. False if it cannot be read.
+pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
+    edit::backend_in(&text_of(path)).is_some_and(|(named, _)| named != backend)
+}
+
+/// Empty if the file cannot be read.
+fn text_of(path: &Path) -> String {
+    let read = durable::follow(path).ok().and_then(|path| read(&path).ok());
+    read.map_or_else(String::new, |(_, bytes)| decode(&bytes).0)
 }
 
 fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFailure> {
@@ -190,21 +202,22 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFa
         durable::remove(&temporary).map_err(replace_error)?;
     }
     let put_original_back = || {
-        let (stand_in, text) = read(&path)?;
-        let put_back = stand_in.give_way_to(&path, &original, text.as_bytes());
+        let (stand_in, bytes) = read(&path)?;
+        let put_back = stand_in.give_way_to(&path, &original, &bytes);
         put_back.map_err(replace_error)
     };
     if durable::exists(&original) {
         put_original_back()?;
     }
 
-    let (old, text) = read(&path)?;
+    let (old, bytes) = read(&path)?;
+    let (text, encoding) = decode(&bytes);
     let new_text = edit::edit(&text, migrated)?;
     if new_text == text {
         return Ok(RewriteOutcome::Unchanged);
     }
     check_writable(&path, old.file())?;
-    let (bytes, mut is_refused) = (new_text.as_bytes(), false);
+    let (bytes, mut is_refused) = (&encoding.encode(&new_text), false);
     let is_linked = old.link_count().is_ok_and(|names| names > 1);
     let mut replaced = old.replace_content(&path, &temporary, bytes, |new| {
         let copied = copy_metadata(new, old.file()).inspect_err(|_| is_refused = true);
@@ -251,15 +264,15 @@ fn beside(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-fn read(path: &Path) -> Result<(ExaminedFile, String), RewriteFailure> {
+fn read(path: &Path) -> Result<(ExaminedFile, Vec<u8>), RewriteFailure> {
     let read = || {
         let file = ExaminedFile::new(durable::open(path)?)?;
-        let mut text = String::new();
-        file.file().take(MAX_FILE).read_to_string(&mut text)?;
+        let mut bytes = Vec::new();
+        file.file().take(MAX_FILE).read_to_end(&mut bytes)?;
         if file.file().metadata()?.len() > MAX_FILE {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        Ok((file, text))
+        Ok((file, bytes))
     };
     read().map_err(|source| RewriteFailure::Read {
         path: path.to_owned(),

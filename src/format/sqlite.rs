@@ -87,7 +87,7 @@ pub enum OpenError {
         source: std::io::Error,
     },
     /// The file has lost all its bytes.
-    #[error("Failed to open SQLite database {}: the file is empty; restore it from a backup", .0.display())]
+    #[error("Failed to open SQLite database {}: the file is empty; restore it from a backup, or remove it: a start then names the data that is left", .0.display())]
     Empty(PathBuf),
     /// SQLite refuses the file.
     #[error("Failed to open SQLite database {}; {}", path.display(), advice(path, source))]

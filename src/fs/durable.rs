@@ -42,6 +42,7 @@ pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
     has_data, read_ahead, reload_page_cache, start_writeback, write_back_and_wait,
 };
+pub(crate) use self::open_and_inspect::has_node_data;
 pub use self::open_and_inspect::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_text_log,
     open_to_append, open_to_write, read_file_or_pipe, read_regular_following_links, require_dir,

@@ -18,6 +18,10 @@ pub const HISTORY: &str = "migrations.jsonl";
 pub const RECOVERIES: &str = "recoveries.jsonl";
 /// Exists until a restore into the directory has finished.
 pub const RESTORING: &str = "restore-unfinished";
+/// Exists while the configuration file still names the old backend, because it could not be written.
+pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
+/// Made by the operator: the next start may be empty, whatever signs of data it sees.
+pub(crate) const START_EMPTY: &str = "start-empty";
 
 /// A SQLite file with the last snapshot that an in-memory state machine received.
 pub const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
@@ -88,6 +92,16 @@ impl DataDir {
     #[must_use]
     pub fn restoring(&self) -> PathBuf {
         self.0.join(RESTORING)
+    }
+
+    /// The state machine of each engine, and the Raft log.
+    pub(crate) fn data_files(&self) -> [PathBuf; 4] {
+        [
+            self.sqlite(),
+            self.redb(),
+            self.memory_snapshot(),
+            self.raft_log(),
+        ]
     }
 }
 

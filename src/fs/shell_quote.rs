@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 use super::directory_handle::open_directory;
 use super::durable::parent;
 
+/// Copies a file as `cp` does, but follows no symbolic link at the source or the target: root may
+/// run it in the directory of another user, who may have put a link there.
+pub(crate) const COPY: &str = "cp -PT --remove-destination";
+
 /// `path` as one word of a command line. Bytes that are not UTF-8 are replaced, so such a path
 /// cannot be pasted.
 #[must_use]

@@ -12,7 +12,9 @@ use super::history::{self, Record};
 use super::original_file::Original;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions};
-use crate::config::rewrite::{Migrated, RewriteOutcome, record_migration};
+use crate::config::rewrite::{
+    Migrated, RewriteFailure, RewriteOutcome, names_other_backend, record_migration,
+};
 use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
@@ -91,8 +93,8 @@ pub(super) fn record_backup(
     }
 }
 
-/// Completes the record, appends it to the history, removes old backups, and rewrites the
-/// configuration.
+/// Completes the record, rewrites the configuration, appends the record to the history, and removes
+/// old backups.
 pub(super) fn finish(
     dir: &DataDir,
     database: &Path,
@@ -108,6 +110,14 @@ pub(super) fn finish(
     {
         record_backup(database, &mut record, path, control);
     }
+    // A restore from a SQLite file leaves a record, too, but has not changed the backend.
+    if let Some(file) = options
+        .config_file
+        .as_ref()
+        .filter(|_| record.from == "redb")
+    {
+        rewrite_config_once(dir, file, &record, control);
+    }
     // A line in the history is never updated. So write it only when the backup's path is known or
     // the source is gone. If retiring failed halfway, the source still exists under another name.
     let source_exists =
@@ -118,14 +128,38 @@ pub(super) fn finish(
         observer.event(&MigrationEvent::HistoryFailed(&error));
     }
     prune_backups(&dir.redb(), &record.source_fingerprint, options, control);
-    if let Some(file) = &options.config_file {
-        match record_migration(file, &config_record(&record)) {
+    record
+}
+
+/// Records the migration in the configuration `file`, unless an earlier start had its turn: a tool
+/// that manages the file would undo the change after each start. The line in the history shows
+/// that, so it must be written after this. Only an attempt that has failed and left the old backend
+/// in the file is repeated.
+fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Control<'_>) {
+    let (observer, pending) = (control.observer, dir.path().join(names::CONFIG_PENDING));
+    let is_wrong = || names_other_backend(file, Backend::Sqlite);
+    let was_pending = durable::exists(&pending);
+    if !history::contains(&dir.history(), record) || was_pending && is_wrong() {
+        match record_migration(file, &config_record(record)) {
             Ok(RewriteOutcome::Unchanged) => {}
             Ok(RewriteOutcome::Written) => observer.event(&MigrationEvent::ConfigRewritten(file)),
-            Err(error) => observer.event(&MigrationEvent::ConfigFailed(&error)),
+            Err(error) if is_wrong() => {
+                // Without the marker, later starts still warn of the contradiction.
+                if !was_pending {
+                    let _ = durable::create_new(&pending).map(|_| durable::fsync_parent(&pending));
+                }
+                return observer.event(&MigrationEvent::ConfigFailed(&error));
+            }
+            Err(error) => match error.failure {
+                // The file is right, and protected on purpose.
+                RewriteFailure::ReadOnly { .. } | RewriteFailure::Write { .. } => {}
+                _ => observer.event(&MigrationEvent::ConfigLacksRecord(&error)),
+            },
         }
     }
-    record
+    if was_pending {
+        let _ = durable::remove(&pending).and_then(|_| durable::fsync_parent(&pending));
+    }
 }
 
 /// Removes the surplus backups of `source`. Backups with the fingerprint `current` stay.
@@ -166,10 +200,7 @@ fn update_record(database: &Path, record: &Record, control: &Control<'_>) {
 fn config_record(record: &Record) -> Migrated {
     let version = record.program.rsplit(' ').next().unwrap_or_default();
     Migrated {
-        from: match record.from.as_str() {
-            "redb" => Backend::Redb,
-            _ => Backend::Sqlite,
-        },
+        from: Backend::Redb,
         to: Backend::Sqlite,
         at: record.completed_at.clone(),
         fingerprint: record.source_fingerprint.clone(),

@@ -187,11 +187,7 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
         source,
     };
     let tail = read_tail(history).map_err(read_error)?;
-    let is_recorded = tail
-        .lines()
-        .filter_map(|line| serde_json::from_str::<Record>(line).ok())
-        .any(|earlier| earlier.id == record.id);
-    if is_recorded {
+    if is_in(&tail, record) {
         return Ok(false);
     }
     let mut line =
@@ -203,6 +199,18 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
     line.push('\n');
     durable::append(history, line.as_bytes())?;
     Ok(true)
+}
+
+/// Whether the history holds the record. False if it cannot be read.
+pub(super) fn contains(history: &Path, record: &Record) -> bool {
+    read_tail(history).is_ok_and(|tail| is_in(&tail, record))
+}
+
+fn is_in(lines: &str, record: &Record) -> bool {
+    lines
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Record>(line).ok())
+        .any(|earlier| earlier.id == record.id)
 }
 
 fn read_tail(path: &Path) -> std::io::Result<String> {

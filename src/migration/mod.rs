@@ -17,8 +17,8 @@
 //! 7. Publish: rename the copy. This is **the commit point**: before it the source holds the node's
 //!    data, after it the copy does.
 //! 8. Retire the source: only its durable backup remains.
-//! 9. Record: add a line to the history; remove old backups.
-//! 10. Rewrite the configuration.
+//! 9. Rewrite the configuration.
+//! 10. Record: add a line to the history; remove old backups.
 //!
 //! The process may be killed at any point. Before step 6, no file that a node reads has changed,
 //! and the next start begins again. Between steps 6 and 7, the next start finds a log that needs no
@@ -95,7 +95,7 @@ pub struct MigrationOptions {
     pub keep_backups: u32,
     /// How the copy is verified.
     pub verify: Verify,
-    /// The configuration file to rewrite, if one was read.
+    /// The configuration file to rewrite, if one was read that names this data.
     pub config_file: Option<PathBuf>,
     /// Program and version, for the record.
     pub program: String,

@@ -205,8 +205,10 @@ pub enum MigrationEvent<'a> {
     DataMissing(&'a Path),
     /// The configuration file now records the migration.
     ConfigRewritten(&'a Path),
-    /// The configuration file could not be rewritten.
+    /// The configuration file could not be rewritten, and still names the old backend.
     ConfigFailed(&'a RewriteError),
+    /// The configuration file could not be rewritten, but its backend is right.
+    ConfigLacksRecord(&'a RewriteError),
 }
 
 /// Whether the reason of a [`MigrationEvent::ReadInKeyOrder`] suggests a faulty disk or faulty

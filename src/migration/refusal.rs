@@ -13,12 +13,8 @@ use super::plan::StartRefusal;
 use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::fs::shell_quote;
+use crate::fs::shell_quote::{self, COPY};
 use crate::statefile::reader::Source;
-
-/// Copies a file as `cp` does, but follows no symbolic link at the source or the target: root may
-/// run it in the directory of another user, who may have put a link there.
-const COPY: &str = "cp -PT --remove-destination";
 
 /// Explains `refusal`. Reads, but changes nothing.
 pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventory) -> Refused {

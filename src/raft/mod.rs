@@ -101,6 +101,7 @@ pub use self::node::Node;
 pub use self::options::NodeOptions;
 pub(crate) use self::options::Presence;
 pub use self::server::announce_migration;
+pub(crate) use self::start_checks::missing_state;
 pub use self::start_checks::{StartError, new_cluster_id};
 pub use self::tcp_transport::{Connection, Listener, Tcp, Transport};
 pub use crate::format::api::answers::{Member, Members};

@@ -2,9 +2,13 @@
 //! must belong together.
 //!
 //! - `identity_records`: what the log records about its node.
+//! - `missing_state`: whether a node may start without a state machine. `signs_of_data`: where its
+//!   data may be.
 //! - `state_matches_log`: whether the state machine contains the last writes of the log.
 
 pub(super) mod identity_records;
+pub(crate) mod missing_state;
+mod signs_of_data;
 pub(super) mod state_matches_log;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -300,13 +304,27 @@ pub(super) fn check_cluster(
 /// until the restore has succeeded: otherwise the next start could find no data and begin empty.
 pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
-    let beside = |suffix| durable::unused_name(names::with_suffix(dir, suffix));
-    let (old, new) = (beside(".old"), beside(".restored"));
     let file = match backend {
         "sqlite" => names::STATE_MACHINE_SQLITE,
         "redb" => names::STATE_MACHINE_REDB,
         _ => names::MEMORY_SNAPSHOT,
     };
+    restore_in_place_of(dir, &dir.join(file), options)
+}
+
+/// The commands that replace `dir` by a new cluster with the state machine `from`.
+fn restore_in_place_of(dir: &Path, from: &Path, options: &NodeOptions) -> String {
+    // A suffix after "data/" or "." would name something inside the directory.
+    let dir = &std::path::absolute(dir).map_or(dir.to_owned(), |dir| dir.components().collect());
+    let beside = |suffix| durable::unused_name(names::with_suffix(dir, suffix));
+    let (old, new) = (beside(".old"), beside(".restored"));
+    let restore = restore_into(&new, from, options);
+    let [dir, old, new] = [dir, &old, &new].map(|path| shell_quote::path(path));
+    format!("{restore} && mv -T {dir} {old} && mv -T {new} {dir}")
+}
+
+/// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.
+fn restore_into(dir: &Path, from: &Path, options: &NodeOptions) -> String {
     // The address at which peers reach this node, if known. The listen address may be a wildcard.
     let listen = options.peer_listen.to_string();
     let configured = options.members.get(&options.id);
@@ -315,17 +333,8 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
     let peer = peer.map_or_else(String::new, |peer| {
         format!(" --peer {}", shell_quote::word(peer))
     });
-    let from = shell_quote::path(&dir.join(file));
-    let (dir, old, new) = (
-        shell_quote::path(dir),
-        shell_quote::path(&old),
-        shell_quote::path(&new),
-    );
-    format!(
-        "aspenctl restore --from {from} --data-dir {new} --node-id {}{peer} && mv -T {dir} {old} && \
-         mv -T {new} {dir}",
-        options.id
-    )
+    let (from, dir, id) = (shell_quote::path(from), shell_quote::path(dir), options.id);
+    format!("aspenctl restore --from {from} --data-dir {dir} --node-id {id}{peer}")
 }
 
 /// A random id for a new cluster.
@@ -432,6 +441,9 @@ fn advice_for_older_state(input: &LogAndState<'_>) -> String {
         }
         _ => "This is an older copy of state-machine.db: put the newer one back".to_owned(),
     };
+    if input.applied.last_applied.is_none() && input.backend == "memory" {
+        return format!("{newer}. {NEW_MEMBER}");
+    }
     format!(
         "{newer}. {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
          machine, without what was written after it: {}",

@@ -18,13 +18,13 @@ use super::network::{self, LocalNode, Peers};
 use super::network_factory::Network;
 use super::options::NodeOptions;
 use super::start_checks::identity_records::{self, NodeIdentity};
-use super::start_checks::{self, LogAndState, StartError};
+use super::start_checks::{self, LogAndState, StartError, missing_state};
 use super::state_machine::RaftAdapter;
 use super::types::to_membership;
 use super::{cluster_id, log_compaction};
 use crate::blocking_pool::blocking;
 use crate::format::entry::{Entry, Payload};
-use crate::format::raft_metadata::Membership;
+use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::storage::log::Log;
 use crate::storage::{Applied, Range, StateMachine};
@@ -69,15 +69,7 @@ pub(super) fn open_log(
         if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(why));
         }
-        tracing::warn!(
-            target: "aspen::raft::start_consensus",
-            MESSAGE_ID = events::RAFT_LOG_MISSING,
-            ASPEN_PATH = %path.display(),
-            ASPEN_LAST_APPLIED = position.index,
-            "There is no Raft log {}: a new one begins after {position}. Votes that this node \
-             gave before are forgotten",
-            path.display()
-        );
+        warn_of_missing_log(path, position);
     }
     let log = match options.disk.clone() {
         Some(disk) => Log::open_on(disk, path, applied.last_applied)?,
@@ -98,6 +90,10 @@ pub(super) fn open_log(
     start_checks::check_identity(recorded.as_ref(), id, path)?;
     if recorded.is_none() {
         start_checks::check_member(&applied.membership.membership, id, path)?;
+    }
+    let has_keys = has_keys(machine);
+    if !has_keys && applied.last_applied.is_none() && machine.backend() != "memory" {
+        missing_state::check_empty(path, log.bounds().last_purged, options)?;
     }
     let at_applied = match applied.last_applied {
         Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
@@ -120,7 +116,6 @@ pub(super) fn open_log(
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
-    let has_keys = has_keys(machine);
     Ok(OpenedLog {
         recovery: force_new_cluster::recovery(&log)?,
         is_unwritten: !has_keys && is_unwritten(&log, &applied)?,
@@ -130,6 +125,18 @@ pub(super) fn open_log(
         alone,
         cluster: applied.cluster,
     })
+}
+
+fn warn_of_missing_log(path: &Path, position: LogId) {
+    tracing::warn!(
+        target: "aspen::raft::start_consensus",
+        MESSAGE_ID = events::RAFT_LOG_MISSING,
+        ASPEN_PATH = %path.display(),
+        ASPEN_LAST_APPLIED = position.index,
+        "There is no Raft log {}: a new one begins after {position}. Votes that this node \
+         gave before are forgotten",
+        path.display()
+    );
 }
 
 /// Whether neither the applied membership nor a later one in the log names another node.

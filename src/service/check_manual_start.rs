@@ -1,4 +1,4 @@
-//! A node that is started by hand on the configuration of a service.
+//! A node that is started by hand on the configuration of a service, or of other data.
 //!
 //! The service manager sets the service's data directory, but a shell does not. So an operator who
 //! starts the node in a shell, perhaps to see why the service fails, would get an empty node that
@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::NodeError;
 use crate::config::{self, Loaded, Origin};
-use crate::fs::durable;
-use crate::fs::names::DataDir;
+use crate::fs::durable::{self, has_node_data};
 
 /// Where the units keep their data.
 const STATE: &str = "/var/lib";
@@ -17,17 +16,13 @@ const STATE: &str = "/var/lib";
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.
 pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> {
-    let file = loaded.file.as_deref();
-    let service = file.and_then(|file| {
-        let dir = durable::resolved_dir(durable::parent(file)).ok()?;
-        service_of(&dir.join(file.file_name()?))
-    });
+    let service = loaded.file.as_deref().and_then(service_that_uses);
     let is_explicit = loaded.origin("node.data_dir") != Origin::Default.to_string();
     let Some((unit, data)) = service.filter(|_| !is_explicit) else {
         return Ok(());
     };
     let own = &loaded.settings.node.data_dir;
-    match has_data(&data) && !has_data(own) {
+    match has_node_data(&data) && !has_node_data(own) {
         true => Err(NodeError::ManualStart {
             unit,
             data,
@@ -35,6 +30,34 @@ pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> 
         }),
         false => Ok(()),
     }
+}
+
+/// The configuration file, unless it names other data than this node's: a rehearsal on a copy must
+/// not switch the backend of the original.
+pub(super) fn file_that_names_own_data(loaded: &Loaded) -> Option<&Path> {
+    let file = loaded.file.as_deref()?;
+    let is_own = |dir: &Path| durable::is_same_dir(dir, &loaded.settings.node.data_dir);
+    let mut may_name = Vec::new();
+    match loaded.data_dir_in_file() {
+        Some(dir) if !is_own(&dir) => return None,
+        Some(dir) => may_name.push(dir),
+        // The file may always be used with `--data-dir`. Only data at a default place tells otherwise.
+        None => {
+            let variables: Vec<_> = std::env::vars_os().collect();
+            may_name.extend(loaded.default_data_dir_of_file(&variables));
+            may_name.extend(service_that_uses(file).map(|(_, data)| data));
+        }
+    }
+    // A relative path is usually meant for a start in the directory of the file.
+    let beside_file = may_name.iter().map(|dir| durable::parent(file).join(dir));
+    let mut all = beside_file.chain(may_name.iter().cloned());
+    all.all(|dir| is_own(&dir) || !has_node_data(&dir))
+        .then_some(file)
+}
+
+fn service_that_uses(file: &Path) -> Option<(String, PathBuf)> {
+    let dir = durable::resolved_dir(durable::parent(file)).ok()?;
+    service_of(&dir.join(file.file_name()?))
 }
 
 /// The unit that uses `file` as its configuration, and that unit's data directory. `None` if `file`
@@ -50,17 +73,6 @@ fn service_of(file: &Path) -> Option<(String, PathBuf)> {
         let data = state.join(format!("aspen-{name}"));
         (format!("aspen-node@{name}"), data)
     })
-}
-
-fn has_data(dir: &Path) -> bool {
-    let dir = DataDir::new(dir);
-    let files = [
-        dir.sqlite(),
-        dir.redb(),
-        dir.memory_snapshot(),
-        dir.raft_log(),
-    ];
-    files.iter().any(|file| durable::exists(file))
 }
 
 #[cfg(test)]

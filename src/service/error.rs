@@ -42,6 +42,8 @@ pub(super) enum NodeError {
         "cannot create the data directory; create it for the node's user, or correct node.data_dir"
     )]
     DataDir(#[source] DurableError),
+    #[error("{0}")]
+    StateMissing(String),
     #[error("cannot listen on {address}; {} (http.listen)", cannot_listen(source))]
     Listen {
         address: SocketAddr,
@@ -78,6 +80,7 @@ impl NodeError {
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
             Self::ManualStart { .. } => Exit::Config,
+            Self::StateMissing(_) => Exit::Data,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }
@@ -95,7 +98,9 @@ impl NodeError {
     pub(super) fn message_id(&self) -> &'static str {
         match self {
             Self::Lock(LockError::Held { .. }) => events::DATA_DIR_LOCKED,
-            Self::Migration(MigrationError::Refused(_)) => events::START_REFUSED,
+            Self::Migration(MigrationError::Refused(_)) | Self::StateMissing(_) => {
+                events::START_REFUSED
+            }
             Self::Migration(MigrationError::RaftLog(_)) => events::SOURCE_DAMAGED,
             Self::Migration(error) => match error.source_error() {
                 Some(SourceError::InUse(_)) => events::DATA_DIR_LOCKED,

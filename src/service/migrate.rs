@@ -1,19 +1,25 @@
 //! Step 4 of a start: the migration, on a thread of its own. Other nodes can query its progress.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
+use super::check_manual_start::file_that_names_own_data;
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
 use super::status_reporter::Reporter;
 use super::{Lifecycle, PROGRAM};
+use crate::config::Loaded;
 use crate::fs::lock::LockedDir;
+use crate::fs::{durable, names};
 use crate::http::NodePhase;
 use crate::migration::progress::Control;
-use crate::migration::{self, MigrationOptions, Prepared};
-use crate::raft::{self, MigrationProgress};
+use crate::migration::{self, MigrationError, MigrationOptions, Prepared};
+use crate::raft::missing_state::{self, Beginning};
+use crate::raft::{self, MigrationProgress, NodeOptions};
+use crate::telemetry::events;
 use crate::threads;
 
 impl Lifecycle {
@@ -24,15 +30,7 @@ impl Lifecycle {
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
     ) -> Result<Option<Prepared>, NodeError> {
-        let settings = self.settings();
-        let options = MigrationOptions {
-            backend: settings.cluster.storage_backend,
-            backup: settings.migration.backup,
-            keep_backups: settings.migration.keep_backups,
-            verify: settings.migration.verify,
-            config_file: self.configuration.loaded.file.clone(),
-            program: PROGRAM.to_owned(),
-        };
+        let (configuration, node) = (Arc::clone(&self.configuration), self.node_options());
         let reporter = Arc::new(Reporter::new(
             self.notify.clone(),
             self.watchdog.clone(),
@@ -48,7 +46,7 @@ impl Lifecycle {
                 stop,
             };
             // The receiver outlives this thread, unless the process ends.
-            let _ = done.send(migration::prepare(&locked, &options, &control));
+            let _ = done.send(prepare(&locked, &configuration.loaded, &node, &control));
         })?;
         let app_state = self.app_state.clone();
         let progress = move || match app_state.phase() {
@@ -79,14 +77,82 @@ impl Lifecycle {
                 // A stop that came too late to stop the migration still stops the node.
                 Ok(Some(prepared).filter(|_| !self.stop.load(Ordering::Relaxed)))
             }
-            Err(error) if error.is_stop() => {
+            Err(NodeError::Migration(error)) if error.is_stop() => {
                 reporter.interrupted();
                 Ok(None)
             }
             Err(error) => {
                 self.failed_in = Some(reporter.phase());
-                Err(error.into())
+                Err(error)
             }
         }
+    }
+}
+
+/// Runs [`migration::prepare`], unless that would make an empty store in place of missing data.
+fn prepare(
+    locked: &LockedDir,
+    loaded: &Loaded,
+    node: &NodeOptions,
+    control: &Control<'_>,
+) -> Result<Prepared, NodeError> {
+    let (dir, settings) = (locked.dir(), &loaded.settings);
+    let options = MigrationOptions {
+        backend: settings.cluster.storage_backend,
+        backup: settings.migration.backup,
+        keep_backups: settings.migration.keep_backups,
+        verify: settings.migration.verify,
+        config_file: file_that_names_own_data(loaded).map(Path::to_owned),
+        program: PROGRAM.to_owned(),
+    };
+    // A relative path leads elsewhere if the node is not started in the directory of its file.
+    let file = loaded.file.as_deref();
+    let beside_file = file.map(|file| durable::parent(file).join(dir.path()));
+    let stop = Arc::clone(&control.stop);
+    let beginning = missing_state::decide(dir, options.backend, node, beside_file.as_deref(), stop);
+    let beginning = match beginning.map_err(MigrationError::from)? {
+        Beginning::Refused(why) => return Err(NodeError::StateMissing(why)),
+        beginning => beginning,
+    };
+    let prepared = migration::prepare(locked, &options, control)?;
+    log_beginning(&beginning, dir.path());
+    // The permission holds for one start. It must not cover a later loss.
+    let marker = dir.path().join(names::START_EMPTY);
+    if durable::exists(&marker) {
+        let removed = durable::remove(&marker).and_then(|_| durable::fsync_parent(&marker));
+        removed.map_err(MigrationError::from)?;
+    }
+    if let Some(file) = file.filter(|_| prepared.migrated_now && options.config_file.is_none()) {
+        let file = file.display();
+        tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
+    }
+    Ok(prepared)
+}
+
+fn log_beginning(beginning: &Beginning, dir: &Path) {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let dir = dir.display();
+    match beginning {
+        Beginning::Usual | Beginning::Refused(_) => {}
+        Beginning::FromLog(missing) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::STATE_MACHINE_MISSING,
+            ASPEN_PATH = %missing.display(),
+            "{} is missing, and is made again from the Raft log",
+            missing.display()
+        ),
+        Beginning::Empty(signs) if signs.is_empty() => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::EMPTY_START,
+            ASPEN_DATA_DIR = %dir,
+            "Starting with an empty store in {dir}"
+        ),
+        Beginning::Empty(signs) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::EMPTY_START,
+            ASPEN_DATA_DIR = %dir,
+            "Starting with an empty store in {dir}, although there are signs of data: {}",
+            missing_state::listed(signs)
+        ),
     }
 }

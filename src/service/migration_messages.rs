@@ -3,10 +3,27 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
+use crate::config::rewrite::RewriteError;
 use crate::fs::shell_quote;
 use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
+
+fn log_leftovers(paths: &[PathBuf], dir: &Path) {
+    let names: Vec<_> = paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    tracing::info!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::LEFTOVERS_REMOVED,
+        ASPEN_DATA_DIR = %dir.display(),
+        ASPEN_COUNT = paths.len(),
+        "Removed {} partial files of an interrupted migration, or empty databases: {}",
+        paths.len(),
+        names.join(", ")
+    );
+}
 
 fn warn_companions_left(paths: &[PathBuf], dir: &Path) {
     tracing::warn!(
@@ -35,14 +52,7 @@ fn warn_data_missing(config: &Path, dir: &Path) {
 /// Logs an event that does not affect the progress. `dir` is the data directory.
 pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
     match event {
-        MigrationEvent::LeftoversRemoved(paths) => tracing::info!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::LEFTOVERS_REMOVED,
-            ASPEN_DATA_DIR = %dir.display(),
-            ASPEN_COUNT = paths.len(),
-            "Removed {} partial files of an interrupted migration",
-            paths.len()
-        ),
+        MigrationEvent::LeftoversRemoved(paths) => log_leftovers(paths, dir),
         MigrationEvent::CompanionsLeft(paths) => warn_companions_left(paths, dir),
         MigrationEvent::BackedUp { source, backup } => tracing::info!(
             target: "aspen::migration",
@@ -106,11 +116,23 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
             ASPEN_CONFIG = %error.path.display(),
             // The TOML comes last, so that the operator copies nothing else with it.
-            "{}. Write this into it by hand:\n\n{}",
+            "{}. Replace its setting of the backend, by hand or in the tool that manages it, with: {}",
             Chain(*error), error.by_hand
         ),
+        MigrationEvent::ConfigLacksRecord(error) => log_config_lacks_record(error),
         _ => {}
     }
+}
+
+fn log_config_lacks_record(error: &RewriteError) {
+    let config = error.path.display();
+    tracing::info!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
+        ASPEN_CONFIG = %config,
+        "{config} has the right backend, and stays without a note of the migration: {}",
+        Chain(&error.failure)
+    );
 }
 
 fn log_read_in_key_order(source: &Path, why: &Unsortable) {

@@ -113,6 +113,10 @@ events! {
     DATABASE_SHARED = "e01938bcfa8241b09f5cc420601a457d" [ASPEN_PATH];
     /// The data directory is empty, and the configuration says that data was migrated into it.
     DATA_MISSING = "e0730435117842de96f1f3f9f271806c" [ASPEN_DATA_DIR, ASPEN_CONFIG];
+    /// The node starts without data. A warning if it saw signs of data.
+    EMPTY_START = "915151ea7ffe4c63a866a5bb580ced6f" [ASPEN_DATA_DIR];
+    /// The state machine is missing, and is made again from a Raft log that has all entries.
+    STATE_MACHINE_MISSING = "899258719fe741f2b5e6a8a570327be5" [ASPEN_PATH];
     /// Old backups were removed, because there were more than the number to keep.
     BACKUPS_REMOVED = "b83987fbf612483fafbf0916835a615e" [ASPEN_DATA_DIR, ASPEN_COUNT];
     /// Old backups could not be removed.

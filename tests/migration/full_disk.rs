@@ -317,7 +317,7 @@ fn a_node_starts_although_the_migration_history_and_the_configuration_are_on_a_f
         let log = copy.launch().start().ready_then_stop().log;
         for line in [
             "The history of migrations was not written",
-            "Write this into it by hand:",
+            "does not record the migration",
         ] {
             assert!(log.contains(line), "{log}");
         }

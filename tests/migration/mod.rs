@@ -14,6 +14,7 @@ mod guide;
 mod interruptions;
 mod long_keys;
 mod offline_tool;
+mod operators_file;
 mod planted_links;
 mod raft_log;
 mod rollback;

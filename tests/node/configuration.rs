@@ -110,6 +110,13 @@ fn the_templates_placeholder_for_a_secret_is_refused() {
     assert_eq!(tested, KEYS.iter().filter(|key| key.secret).count());
 }
 
+/// `text` without the record of a migration, and the record.
+fn split_off_record(text: &str) -> (String, &str) {
+    let (before, rest) = text.split_once("# Written by aspen-node after").unwrap();
+    let (record, after) = rest.split_once("\n\n").unwrap();
+    (format!("{before}{after}"), record)
+}
+
 #[test]
 fn a_migration_sets_the_backend_in_the_guides_configuration_and_keeps_its_comments() {
     let guide = "# config.toml\n[cluster]\n# Change from 'redb' to 'sqlite'\nstorage_backend = \"redb\"\n\n\
@@ -137,10 +144,11 @@ fn a_migration_sets_the_backend_in_the_guides_configuration_and_keeps_its_commen
 
     let text = std::fs::read_to_string(&path).unwrap();
     let before = guide.replace("\"redb\"", "\"sqlite\"");
-    let added = text.strip_prefix(&before).expect("every other byte stays");
+    let (rest, record) = split_off_record(&text);
+    assert_eq!(rest, before);
     assert!(
-        added.contains("\n[cluster.migrated]\nfrom = \"redb\"\nto = \"sqlite\"\n"),
-        "{added}"
+        record.contains("\n[cluster.migrated]\nfrom = \"redb\"\nto = \"sqlite\"\n"),
+        "{record}"
     );
     let loaded = load_file(&path);
     assert_eq!(loaded.settings.cluster.storage_backend, Backend::Sqlite);
@@ -182,11 +190,8 @@ fn a_migration_changes_nothing_of_the_packaged_template_but_adds_the_record() {
         record_migration(&path, &migrated).unwrap(),
         RewriteOutcome::Written
     );
-    assert!(
-        std::fs::read_to_string(&path)
-            .unwrap()
-            .starts_with(TEMPLATE)
-    );
+    let text = std::fs::read_to_string(&path).unwrap();
+    assert_eq!(split_off_record(&text).0, TEMPLATE);
     assert_eq!(load_file(&path).settings, before);
 }
 

@@ -19,6 +19,7 @@ mod little_memory;
 mod log_events;
 mod lost_lines;
 pub(crate) mod metrics;
+mod missing_data;
 mod own_files;
 mod permissions;
 mod proxies;

@@ -363,11 +363,6 @@ fn a_node_warns_and_runs_if_it_cannot_write_to_the_directory_of_its_configuratio
         ended.log.contains("does not record the migration: cannot"),
         "{ended:?}"
     );
-    // The rest of the log line is valid TOML.
-    let (_, by_hand) = ended.log.split_once("Write this into it by hand:").unwrap();
-    let by_hand = by_hand.lines().next().unwrap().replace("\\n", "\n");
-    let table: toml_edit::DocumentMut = by_hand.parse().unwrap();
-    assert_eq!(table["cluster"]["migrated"]["to"].as_str(), Some("sqlite"));
     assert_eq!(copy.outcome().record.unwrap()["keys"], scenario.state.rows);
 }
 

@@ -4,26 +4,28 @@
 //! `toml_edit` parses the text and gives the position of every item; the change is then spliced
 //! into the text at those positions. The printer of `toml_edit` is not used: it groups dotted keys
 //! that the operator wrote apart, and turns CRLF into LF. Splicing changes no other byte.
+//!
+//! The table that ends the file stays the last one, because a line that is appended later belongs
+//! to it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::Path;
 
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
 use super::{Migrated, RewriteFailure};
+use crate::config::fragments::{ConfigSource, Origin};
+use crate::config::settings::Backend;
 
 const CLUSTER: &str = "cluster";
 const BACKEND: &str = "storage_backend";
 const MIGRATED: &str = "migrated";
 /// The key that a record has only if something was ever applied.
 const LAST_APPLIED: &str = "last_applied";
-/// The first line of `[cluster]`, if that table has to be created.
-const CLUSTER_HEADER: &[&str] = &["[cluster]"];
-/// The first lines of the record, if its table has to be created.
-const RECORD_HEADER: &[&str] = &[
-    "# Written by aspen-node after it migrated this node's data.",
-    "[cluster.migrated]",
-];
+const RECORD: &str = "cluster.migrated";
+/// Stands above the record, if that has to be created.
+const RECORD_COMMENT: &str = "# Written by aspen-node after it migrated this node's data.";
 
 /// A key and the value that it should have.
 type KeyAndValue = (&'static str, Value);
@@ -56,22 +58,53 @@ fn line((key, value): &KeyAndValue) -> String {
     format!("{key} = {value}")
 }
 
-/// The lines that an operator should add by hand if the rewrite fails.
-pub(super) fn by_hand(migrated: &Migrated) -> String {
-    let mut lines = vec![
-        format!("[{CLUSTER}]"),
-        line(&backend_row(migrated)),
-        String::new(),
-    ];
-    lines.push(format!("[{CLUSTER}.{MIGRATED}]"));
-    lines.extend(record_rows(migrated).iter().map(line));
-    lines.join("\n")
+/// The backend that the loader reads from `text`, and its line.
+pub(super) fn backend_in(text: &str) -> Option<(Backend, usize)> {
+    let fragments = ConfigSource::file(Path::new(""), text.as_bytes()).fragments;
+    let mut latest_first = fragments.iter().rev();
+    let found = latest_first.find(|it| it.path == "cluster.storage_backend")?;
+    match found.origin {
+        Origin::File { line, .. } => Some((found.value.deserialize().ok()?, line)),
+        _ => None,
+    }
+}
+
+/// The setting that an operator should write in place of the one in `text`, with the key as it is
+/// written there. It never holds more of that line, which may have a secret.
+pub(super) fn by_hand(text: &str, migrated: &Migrated) -> String {
+    let text = text.trim_start_matches('\u{feff}');
+    let line = backend_in(text).and_then(|(_, line)| text.lines().nth(line - 1));
+    let key = line.and_then(|line| Some(line.split_once('=')?.0.trim()));
+    let key = key.filter(|key| normalized(key).contains(BACKEND));
+    format!("{} = {}", key.unwrap_or(BACKEND), backend_row(migrated).1)
+}
+
+/// A name as the loader compares it.
+fn normalized(name: &str) -> String {
+    name.to_lowercase().replace('-', "_")
+}
+
+/// The item that the loader takes for `name`, and its key as it is written.
+fn find<'a>(table: &'a dyn TableLike, name: &str) -> Option<(&'a str, &'a Item)> {
+    table.iter().find(|(key, _)| normalized(key) == name)
+}
+
+/// The table `cluster` in which `name` is, or is to be. To TOML, `[Cluster]` and `[cluster.sqlite]`
+/// are parts of two tables.
+fn cluster_for<'a>(root: &'a Table, name: &str) -> Option<&'a Item> {
+    let has_name = |item: &Item| item.as_table_like().and_then(|it| find(it, name)).is_some();
+    let clusters = root.iter().filter(|(key, _)| normalized(key) == CLUSTER);
+    let best = clusters.max_by_key(|(key, item)| (has_name(item), *key == CLUSTER));
+    best.map(|(_, item)| item)
+}
+
+fn in_cluster<'a>(root: &'a Table, name: &str) -> Option<&'a Item> {
+    Some(find(cluster_for(root, name)?.as_table_like()?, name)?.1)
 }
 
 /// Whether `text` records a migration.
 pub(super) fn has_record(text: &str) -> bool {
-    let cluster = |document: Document<_>| document.get(CLUSTER)?.get(MIGRATED).map(|_| ());
-    parse(text).ok().and_then(cluster).is_some()
+    parse(text).is_ok_and(|document| in_cluster(&document, MIGRATED).is_some())
 }
 
 /// Returns `text` with the migration recorded; unchanged if it has the record already.
@@ -80,12 +113,14 @@ pub(super) fn has_record(text: &str) -> bool {
 /// When `text` is not valid TOML, or has `cluster` in a form that cannot be extended.
 pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFailure> {
     let document = parse(text)?;
-    let cluster = Form::of(document.get(CLUSTER), CLUSTER)?;
-    let old_record = cluster.table().and_then(|table| table.get(MIGRATED));
-    let old_record = Form::of(old_record, "cluster.migrated")?;
+    let cluster = Form::of(cluster_for(&document, MIGRATED), CLUSTER)?;
+    let old_record = Form::of(in_cluster(&document, MIGRATED), RECORD)?;
 
-    let mut edits = Edits::new(text);
-    let mut rows = vec![backend_row(migrated)];
+    let mut edits = Edits::new(text, last_header(&document));
+    if backend_in(text).is_none_or(|(backend, _)| backend != migrated.to) {
+        let cluster = Form::of(cluster_for(&document, BACKEND), CLUSTER)?;
+        edits.set(&cluster, CLUSTER, &[backend_row(migrated)])?;
+    }
     // An inline table (`cluster = { ... }`) cannot be extended by a table with a header.
     let is_inline = matches!(
         (&cluster, &old_record),
@@ -93,16 +128,28 @@ pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFai
     );
     if is_inline {
         let table: InlineTable = record_rows(migrated).into_iter().collect();
-        rows.push((MIGRATED, table.into()));
-    }
-    edits.set(&cluster, CLUSTER_HEADER, &rows)?;
-    if !is_inline {
+        edits.set(&cluster, CLUSTER, &[(MIGRATED, table.into())])?;
+    } else {
         edits.remove_stale_last_applied(&old_record, migrated);
-        edits.set(&old_record, RECORD_HEADER, &record_rows(migrated))?;
+        edits.set(&old_record, RECORD, &record_rows(migrated))?;
     }
     let new = edits.apply();
     check(text, &new, migrated)?;
     Ok(new)
+}
+
+/// The byte offset of the last header among the tables in `table`.
+fn last_header(table: &Table) -> Option<usize> {
+    let inner = table.iter().flat_map(|(_, item)| {
+        let array = item.as_array_of_tables().into_iter().flatten();
+        array.chain(item.as_table())
+    });
+    let headers = inner.map(|table| {
+        let has_header = !table.is_dotted() && !table.is_implicit();
+        let own = table.span().filter(|_| has_header).map(|span| span.start);
+        own.max(last_header(table))
+    });
+    headers.max()?
 }
 
 fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
@@ -159,30 +206,36 @@ struct Edits<'a> {
     splices: Vec<(Range<usize>, String)>,
     /// Lines to append to the text.
     appended: Vec<String>,
+    /// The byte offset of the last header, if the text has one.
+    last_header: Option<usize>,
+    /// Lines to insert above the last table.
+    new_tables: Vec<String>,
 }
 
 impl<'a> Edits<'a> {
-    fn new(text: &'a str) -> Self {
+    fn new(text: &'a str, last_header: Option<usize>) -> Self {
         let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
         Self {
             text,
             line_end,
             splices: Vec::new(),
             appended: Vec::new(),
+            last_header,
+            new_tables: Vec::new(),
         }
     }
 
-    /// Sets the keys of a table to these values. If the table has to be created, it begins with the
-    /// lines of `header`.
+    /// Sets the keys of a table to these values. If the table has to be created, it gets `name`.
     fn set(
         &mut self,
         form: &Form<'_>,
-        header: &[&str],
+        name: &str,
         rows: &[KeyAndValue],
     ) -> Result<(), RewriteFailure> {
         let mut missing = Vec::new();
         for row in rows {
-            match form.table().and_then(|table| table.get(row.0)) {
+            let old = form.table().and_then(|table| find(table, row.0));
+            match old.map(|(_, item)| item) {
                 None => missing.push(line(row)),
                 Some(Item::Value(old)) if is_same_value(old, &row.1) => {}
                 Some(item @ Item::Value(_)) => {
@@ -196,29 +249,50 @@ impl<'a> Edits<'a> {
             return Ok(());
         }
         match form {
-            Form::Absent | Form::Implicit(_) => self.append_table(header, missing),
+            Form::Absent | Form::Implicit(_) => self.add_table(name, missing),
             Form::Header(_, end) => self.insert_after_line(*end, missing),
             Form::Dotted(table) => self.insert_dotted(*table, &missing)?,
             Form::Inline(table, start) => {
-                let comma = if table.is_empty() { " " } else { "," };
-                let insert = format!(" {}{comma}", missing.join(", "));
-                self.splices.push((start + 1..start + 1, insert));
+                let at = start + 1..start + 1;
+                let follows = self.splices.iter().any(|(range, _)| *range == at);
+                let (before, after) = match table.is_empty() {
+                    true => (if follows { "," } else { "" }, ""),
+                    false => ("", ","),
+                };
+                let insert = format!("{before} {}{after}", missing.join(", "));
+                self.splices.push((at, insert));
             }
         }
         Ok(())
     }
 
-    /// Appends a new table at the end of the file, where it cannot interfere with other lines.
-    fn append_table(&mut self, header: &[&str], lines: Vec<String>) {
-        let text = self.text.trim_start_matches('\u{feff}');
-        let ends_with_blank_line =
-            text.is_empty() || text.ends_with("\n\n") || text.ends_with("\n\r\n");
-        if !self.appended.is_empty() || !ends_with_blank_line {
-            self.appended.push(String::new());
+    /// A text without headers gets dotted keys: any header would take in the lines appended later.
+    fn add_table(&mut self, name: &str, lines: Vec<String>) {
+        let comment = (name == RECORD).then(|| RECORD_COMMENT.to_owned());
+        if self.last_header.is_none() {
+            let dotted = lines.iter().map(|line| format!("{name}.{line}"));
+            return self.appended.extend(comment.into_iter().chain(dotted));
         }
-        self.appended
-            .extend(header.iter().map(|line| (*line).to_owned()));
-        self.appended.extend(lines);
+        let head = comment.into_iter().chain([format!("[{name}]")]);
+        let table = head.chain(lines).chain([String::new()]);
+        self.new_tables.extend(table);
+    }
+
+    /// Where the table with the header at `header` begins, the comments about it included. Not
+    /// among them: a setting that is commented out, which belongs to the table before, and the
+    /// comments that begin the file.
+    fn table_start(&self, header: usize) -> usize {
+        let header = self.line_start(header);
+        let mut start = header;
+        let before = self.text.get(..header).unwrap_or_default();
+        for line in before.split_inclusive('\n').rev() {
+            let content = line.trim_start_matches('\u{feff}').trim_start();
+            if !content.starts_with('#') || content.contains('=') {
+                return start;
+            }
+            start -= line.len();
+        }
+        header
     }
 
     fn insert_after_line(&mut self, offset: usize, lines: Vec<String>) {
@@ -226,12 +300,13 @@ impl<'a> Edits<'a> {
         if end == self.text.len() {
             self.appended.extend(lines);
         } else {
-            let insert: String = lines
-                .iter()
-                .map(|line| format!("{line}{}", self.line_end))
-                .collect();
-            self.splices.push((end..end, insert));
+            self.insert(end, &lines);
         }
+    }
+
+    fn insert(&mut self, offset: usize, lines: &[String]) {
+        let ended = lines.iter().map(|line| format!("{line}{}", self.line_end));
+        self.splices.push((offset..offset, ended.collect()));
     }
 
     /// Inserts `lines` before the table's first key, with the same dotted prefix.
@@ -247,10 +322,8 @@ impl<'a> Edits<'a> {
         let key = first.ok_or(RewriteFailure::Form { key: CLUSTER })?;
         let start = self.line_start(key.start);
         let prefix = self.text.get(start..key.start).unwrap_or_default();
-        let insert = lines
-            .iter()
-            .map(|line| format!("{prefix}{line}{}", self.line_end));
-        self.splices.push((start..start, insert.collect()));
+        let lines: Vec<_> = lines.iter().map(|line| format!("{prefix}{line}")).collect();
+        self.insert(start, &lines);
         Ok(())
     }
 
@@ -288,7 +361,16 @@ impl<'a> Edits<'a> {
     }
 
     fn apply(mut self) -> String {
-        self.splices.sort_by_key(|(range, _)| range.start);
+        if let Some(header) = self.last_header.filter(|_| !self.new_tables.is_empty()) {
+            let start = self.table_start(header);
+            let before = self.text.get(..start).unwrap_or_default();
+            let above = before.trim_start_matches('\u{feff}').lines().next_back();
+            let blank = above.filter(|line| !line.is_empty()).map(|_| String::new());
+            let lines: Vec<_> = blank.into_iter().chain(self.new_tables.drain(..)).collect();
+            self.insert(start, &lines);
+        }
+        self.splices
+            .sort_by_key(|(range, _)| (range.start, range.end));
         let mut new = String::with_capacity(self.text.len() + 1024);
         let mut copied = 0;
         for (range, replacement) in &self.splices {
@@ -331,23 +413,23 @@ pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), Rew
     if other_values(old, &old_document) != other_values(new, &new_document) {
         return Err(form_error(CLUSTER));
     }
-    let cluster = new_document.get(CLUSTER).and_then(Item::as_table_like);
-    let cluster = cluster.ok_or(form_error(CLUSTER))?;
-    let has_row = |table: &dyn TableLike, row: &KeyAndValue| {
-        let value = table.get(row.0).and_then(Item::as_value);
+    let is_row = |item: Option<&Item>, row: &KeyAndValue| {
+        let value = item.and_then(Item::as_value);
         value.is_some_and(|value| is_same_value(value, &row.1))
     };
-    if !has_row(cluster, &backend_row(migrated)) {
+    let is_written = is_row(in_cluster(&new_document, BACKEND), &backend_row(migrated));
+    if !backend_in(new).map_or(is_written, |(backend, _)| backend == migrated.to) {
         return Err(form_error("cluster.storage_backend"));
     }
-    let table = cluster.get(MIGRATED).and_then(Item::as_table_like);
-    let table = table.ok_or(form_error("cluster.migrated"))?;
-    let complete = record_rows(migrated).iter().all(|row| has_row(table, row));
+    let table = in_cluster(&new_document, MIGRATED).and_then(Item::as_table_like);
+    let table = table.ok_or(form_error(RECORD))?;
+    let has_row = |row: &KeyAndValue| is_row(find(table, row.0).map(|(_, item)| item), row);
+    let complete = record_rows(migrated).iter().all(has_row);
     let stale = migrated.last_applied.is_none() && table.contains_key(LAST_APPLIED);
     if complete && !stale {
         Ok(())
     } else {
-        Err(form_error("cluster.migrated"))
+        Err(form_error(RECORD))
     }
 }
 
@@ -356,6 +438,7 @@ fn other_values<'a>(text: &'a str, document: &Document<&str>) -> BTreeMap<Vec<St
     let mut values = BTreeMap::new();
     collect_values(text, document.as_item(), &mut Vec::new(), &mut values);
     values.retain(|path, _| {
+        let path: Vec<_> = path.iter().map(|name| normalized(name)).collect();
         let path: Vec<_> = path.iter().map(String::as_str).collect();
         !matches!(
             path[..],

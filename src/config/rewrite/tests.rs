@@ -55,7 +55,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 fn expected() -> String {
-    format!("# Ours\n[cluster]\nstorage_backend = \"sqlite\" # legacy\n\n{TABLE}")
+    format!("# Ours\n\n{TABLE}\n[cluster]\nstorage_backend = \"sqlite\" # legacy\n")
 }
 
 fn failure(path: &Path) -> RewriteError {
@@ -290,26 +290,32 @@ fn a_link_planted_at_the_temporary_name_is_not_written_through() {
 fn a_failure_says_what_to_write_by_hand() {
     let error = failure(Path::new("/nowhere/config.toml"));
     assert!(matches!(error.failure, RewriteFailure::Find { .. }));
-    let table = TABLE.lines().skip(1).collect::<Vec<_>>().join("\n");
     assert_eq!(
         error.to_string(),
         "/nowhere/config.toml does not record the migration"
     );
-    assert_eq!(
-        error.by_hand,
-        format!("[cluster]\nstorage_backend = \"sqlite\"\n\n{table}")
-    );
+    assert_eq!(error.by_hand, "storage_backend = \"sqlite\"");
     assert_eq!(
         error.source().unwrap().to_string(),
         "cannot find /nowhere/config.toml"
     );
-    // What is to be written by hand is what the program would have written.
-    let by_hand = error.by_hand + "\n";
-    let (_dir, path) = file(&by_hand);
-    assert_eq!(
-        record_migration(&path, &migrated()).unwrap(),
-        RewriteOutcome::Unchanged
-    );
+}
+
+#[test]
+fn the_encoding_of_the_file_is_kept() {
+    use crate::typed::encoding::Encoding::{CodePage, Utf16Be, Utf16Le};
+    for (encoding, start) in [
+        (Utf16Le, "\u{feff}# é\n"),
+        (Utf16Be, "\u{feff}"),
+        (CodePage, "# é\n"),
+    ] {
+        let (_dir, path) = file("");
+        std::fs::write(&path, encoding.encode(&format!("{start}{CONFIG}"))).unwrap();
+        assert!(names_other_backend(&path, Backend::Sqlite));
+        record_migration(&path, &migrated()).unwrap();
+        let expected = encoding.encode(&format!("{start}{}", expected()));
+        assert_eq!(std::fs::read(&path).unwrap(), expected, "{encoding:?}");
+    }
 }
 
 #[test]
@@ -353,13 +359,6 @@ fn an_invalid_configuration_is_not_changed() {
     assert!(matches!(
         error.failure,
         RewriteFailure::Parse { line: 1, .. }
-    ));
-
-    let (_dir, path) = file("");
-    std::fs::write(&path, b"# \xff\n").unwrap();
-    assert!(matches!(
-        failure(&path).failure,
-        RewriteFailure::Read { .. }
     ));
 
     let large = "#".repeat(usize::try_from(MAX_FILE).unwrap() + 1);

@@ -216,6 +216,12 @@ pub fn exists(path: &Path) -> bool {
     metadata(path).is_ok()
 }
 
+/// Whether the directory `dir` has a state machine or a Raft log.
+pub(crate) fn has_node_data(dir: &Path) -> bool {
+    let files = names::DataDir::new(dir).data_files();
+    files.iter().any(|file| exists(file))
+}
+
 /// The names in the directory `dir`, in no order.
 ///
 /// # Errors

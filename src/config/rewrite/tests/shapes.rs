@@ -19,17 +19,47 @@ fn edited(text: &str) -> String {
 /// The table in line, as it stands in a table that is itself in line.
 const IN_LINE: &str = r#"migrated = { from = "redb", to = "sqlite", at = "2026-11-22T18:37:34Z", fingerprint = "v2:12:0011", keys = 1234, last_applied = 1300, backup = "/srv/state-machine.redb.backup-20261122-183734", version = "0.1.0" }"#;
 
+/// The record in a file without headers.
+fn dotted_record() -> String {
+    let (comment, rows) = TABLE.split_once("[cluster.migrated]\n").unwrap();
+    let rows = rows.lines().map(|row| format!("cluster.migrated.{row}\n"));
+    comment.to_owned() + &rows.collect::<String>()
+}
+
 #[test]
-fn a_file_that_says_nothing_of_the_cluster_gets_both_tables() {
-    let both = format!("[cluster]\nstorage_backend = \"sqlite\"\n\n{TABLE}");
+fn a_file_that_says_nothing_of_the_cluster_gets_both_tables_above_its_last_one() {
+    let both = format!("[cluster]\nstorage_backend = \"sqlite\"\n\n{TABLE}\n");
+    for (above, below) in [
+        ("", "[node]\nid = 3\n"),
+        ("\u{feff}", "[node]"),
+        ("[node]\n\n", "# Of the API.\n  # More.\n[http]\n"),
+        ("[cluster2]\n\n", "[cluster.sqlite]\npool_size = 3\n"),
+    ] {
+        assert_eq!(
+            edited(&format!("{above}{below}")),
+            format!("{above}{both}{below}")
+        );
+    }
+    for above in ["# Of the file.\n", "[node]\n#id = 3\n"] {
+        let text = format!("{above}[http]\n");
+        assert_eq!(edited(&text), format!("{above}\n{both}[http]\n"));
+    }
+}
+
+#[test]
+fn a_file_without_headers_gets_none() {
+    let both = format!("cluster.storage_backend = \"sqlite\"\n{}", dotted_record());
     assert_eq!(edited(""), both);
     assert_eq!(edited("\u{feff}"), format!("\u{feff}{both}"));
-    assert_eq!(
-        edited("[node]\nid = 3\n"),
-        format!("[node]\nid = 3\n\n{both}")
-    );
-    assert_eq!(edited("# no line end"), format!("# no line end\n\n{both}"));
-    assert_eq!(edited("a = 1\n\n"), format!("a = 1\n\n{both}"));
+    assert_eq!(edited("# no line end"), format!("# no line end\n{both}"));
+}
+
+#[test]
+fn names_are_found_in_any_letter_case_and_with_hyphens() {
+    let text = "[Cluster]\nStorage-Backend = \"redb\"\n\n[cluster.sqlite]\n";
+    let expected =
+        format!("[Cluster]\nStorage-Backend = \"sqlite\"\n\n{TABLE}\n[cluster.sqlite]\n");
+    assert_eq!(edited(text), expected);
 }
 
 #[test]
@@ -43,7 +73,7 @@ fn only_the_value_of_the_backend_changes_in_its_line() {
         let text = |value| {
             format!("[ 'cluster' ]  # c\n\t storage_backend\t=  {value}\t# \"redb\"\n# end\n")
         };
-        assert_eq!(edited(&text(old)), format!("{}\n{TABLE}", text(new)));
+        assert_eq!(edited(&text(old)), format!("{TABLE}\n{}", text(new)));
     }
 }
 
@@ -52,17 +82,12 @@ fn a_table_without_the_backend_gets_it_below_its_header() {
     let rest = "[cluster.sqlite]\npool_size = 3\n";
     assert_eq!(
         edited(&format!("[\"cluster\"] # ours\n# more\n{rest}")),
-        format!("[\"cluster\"] # ours\nstorage_backend = \"sqlite\"\n# more\n{rest}\n{TABLE}")
-    );
-    // Where only a table inside it has a header, it gets its own.
-    assert_eq!(
-        edited(rest),
-        format!("{rest}\n[cluster]\nstorage_backend = \"sqlite\"\n\n{TABLE}")
+        format!("[\"cluster\"] # ours\nstorage_backend = \"sqlite\"\n\n{TABLE}\n# more\n{rest}")
     );
     // A header that ends the file, with no line end.
     assert_eq!(
         edited("[cluster]"),
-        format!("[cluster]\nstorage_backend = \"sqlite\"\n\n{TABLE}")
+        format!("{TABLE}\n[cluster]\nstorage_backend = \"sqlite\"\n")
     );
 }
 
@@ -71,13 +96,13 @@ fn dotted_keys_stay_dotted_and_where_they_are() {
     let text = "cluster.storage_backend = \"redb\"\nnode.id = 3\ncluster.sqlite.pool_size = 3\n";
     assert_eq!(
         edited(text),
-        format!("{}\n{TABLE}", text.replace("redb", "sqlite"))
+        text.replace("redb", "sqlite") + &dotted_record()
     );
-    let text = "\u{feff}node.id = 3\n  cluster . sqlite.pool_size = 3 # c\n[log]\n";
+    let text = "\u{feff}node.id = 3\n  cluster . sqlite.pool_size = 3 # c\n";
     assert_eq!(
-        edited(text),
+        edited(&format!("{text}[log]\n")),
         format!(
-            "{}\n{TABLE}",
+            "{}\n{TABLE}\n[log]\n",
             text.replace(
                 "  cluster",
                 "  cluster . storage_backend = \"sqlite\"\n  cluster"
@@ -98,17 +123,20 @@ fn an_inline_table_stays_in_its_line() {
     );
     assert_eq!(
         edited("cluster = {}\n"),
-        format!("cluster = {{ storage_backend = \"sqlite\", {IN_LINE} }}\n")
+        format!("cluster = {{ storage_backend = \"sqlite\", {IN_LINE}}}\n")
     );
 }
 
 #[test]
 fn windows_line_ends_and_a_byte_order_mark_stay() {
-    let text = "\u{feff}# c\r\n[cluster]\r\nstorage_backend = \"redb\"\r\n[node]\r\nid = 3";
+    let text = "\u{feff}# c\r\n[cluster]\r\nstorage_backend = \"redb\"\r\n";
     let table = TABLE.replace('\n', "\r\n");
     assert_eq!(
-        edited(text),
-        format!("{}\r\n\r\n{table}", text.replace("redb", "sqlite"))
+        edited(&format!("{text}[node]\r\nid = 3")),
+        format!(
+            "{}\r\n{table}\r\n[node]\r\nid = 3",
+            text.replace("redb", "sqlite")
+        )
     );
 }
 
@@ -397,7 +425,7 @@ proptest! {
         // same comment. Everything between them is of the program's own making.
         let mut new_lines = new.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}'));
         let mut inserted = String::new();
-        for line in old.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')) {
+        for line in old.trim_start_matches('\u{feff}').split_inclusive('\n') {
             let (code, comment) = line.split_at(line.rfind('#').unwrap_or(line.len()));
             let found = new_lines.find(|new| {
                 let ended = new.strip_suffix("\r\n").or(new.strip_suffix('\n'));
@@ -415,7 +443,7 @@ proptest! {
         inserted.extend(new_lines);
         for line in inserted.lines() {
             let own = ["", "[cluster]", "# Written by"].contains(&line) || TABLE.contains(line)
-                || line.ends_with("storage_backend = \"sqlite\"");
+                || line.starts_with("cluster.migrated.") || line.ends_with("storage_backend = \"sqlite\"");
             prop_assert!(own, "{line:?} was added to {old}");
         }
         if layout.line_end == "\r\n" && old.contains("\r\n") {
@@ -423,6 +451,13 @@ proptest! {
         }
 
         prop_assert_eq!(&edit(&new, &migrated()).unwrap(), &new);
+
+        // The loader names the table of an unknown key.
+        let landing = |text: &str| {
+            let source = ConfigSource::file(Path::new("c"), format!("{text}\nlater = 1").as_bytes());
+            source.problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>()
+        };
+        prop_assert_eq!(landing(&old), landing(&new));
     }
 
     #[test]

@@ -1,0 +1,35 @@
+//! The data directory of the configuration file alone, without the sources that override it.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use figment::value::Value;
+
+use crate::config::fragments::ConfigSource;
+use crate::config::settings::MIN_NODE_ID;
+use crate::config::{Loaded, Origin};
+
+impl Loaded {
+    /// The data directory that the file sets.
+    pub(crate) fn data_dir_in_file(&self) -> Option<PathBuf> {
+        self.value_in_file("node.data_dir")?.deserialize().ok()
+    }
+
+    /// The default data directory for the node id in the file.
+    pub(crate) fn default_data_dir_of_file(
+        &self,
+        variables: &[(OsString, OsString)],
+    ) -> Option<PathBuf> {
+        let id = self.value_in_file("node.id");
+        let id = id.and_then(|id| id.deserialize().ok());
+        let default = ConfigSource::default_data_dir(variables, id.unwrap_or(MIN_NODE_ID));
+        default.fragments.first()?.value.deserialize().ok()
+    }
+
+    fn value_in_file(&self, key: &str) -> Option<&Value> {
+        let mut latest_first = self.given.iter().rev();
+        let found =
+            latest_first.find(|it| it.path == key && matches!(it.origin, Origin::File { .. }));
+        found.map(|it| &it.value)
+    }
+}

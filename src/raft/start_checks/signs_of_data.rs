@@ -1,0 +1,169 @@
+//! Looks in and around a data directory for signs that its data was there, or is elsewhere. The
+//! search is bounded, and passes over whatever it cannot read.
+
+use std::cmp::Reverse;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::format::{Kind, sqlite};
+use crate::fs::durable::{self, has_node_data};
+use crate::fs::names::{self, DataDir};
+use crate::statefile::reader::Source;
+
+/// The most names of a directory that are examined, and the most subdirectories that are listed.
+const MAX_NAMES: usize = 200;
+/// The most paths in a message.
+const MAX_LISTED: usize = 12;
+/// A file that has one of these in its name comes from a node.
+const NAME_PARTS: [&str; 4] = [
+    "state-machine",
+    "raft-log",
+    "memory-snapshot",
+    names::HISTORY,
+];
+
+/// What was found.
+pub(super) struct Signs {
+    /// Files in the data directory: backups, the history, data files under other names.
+    files: Vec<PathBuf>,
+    /// Other directories that hold data, the most likely one first.
+    dirs: Vec<PathBuf>,
+}
+
+/// A file that holds a state machine with data.
+pub(super) struct StateFile {
+    pub(super) path: PathBuf,
+    pub(super) kind: Kind,
+    /// The index of its last applied entry.
+    pub(super) applied: Option<u64>,
+    /// Whether it is a backup of a running node, which only a restore accepts.
+    pub(super) is_backup: bool,
+    /// Its place in the search: the lower, the more likely it is this node's.
+    pub(super) rank: usize,
+}
+
+impl Signs {
+    /// Searches `dir`, two levels below it, the directory above it, and `also_meant`. `dir` must be
+    /// absolute.
+    pub(super) fn around(dir: &DataDir, node_id: u64, also_meant: Option<&Path>) -> Self {
+        let own = dir.path();
+        let mut files = entries(own);
+        let in_use = [dir.sqlite(), dir.redb(), dir.raft_log()];
+        files.retain(|path| !in_use.contains(path) && is_sign(path));
+
+        let subdirs = |dir: &Path| {
+            entries(dir)
+                .into_iter()
+                .filter(|path| durable::is_dir(path))
+        };
+        let mut dirs: Vec<_> = subdirs(own).collect();
+        let deeper: Vec<_> = dirs
+            .iter()
+            .flat_map(|dir| subdirs(dir))
+            .take(MAX_NAMES)
+            .collect();
+        dirs.extend(deeper);
+        // The default directory, `data/node-ID`, is two levels below the working directory.
+        let levels = if durable::parent(own).ends_with("data") {
+            2
+        } else {
+            1
+        };
+        let above = own.ancestors().skip(1).take(levels);
+        dirs.extend(above.filter(|dir| !is_shared(dir)).map(Path::to_owned));
+        dirs.extend(also_meant.and_then(|dir| std::path::absolute(dir).ok()));
+        dirs.retain(|dir| has_node_data(dir) && !durable::is_same_dir(dir, own));
+        dirs.sort_by_key(|dir| !dir.ends_with(format!("node-{node_id}")));
+        Self { files, dirs }
+    }
+
+    /// Directories with data beside `dir` whose names begin with the same word, such as `node-1`
+    /// beside `node-2`, or `aspen.old` beside `aspen`. They are no reason to refuse a start: most
+    /// belong to other nodes, or were set aside on purpose.
+    pub(super) fn namesakes(dir: &Path) -> Vec<PathBuf> {
+        let word = |path: &Path| -> String {
+            let name = lowercase_name(path);
+            name.chars().take_while(|c| c.is_alphabetic()).collect()
+        };
+        if word(dir).is_empty() {
+            return Vec::new();
+        }
+        let mut found = entries(durable::parent(dir));
+        found.retain(|other| other != dir && word(other) == word(dir) && has_node_data(other));
+        found
+    }
+
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        [&self.dirs[..], &self.files].concat()
+    }
+
+    /// The state machines among the signs, the one with the most entries first. This opens each.
+    pub(super) fn state_files(&self) -> Vec<StateFile> {
+        let dirs = self.dirs.iter().map(DataDir::new);
+        let paths = dirs.flat_map(|dir| [dir.sqlite(), dir.redb()]);
+        let paths = paths.chain(self.files.iter().cloned()).enumerate();
+        let mut found: Vec<_> = paths
+            .filter_map(|(rank, path)| state_file(path, rank))
+            .collect();
+        found.sort_by_key(|file| (Reverse(file.applied), file.is_backup));
+        found
+    }
+}
+
+/// `paths` for a message.
+pub(crate) fn listed(paths: &[PathBuf]) -> String {
+    let shown = paths.iter().take(MAX_LISTED);
+    let shown: Vec<_> = shown.map(|path| path.display().to_string()).collect();
+    match paths.len() {
+        0 => "none".to_owned(),
+        ..=MAX_LISTED => shown.join(", "),
+        all => format!("{} and {} more", shown.join(", "), all - MAX_LISTED),
+    }
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let mut names = durable::list(dir).unwrap_or_default();
+    names.sort_unstable();
+    let first = names.into_iter().take(MAX_NAMES);
+    first.map(|name| dir.join(name)).collect()
+}
+
+fn lowercase_name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default();
+    name.to_string_lossy().to_lowercase()
+}
+
+/// Whether `path` is a file of a node: by its name, or else by its content.
+fn is_sign(path: &Path) -> bool {
+    let name = lowercase_name(path).replace('_', "-");
+    let is_named = NAME_PARTS.iter().any(|part| name.contains(part));
+    !name.contains(names::TEMPORARY)
+        && !durable::is_dir(path)
+        && (is_named || state_file(path.to_owned(), 0).is_some())
+}
+
+/// Whether all users keep files in `dir`, as in `/tmp`. A file there says nothing about this node.
+fn is_shared(dir: &Path) -> bool {
+    const STICKY: u32 = 0o1000;
+    durable::metadata(dir).is_ok_and(|metadata| metadata.mode() & STICKY != 0)
+}
+
+fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
+    // Merely opening a device can have side effects.
+    durable::require_file(&path).ok()?;
+    let source = Source::open(&path, Arc::default()).ok()?;
+    let applied = source.metadata().ok()?.last_applied.map(|id| id.index);
+    if applied.is_none() && source.rows().ok()? == 0 {
+        return None;
+    }
+    let kind = source.identity().kind;
+    let is_backup = kind == Kind::Sqlite && sqlite::backup::is_marked(source.file()).ok()?;
+    Some(StateFile {
+        path,
+        kind,
+        applied,
+        is_backup,
+        rank,
+    })
+}
