@@ -1,6 +1,8 @@
 //! Exit codes of all programs, from `sysexits.h`, so that a unit file can distinguish failures that
 //! a restart may fix from those that it cannot.
 
+use std::io::Write as _;
+
 /// How a program ends.
 ///
 /// The systemd unit lists [`Usage`](Self::Usage), [`Data`](Self::Data),
@@ -54,14 +56,18 @@ impl Exit {
 /// Parses the command line of this process. If there is nothing to run, prints help or an error.
 ///
 /// # Errors
-/// The exit code: [`Exit::Ok`] after `--help` or `--version`, [`Exit::Usage`] after an error.
+/// The exit code: [`Exit::Ok`] after `--help` or `--version`, [`Exit::Io`] if their text cannot be
+/// written, [`Exit::Usage`] after an error.
 pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
     A::try_parse().map_err(|error| {
-        // If printing fails, there is still the exit code.
-        let _ = error.print();
-        match error.use_stderr() {
-            true => Exit::Usage,
-            false => Exit::Ok,
+        match error.print() {
+            // If printing fails, there is still the exit code.
+            _ if error.use_stderr() => Exit::Usage,
+            Err(lost) if lost.kind() != std::io::ErrorKind::BrokenPipe => {
+                let _ = writeln!(std::io::stderr(), "cannot write to standard output: {lost}");
+                Exit::Io
+            }
+            _ => Exit::Ok,
         }
     })
 }

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Parser;
+use clap::builder::TypedValueParser as _;
 
 use crate::config::visible_path;
+use crate::typed::standard_stream;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///
@@ -17,10 +19,10 @@ use crate::config::visible_path;
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct MigrateArguments {
     /// Path to the source database
-    #[arg(long, value_name = "PATH", value_parser = visible_path())]
+    #[arg(long, value_name = "PATH", value_parser = visible_path().try_map(standard_stream::refuse))]
     pub source: PathBuf,
     /// Path to the target database, which must not exist
-    #[arg(long, value_name = "PATH", value_parser = visible_path())]
+    #[arg(long, value_name = "PATH", value_parser = visible_path().try_map(standard_stream::refuse))]
     pub target: PathBuf,
     /// Verify the copy: counts, metadata, and a sample of the keys
     #[arg(long)]

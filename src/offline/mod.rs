@@ -7,6 +7,7 @@
 mod arguments;
 mod output;
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -89,14 +90,14 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
 #[must_use]
 pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
     if let Err(error) = system_resources::prepare() {
-        eprintln!("Error: {error}");
+        let _ = writeln!(std::io::stderr(), "Error: {error}");
         return error.exit();
     }
     let output = Output::new(arguments);
     match convert_files(arguments, &output, stop) {
         Ok(record) => {
             output.summary(&record);
-            Exit::Ok
+            output.finish()
         }
         Err(error) => {
             output.failure(&error);

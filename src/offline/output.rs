@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{MigrateArguments, OfflineError};
+use crate::exit::Exit;
 use crate::format::Kind;
 use crate::migration::history::{Record, Verified};
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
@@ -30,6 +31,8 @@ pub(super) struct Output<'a> {
     bar: Mutex<Option<(Phase, ProgressBar)>>,
     /// Whether standard error is a terminal.
     has_terminal: bool,
+    /// Why standard output cannot be written.
+    failure: Mutex<Option<std::io::Error>>,
 }
 
 /// The name of an engine, spelled as in the guide.
@@ -49,6 +52,7 @@ impl<'a> Output<'a> {
             engines: Mutex::new((Kind::Redb, Kind::Sqlite)),
             bar: Mutex::new(None),
             has_terminal: std::io::stderr().is_terminal(),
+            failure: Mutex::new(None),
         }
     }
 
@@ -56,13 +60,38 @@ impl<'a> Output<'a> {
         !self.arguments.json && !self.arguments.quiet
     }
 
-    /// Prints a line if the format is text. A closed standard output is not an error.
+    /// Prints a line if the format is text.
     fn line(&self, text: &str) {
         self.finish_bar();
         if self.is_text() {
-            let mut out = std::io::stdout().lock();
-            let _ = writeln!(out, "{text}").and_then(|()| out.flush());
+            self.print(text);
         }
+    }
+
+    /// A failure does not stop the conversion: [`finish`](Self::finish) reports it.
+    fn print(&self, text: &str) {
+        let (mut failure, mut out) = (self.failure.lock(), std::io::stdout());
+        if failure.is_none() {
+            *failure = writeln!(out, "{text}").and_then(|()| out.flush()).err();
+        }
+    }
+
+    /// The exit code of a run that has done its work. A lost report is an error, unless its reader
+    /// has closed the pipe, as `head` does.
+    pub(super) fn finish(&self) -> Exit {
+        let failure = self.failure.lock().take();
+        let Some(error) = failure.filter(|it| it.kind() != std::io::ErrorKind::BrokenPipe) else {
+            return Exit::Ok;
+        };
+        let done = match self.arguments.dry_run {
+            true => "the dry run has found nothing in the way".to_owned(),
+            false => format!("the copy {} is complete", self.arguments.target.display()),
+        };
+        let _ = writeln!(
+            std::io::stderr(),
+            "Error: {done}, but the report cannot be written to standard output: {error}"
+        );
+        Exit::Io
     }
 
     /// Prints a warning on standard error, whatever the format.
@@ -119,7 +148,7 @@ impl<'a> Output<'a> {
         if let Some(log) = &self.legacy_log {
             object["raft_log"] = log.display().to_string().into();
         }
-        print_json(&object);
+        self.print(&format!("{object:#}"));
     }
 
     fn text_summary(&self, record: &Record) {
@@ -163,13 +192,14 @@ impl<'a> Output<'a> {
     pub(super) fn failure(&self, error: &OfflineError) {
         self.finish_bar();
         if self.arguments.json {
-            print_json(&json!({
+            let object = json!({
                 "status": "failed",
                 "exit_code": error.exit().code(),
                 "error": Chain(error).to_string(),
                 "source": self.arguments.source.display().to_string(),
                 "target": self.arguments.target.display().to_string(),
-            }));
+            });
+            self.print(&format!("{object:#}"));
         }
         // The error may quote untrusted text from the source.
         let text = visible_lines(&Chain(error).to_string());
@@ -180,11 +210,6 @@ impl<'a> Output<'a> {
             let _ = writeln!(std::io::stderr(), "       the key is {key:?}");
         }
     }
-}
-
-fn print_json(object: &serde_json::Value) {
-    let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{object:#}").and_then(|()| out.flush());
 }
 
 impl Observer for Output<'_> {

@@ -7,4 +7,5 @@ pub(crate) mod invisible;
 pub(crate) mod path;
 pub(crate) mod quantity;
 pub(crate) mod secret;
+pub(crate) mod standard_stream;
 pub(crate) mod words;

@@ -1,0 +1,21 @@
+//! `-` in the place of a path. It never names a file; `./-` does.
+
+use std::path::{Path, PathBuf};
+
+/// Whether `path`, which is to be read, means standard input.
+pub(crate) fn is_input(path: &Path) -> bool {
+    path.as_os_str() == "-" || path == Path::new("/dev/stdin")
+}
+
+/// Whether `path`, which is to be written, means standard output.
+pub(crate) fn is_output(path: &Path) -> bool {
+    path.as_os_str() == "-" || path == Path::new("/dev/stdout")
+}
+
+/// For the parser of an option whose path cannot be a stream.
+pub(crate) fn refuse(path: PathBuf) -> Result<PathBuf, &'static str> {
+    match is_input(&path) || is_output(&path) {
+        true => Err("this must be a path on a disk, not standard input or output (./- is a name)"),
+        false => Ok(path),
+    }
+}
