@@ -3,7 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read, Seek as _, Write as _};
+use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,12 +20,15 @@ use super::client::{Client, HttpRequest, ask_in_parallel};
 use super::discover_members::status_of;
 use super::error::CtlError;
 use super::output_file::{claim, complete, create};
-use super::{output, progress, verify_backup};
+use super::spool::Spool;
+use super::verify_backup::{self, VerifiedBackup};
+use super::{output, progress};
 use crate::config::visible_path;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
 use crate::statefile::reader::Source;
+use crate::typed::standard_stream;
 
 /// The prefix of the names of backups in a directory.
 const PREFIX: &str = "aspen-";
@@ -41,9 +44,10 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]
 pub(super) struct BackupOptions {
-    /// The file to make, or a directory in which to make a file with a timestamp in its name
+    /// The file to make, or a directory in which to make a file with a timestamp in its name; - is
+    /// standard output
     #[arg(value_parser = visible_path())]
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
@@ -58,21 +62,14 @@ pub(super) fn backup(
     options: &BackupOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let (path, file) = create_temporary(options)?;
-    let (endpoint, warnings, verified) = complete(&path, file, |file, temporary| {
-        let (endpoint, stale_warning) = download(client, file, temporary)?;
-        let mut verified = verify_backup::examine(temporary)?;
-        let status = status_of(client, &endpoint);
-        // The state machine usually has the cluster id. That of a single node or of an older
-        // release may lack it, so the id from the status is saved too. `--keep` never removes a
-        // backup that has neither.
-        if let Ok(status) = &status {
-            verified.contents.cluster_id.clone_from(&status.cluster_id);
-        }
-        let warnings = all_warnings(status.map(|status| status.members_differ), stale_warning);
-        sqlite::backup::write_contents(temporary, &verified.contents)?;
-        Ok((endpoint, warnings, verified))
-    })?;
+    let is_streamed = standard_stream::is_output(&options.path);
+    let (path, (endpoint, warnings, verified)) = if is_streamed {
+        (options.path.clone(), stream(client, options)?)
+    } else {
+        let (path, file) = create_temporary(options)?;
+        let made = complete(&path, file, |file, temporary| make(client, file, temporary))?;
+        (path, made)
+    };
     // The node's metric shows the time of its last good backup. One with a warning does not count.
     if warnings.is_empty() {
         let recorded: Result<IgnoredAny, _> =
@@ -87,9 +84,12 @@ pub(super) fn backup(
     let faults: Vec<_> = warnings.into_iter().chain(hook_failure).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));
-        return Err(CtlError::Transient(format!(
-            "{path} is complete and is kept, and no older backup was removed: {faults}"
-        )));
+        return Err(CtlError::Transient(match is_streamed {
+            true => format!("the backup is complete and is written, but {faults}"),
+            false => {
+                format!("{path} is complete and is kept, and no older backup was removed: {faults}")
+            }
+        }));
     }
     let removed = match options.keep {
         Some(keep) => {
@@ -111,7 +111,10 @@ pub(super) fn backup(
             "last_applied": verified.last_applied, "removed": removed,
         }))?;
     } else {
-        let path = path.display();
+        let path = match is_streamed {
+            true => "standard output".into(),
+            false => path.to_string_lossy(),
+        };
         let last = verified
             .last_applied
             .map(|last| format!("; last applied entry: {}", last.index));
@@ -122,6 +125,42 @@ pub(super) fn backup(
         }
     }
     Ok(true)
+}
+
+/// The endpoint that has sent a backup, the warnings about it, and its contents.
+type MadeBackup = (String, Vec<String>, VerifiedBackup);
+
+/// Downloads a backup into `file`, which has the name `temporary`, and verifies it.
+fn make(client: &Client, file: &mut File, temporary: &Path) -> Result<MadeBackup, CtlError> {
+    let (endpoint, stale_warning) = download(client, file, temporary)?;
+    let mut verified = verify_backup::examine(temporary)?;
+    let status = status_of(client, &endpoint);
+    // The state machine usually has the cluster id. That of a single node or of an older
+    // release may lack it, so the id from the status is saved too. `--keep` never removes a
+    // backup that has neither.
+    if let Ok(status) = &status {
+        verified.contents.cluster_id.clone_from(&status.cluster_id);
+    }
+    let warnings = all_warnings(status.map(|status| status.members_differ), stale_warning);
+    sqlite::backup::write_contents(temporary, &verified.contents)?;
+    Ok((endpoint, warnings, verified))
+}
+
+/// Makes a backup, and writes it to standard output once it is verified.
+fn stream(client: &Client, options: &BackupOptions) -> Result<MadeBackup, CtlError> {
+    if options.keep.is_some() || options.hook.is_some() {
+        let why = "--keep and --hook work on files; leave them out, or name a directory";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    if io::stdout().is_terminal() {
+        let why =
+            "a backup is binary, and standard output is a terminal; redirect it, or name a file";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    let mut spool = Spool::create(&Spool::temporary_place())?;
+    let made = make(client, &mut spool.file, &spool.path)?;
+    spool.send()?;
+    Ok(made)
 }
 
 /// The reasons why a backup must not replace older ones, the gravest first. `members_differ` comes

@@ -83,7 +83,7 @@ pub(super) enum CtlError {
         /// The reason.
         source: Box<CtlError>,
     },
-    /// The command was carried out on some of its nodes only.
+    /// The command was carried out in part, such as on some of its nodes only.
     #[error("{message}")]
     Partial {
         /// Where it failed, and why.
@@ -115,6 +115,9 @@ pub(super) enum CtlError {
     /// Standard output cannot be written.
     #[error("cannot write to standard output")]
     Output(#[source] io::Error),
+    /// Standard output cannot be written, and the command has done its work all the same.
+    #[error("the command is complete, but its report cannot be written to standard output")]
+    Report(#[source] io::Error),
     /// The local configuration, which names the node, is wrong.
     #[error(
         "the configuration of the node on this machine cannot be used; name a node with --endpoint"
@@ -212,7 +215,9 @@ impl CtlError {
             Self::Partial { exit, .. } => return *exit,
             Self::Exists { .. } => Exit::TargetExists,
             Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound => Exit::NoInput,
-            Self::File { source, .. } | Self::Output(source) => Exit::of_io(source),
+            Self::File { source, .. } | Self::Output(source) | Self::Report(source) => {
+                Exit::of_io(source)
+            }
             Self::Config(error) => error.exit(),
             Self::Lock(error) => error.exit(),
             Self::Durable(error) => error.exit(),

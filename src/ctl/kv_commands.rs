@@ -1,9 +1,8 @@
 //! Commands for keys and their values. `get` and `delete` return `false`, which means exit code 1,
 //! if there is no such key.
 
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
-use std::path::Path;
+use std::io::{self, BufWriter, IsTerminal as _, Read as _, Write};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
@@ -11,17 +10,65 @@ use serde_json::json;
 use super::client::{Client, HttpRequest, encoded};
 use super::error::CtlError;
 use super::{output, output_file, progress};
+use crate::config::visible_path;
 use crate::format::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
-use crate::format::api::requests::{self, Pair, Set};
-use crate::format::limits;
-use crate::telemetry;
+use crate::format::api::requests::{Batch, Pair, Set};
+use crate::format::limits::MAX_VALUE_BYTES;
+use crate::telemetry::{self, Chain};
+use crate::typed::standard_stream;
 
 /// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
 /// an import use it, too; the API's limit for a batch is a little higher.
-const KEYS_PER_REQUEST: usize = 1000;
-/// The maximum bytes of keys and values in one batch of an import: an eighth of the API's limit, so
-/// that no other client waits long. A larger pair is sent in a batch of its own.
-const BATCH_BYTES: usize = 1 << 20;
+pub(super) const KEYS_PER_REQUEST: usize = 1000;
+
+/// Options of `aspenctl get`.
+#[derive(Args, Debug)]
+pub(super) struct GetOptions {
+    /// The key
+    #[arg(value_parser = super::parse_key)]
+    key: String,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
+    /// Add no line break, so that a file comes back as `put KEY -` has read it
+    #[arg(long)]
+    raw: bool,
+}
+
+/// Options of `aspenctl delete`.
+#[derive(Args, Debug)]
+pub(super) struct DeleteOptions {
+    /// The key
+    #[arg(value_parser = super::parse_key, required_unless_present = "prefix")]
+    key: Option<String>,
+    /// Delete all keys that begin with this, which `list PREFIX` shows; asks first on a terminal
+    #[arg(long, conflicts_with = "key", value_parser = parse_prefix_to_delete)]
+    prefix: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+fn parse_prefix_to_delete(text: &str) -> Result<String, &'static str> {
+    match text {
+        "" => Err("an empty prefix would delete all keys; is a variable not set?"),
+        prefix => Ok(prefix.to_owned()),
+    }
+}
+
+/// Options of `aspenctl export`.
+#[derive(Args, Debug)]
+pub(super) struct ExportOptions {
+    /// The file to make; - is standard output
+    #[arg(value_parser = visible_path())]
+    pub(super) file: PathBuf,
+    /// Only the keys that begin with this
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
+}
 
 /// Options of `aspenctl list`.
 #[derive(Args, Debug)]
@@ -44,9 +91,14 @@ fn key_path(key: &str) -> String {
     format!("/api/kv/{}", encoded(key))
 }
 
-pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result<bool, CtlError> {
+pub(super) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<bool, CtlError> {
+    if options.raw && json {
+        let why = "--raw prints the value alone; leave out --raw or --json";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    let key = &options.key;
     let mut target = key_path(key);
-    if stale {
+    if options.stale {
         target += "?consistency=stale";
     }
     let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
@@ -57,8 +109,10 @@ pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result
         true => output::json(&pair)?,
         // A stored value must not control the terminal. A file or pipe gets it unchanged.
         false if io::stdout().is_terminal() => output::line(&pair.value)?,
+        false if options.raw => output::raw(&pair.value),
         false => output::raw_line(&pair.value)?,
     }
+    output::require_reader()?;
     Ok(true)
 }
 
@@ -75,16 +129,11 @@ fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
 }
 
 pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result<bool, CtlError> {
-    let mut read = String::new();
     let value = match value {
-        "-" => {
-            let from_input = io::stdin().lock().read_to_string(&mut read);
-            from_input.map_err(CtlError::file("read", Path::new("standard input")))?;
-            &read
-        }
-        given => given,
+        "-" => value_from_input()?,
+        given => given.to_owned(),
     };
-    let (value, expect) = (value.to_owned(), None);
+    let expect = None;
     let body = json!(Set { value, expect });
     let written: Written = client.write(HttpRequest::post(&key_path(key), Some(&body)))?;
     match json {
@@ -94,7 +143,45 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
     Ok(true)
 }
 
-pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, CtlError> {
+/// All of standard input, byte for byte.
+fn value_from_input() -> Result<String, CtlError> {
+    let mut bytes = Vec::new();
+    let mut input = io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1);
+    let read = input.read_to_end(&mut bytes);
+    read.map_err(CtlError::file("read", Path::new("standard input")))?;
+    if bytes.len() > MAX_VALUE_BYTES {
+        return Err(CtlError::Data(format!(
+            "standard input is too long: a value has at most {MAX_VALUE_BYTES} bytes"
+        )));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        CtlError::Data(format!(
+            "a value is text, and byte {} of standard input is not UTF-8; pass binary data through \
+             base64, and UTF-16 or Windows-1252 through iconv",
+            error.utf8_error().valid_up_to() + 1
+        ))
+    })
+}
+
+/// Sets and deletes keys, all or none. A batch that has to be sent again is not applied again.
+pub(super) fn write_batch(
+    client: &Client,
+    set: Vec<Pair>,
+    delete: Vec<String>,
+) -> Result<BatchDone, CtlError> {
+    let body = json!(Batch { set, delete });
+    client.write(HttpRequest::post("/api/kv", Some(&body)))
+}
+
+pub(super) fn delete(
+    client: &Client,
+    options: &DeleteOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    if let Some(prefix) = &options.prefix {
+        return delete_prefix(client, prefix, options.yes, json);
+    }
+    let key = options.key.as_deref().unwrap_or_default();
     let request = HttpRequest {
         method: "DELETE",
         target: &key_path(key),
@@ -111,13 +198,51 @@ pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, Ctl
     Ok(true)
 }
 
-/// Calls `take` for every pair whose key begins with `prefix`, page by page. A `stale` read needs
+/// Deletes the keys that begin with `prefix`, a page at a time.
+fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
+    // `--prefix "$APP/"` is `/` if the variable is not set, and all keys may begin with that.
+    let is_suspect = !prefix.contains(char::is_alphanumeric);
+    if !yes && (is_suspect || io::stdin().is_terminal()) {
+        let count = for_each_page(client, prefix, false, |_| Ok(()))?;
+        let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
+        if count > 0 && !output::ask_yes_or_no(&question)? {
+            let why =
+                "nothing was deleted: the question was not answered with yes (--yes answers it)";
+            return Err(CtlError::Transient(why.to_owned()));
+        }
+    }
+    let (mut deleted, bar) = (0, progress::keys());
+    let done = for_each_page(client, prefix, false, |pairs| {
+        let keys: Vec<_> = pairs.into_iter().map(|it| it.key.into_owned()).collect();
+        if !keys.is_empty() {
+            deleted += write_batch(client, Vec::new(), keys)?.deleted;
+            bar.set_position(deleted);
+        }
+        Ok(())
+    });
+    bar.finish_and_clear();
+    done.map_err(|error| CtlError::Partial {
+        message: format!(
+            "deleting stopped after {deleted} keys; the same command may be run again: {}",
+            Chain(&error)
+        ),
+        exit: error.exit(),
+    })?;
+    match (json, deleted) {
+        (true, _) => output::json(&json!({ "prefix": prefix, "deleted": deleted }))?,
+        (false, 0) => output::stderr_line(&format!("aspenctl: no key begins with {prefix:?}")),
+        (false, _) => output::line(&format!("{deleted} keys deleted"))?,
+    }
+    Ok(deleted > 0)
+}
+
+/// Calls `take` for every page of the pairs whose key begins with `prefix`. A `stale` read needs
 /// only one node, not a majority. Returns the number of pairs.
-fn for_each_pair(
+fn for_each_page(
     client: &Client,
     prefix: &str,
     stale: bool,
-    mut take: impl FnMut(KeyValue<'_>) -> Result<(), CtlError>,
+    mut take: impl FnMut(Vec<KeyValue<'_>>) -> Result<(), CtlError>,
 ) -> Result<u64, CtlError> {
     let (mut after, mut count) = (None::<String>, 0);
     loop {
@@ -132,10 +257,8 @@ fn for_each_pair(
             page += &format!("&after={}", encoded(after));
         }
         let page: Page<'_> = client.ask(HttpRequest::get(&page))?;
-        for pair in page.pairs {
-            count += 1;
-            take(pair)?;
-        }
+        count += page.pairs.len() as u64;
+        take(page.pairs)?;
         match page.next {
             Some(next) => after = Some(next.into_owned()),
             None => return Ok(count),
@@ -159,8 +282,8 @@ pub(super) fn list(client: &Client, options: &ListOptions, json: bool) -> Result
             output::raw_line(&format!("{key}\t{value}"))
         }
     };
-    let count = for_each_pair(client, &options.prefix, options.stale, |pair| {
-        print(pair)?;
+    let count = for_each_page(client, &options.prefix, options.stale, |pairs| {
+        pairs.into_iter().try_for_each(print)?;
         output::require_reader()
     })?;
     match (options.count, json) {
@@ -171,23 +294,22 @@ pub(super) fn list(client: &Client, options: &ListOptions, json: bool) -> Result
     Ok(true)
 }
 
-/// Writes all pairs as JSON lines. A file appears whole or not at all.
+/// Writes pairs as JSON lines. A file appears whole or not at all.
 pub(super) fn export(
     client: &Client,
-    path: &Path,
-    stale: bool,
+    options: &ExportOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
+    let (path, prefix) = (&options.file, options.prefix.as_deref().unwrap_or_default());
     let write = |out: &mut dyn Write, path: &Path| {
         let mut out = BufWriter::new(out);
         let failed = CtlError::file("write to", path);
         let bar = progress::keys();
-        let count = for_each_pair(client, "", stale, |pair| {
-            bar.inc(1);
-            let line = serde_json::to_vec(&pair).map_err(io::Error::from);
-            let written = line.and_then(|mut line| {
-                line.push(b'\n');
-                out.write_all(&line)
+        let count = for_each_page(client, prefix, options.stale, |pairs| {
+            bar.inc(pairs.len() as u64);
+            let written = pairs.iter().try_for_each(|pair| {
+                serde_json::to_writer(&mut out, pair)?;
+                out.write_all(b"\n")
             });
             written.map_err(failed)
         })?;
@@ -195,125 +317,15 @@ pub(super) fn export(
         bar.finish_and_clear();
         Ok::<_, CtlError>(count)
     };
-    let count = if path == Path::new("-") {
+    let count = if standard_stream::is_output(path) {
         write(&mut io::stdout().lock(), Path::new("standard output"))?
     } else {
         let file = output_file::create(path)?;
         output_file::complete(path, file, |file, temporary| write(file, temporary))?
     };
-    // If the keys go to standard output, the summary goes to standard error.
-    match json && path != Path::new("-") {
+    match json {
         true => output::json(&json!({ "exported": count }))?,
         false => output::stderr_line(&format!("{count} keys exported")),
     }
     Ok(true)
-}
-
-/// Sets every pair of a file of JSON lines, in batches. A batch that has to be sent again is not
-/// applied again. A pair that breaks the limits for writes, as legacy data may, is reported and
-/// skipped. The import then fails after it has written the other pairs.
-#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
-pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, CtlError> {
-    let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
-        true => (Box::new(io::stdin()), None),
-        false => {
-            let file = File::open(path).map_err(CtlError::file("read", path))?;
-            // A pipe has no length.
-            let length = file.metadata().map_or(0, |metadata| metadata.len());
-            (Box::new(file), (length > 0).then_some(length))
-        }
-    };
-    // Even an empty file is not imported into two clusters.
-    client.answering()?;
-    let bar = progress::bytes(length);
-    let reader = bar.wrap_read(reader);
-    let (mut batch, mut imported, mut skipped) = (ImportBatch::default(), 0, 0_u64);
-    let mut send = |batch: &mut ImportBatch| {
-        let sent = batch.send(client);
-        imported += sent.map_err(|error| CtlError::Import {
-            imported,
-            source: Box::new(error),
-        })?;
-        Ok::<_, CtlError>(imported)
-    };
-    for (number, line) in (1_u64..).zip(BufReader::new(reader).split(b'\n')) {
-        let line = line.map_err(CtlError::file("read", path))?;
-        if line.trim_ascii().is_empty() {
-            continue;
-        }
-        let KeyValue { key, value } = match serde_json::from_slice(&line) {
-            Ok(pair) => pair,
-            Err(error) => {
-                // The lines before this one are valid.
-                let imported = send(&mut batch)?;
-                return Err(CtlError::Data(format!(
-                    "line {number} of {} is not {{\"key\":..,\"value\":..}}: {error}; the {imported} \
-                     keys before it are imported",
-                    path.display()
-                )));
-            }
-        };
-        if let Err(invalid) = limits::check_pair(&key, &value) {
-            skipped += 1;
-            let why = format!("aspenctl: line {number} cannot be imported: {invalid}");
-            bar.suspend(|| output::stderr_line(&why));
-            continue;
-        }
-        let (key, value) = (key.into_owned(), value.into_owned());
-        let pair = Pair { key, value };
-        if !batch.has_space_for(&pair) {
-            send(&mut batch)?;
-        }
-        batch.add(pair);
-    }
-    let imported = send(&mut batch)?;
-    bar.finish_and_clear();
-    if skipped > 0 {
-        return Err(CtlError::Data(format!(
-            "{skipped} lines of {} are not imported, for the reasons above; the other {imported} keys are",
-            path.display()
-        )));
-    }
-    match json {
-        true => output::json(&json!({ "imported": imported }))?,
-        false => output::line(&format!("{imported} keys imported"))?,
-    }
-    Ok(true)
-}
-
-/// Pairs that are written in one request. The API refuses a key that occurs twice.
-#[derive(Default)]
-struct ImportBatch {
-    pairs: std::collections::BTreeMap<String, String>,
-    bytes: usize,
-}
-
-impl ImportBatch {
-    fn has_space_for(&self, pair: &Pair) -> bool {
-        let bytes = self.bytes + pair.key.len() + pair.value.len();
-        self.pairs.is_empty()
-            || (self.pairs.len() < KEYS_PER_REQUEST
-                && bytes <= BATCH_BYTES
-                && !self.pairs.contains_key(&pair.key))
-    }
-
-    fn add(&mut self, pair: Pair) {
-        self.bytes += pair.key.len() + pair.value.len();
-        self.pairs.insert(pair.key, pair.value);
-    }
-
-    /// Writes the pairs and empties the batch. Returns how many were written.
-    fn send(&mut self, client: &Client) -> Result<usize, CtlError> {
-        if self.pairs.is_empty() {
-            return Ok(0);
-        }
-        let Self { pairs, .. } = std::mem::take(self);
-        let pairs = pairs.into_iter();
-        let body = json!(requests::Batch {
-            set: pairs.map(|(key, value)| Pair { key, value }).collect(),
-            delete: Vec::new(),
-        });
-        let done: BatchDone = client.write(HttpRequest::post("/api/kv", Some(&body)))?;
-        Ok(done.set)
-    }
 }

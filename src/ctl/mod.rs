@@ -6,23 +6,28 @@
 //! - `tls`: which certificates the client trusts.
 //! - `liveness`: whether a silent node is busy or hangs.
 //! - `discover_members`: who the members are, as the nodes report it.
-//! - `kv_commands`, `cluster`, `maintenance`, `compare_members`, `backup`, `rolling_restart`:
-//!   commands for a running cluster.
+//! - `kv_commands`, `import`, `cluster`, `maintenance`, `compare_members`, `backup`,
+//!   `rolling_restart`: commands for a running cluster.
 //! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output.
 //! - `output_file`: files that a command makes.
+//! - `spool`: backups that come from a stream, or go to one.
+//! - `compressed`: names a compressed file.
 //! - `progress`: progress bars.
 //!
 //! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
-//! prints one for each key). Progress and errors go to standard error.
+//! prints one for each key). Progress and errors go to standard error. So does the result, if
+//! standard output carries a backup or an export.
 
 mod backup;
 mod client;
 mod cluster;
 mod compare_members;
+mod compressed;
 mod discover_members;
 mod endpoints;
 mod error;
+mod import;
 mod kv_commands;
 mod liveness;
 mod maintenance;
@@ -32,6 +37,7 @@ mod progress;
 mod request;
 mod restore;
 mod rolling_restart;
+mod spool;
 mod tls;
 mod verify_backup;
 
@@ -47,6 +53,7 @@ use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::typed::address::of_peer as parse_address;
 use crate::typed::quantity;
+use crate::typed::standard_stream;
 use crate::{system_resources, telemetry};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
@@ -116,14 +123,7 @@ enum CtlCommand {
     /// Show every member: role, version, engine, applied entries, lag; exit 1 if anything is wrong
     Status,
     /// Print the value of a key; exit 1 if the key does not exist
-    Get {
-        /// The key
-        #[arg(value_parser = parse_key)]
-        key: String,
-        /// Read from one node, without a majority; the data may be out of date
-        #[arg(long)]
-        stale: bool,
-    },
+    Get(kv_commands::GetOptions),
     /// Set a key
     Put {
         /// The key
@@ -133,30 +133,18 @@ enum CtlCommand {
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
-    /// Delete a key; exit 1 if the key does not exist
-    Delete {
-        /// The key
-        #[arg(value_parser = parse_key)]
-        key: String,
-    },
+    /// Delete a key, or all keys with a prefix; exit 1 if there is none
+    Delete(kv_commands::DeleteOptions),
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
     List(kv_commands::ListOptions),
-    /// Write all keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
-    Export {
-        /// The file to make; - is standard output
-        #[arg(value_parser = visible_path())]
-        file: PathBuf,
-        /// Read from one node, without a majority; the data may be out of date
-        #[arg(long)]
-        stale: bool,
-    },
-    /// Set the keys of a file that export has made; exit 65 if some cannot be written
-    Import {
-        /// The file; - is standard input
-        #[arg(value_parser = visible_path())]
-        file: PathBuf,
-    },
+    /// Write keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
+    Export(kv_commands::ExportOptions),
+    /// Set the keys of a file from export, etcd or Consul; exit 65 if some cannot be written
+    ///
+    /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
+    /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8 or UTF-16.
+    Import(import::ImportOptions),
     /// List the members, add one, or remove one
     Members {
         #[command(subcommand)]
@@ -195,7 +183,7 @@ enum CtlCommand {
     RollingMigrate(rolling_restart::RollingOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
-        /// The file
+        /// The file; - is standard input
         #[arg(value_parser = visible_path())]
         path: PathBuf,
     },
@@ -251,7 +239,13 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
     // This call makes a file size limit cause an error instead of a fatal signal. Its own error
     // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.
     let _ = system_resources::prepare();
-    match run_command(arguments) {
+    if let CtlCommand::Backup(backup::BackupOptions { path, .. })
+    | CtlCommand::Export(kv_commands::ExportOptions { file: path, .. }) = &arguments.command
+        && standard_stream::is_output(path)
+    {
+        output::reserve_for_data();
+    }
+    match run_command(arguments).and_then(|is_well| output::finish().map(|()| is_well)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // The reader of the pipe has all that it wants, as with `aspenctl list | head`. That is no
@@ -291,12 +285,12 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     }
     match &arguments.command {
         CtlCommand::Status => cluster::status(&client()?, json),
-        CtlCommand::Get { key, stale } => kv_commands::get(&client()?, key, *stale, json),
+        CtlCommand::Get(options) => kv_commands::get(&client()?, options, json),
         CtlCommand::Put { key, value } => kv_commands::put(&client()?, key, value, json),
-        CtlCommand::Delete { key } => kv_commands::delete(&client()?, key, json),
+        CtlCommand::Delete(options) => kv_commands::delete(&client()?, options, json),
         CtlCommand::List(options) => kv_commands::list(&client()?, options, json),
-        CtlCommand::Export { file, stale } => kv_commands::export(&client()?, file, *stale, json),
-        CtlCommand::Import { file } => kv_commands::import(&client()?, file, json),
+        CtlCommand::Export(options) => kv_commands::export(&client()?, options, json),
+        CtlCommand::Import(options) => import::import(&client()?, options, json),
         CtlCommand::Members { change: None } => cluster::members(&client()?, json),
         CtlCommand::Members {
             change: Some(MembersCommand::Add { id, peer, learner }),

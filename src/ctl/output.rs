@@ -1,36 +1,53 @@
 //! What goes to standard output.
 //!
-//! The reader of a pipe may close it early, as `head` does. That is no error here: the command
-//! finishes its work, and its exit code still tells the result. `export -` does not write through
-//! this module: an incomplete export is useless, so it fails if the reader closes the pipe early.
+//! A failed write does not stop a command: it finishes its work, and [`finish`] reports the failure.
+//! The reader of a pipe may close it early, as `head` does. That is no error here: the exit code
+//! still tells the result. `export -` and `backup -` do not write their data through this module:
+//! it is useless if it is incomplete, so they fail if the reader closes the pipe early.
 
-use std::io::{self, Write as _};
+use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::error::CtlError;
 use crate::telemetry::visible_lines;
 
-/// Whether the reader of standard output has gone.
-static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+/// Why standard output cannot be written. Nothing is written after that, so no output has a gap.
+static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
+/// Whether standard output carries the command's data.
+static IS_RESERVED: AtomicBool = AtomicBool::new(false);
 
-fn ignore_broken_pipe(written: io::Result<()>) -> Result<(), CtlError> {
-    match written {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            IS_CLOSED.store(true, Ordering::Relaxed);
-            Ok(())
-        }
-        written => written.map_err(CtlError::Output),
+/// From now on, results go to standard error.
+pub(super) fn reserve_for_data() {
+    IS_RESERVED.store(true, Ordering::Relaxed);
+}
+
+/// Writes `text` as it is.
+pub(super) fn raw(text: &str) {
+    let write = |out: &mut dyn Write| out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    let mut failure = FAILURE.lock();
+    if IS_RESERVED.load(Ordering::Relaxed) {
+        let _ = write(&mut io::stderr());
+    } else if failure.is_none() {
+        *failure = write(&mut io::stdout()).err();
     }
 }
 
-/// Fails once the reader has closed standard output. A command that only prints, such as `list`,
-/// uses this error to stop early. `run` turns the error into exit code 0.
+/// Fails once standard output cannot be written. A command that only prints, such as `list`, uses
+/// this error to stop early. If the reader has gone, `run` turns the error into exit code 0.
 pub(super) fn require_reader() -> Result<(), CtlError> {
-    match IS_CLOSED.load(Ordering::Relaxed) {
-        true => Err(CtlError::Output(io::ErrorKind::BrokenPipe.into())),
-        false => Ok(()),
+    let failure = FAILURE.lock().take();
+    failure.map_or(Ok(()), |error| Err(CtlError::Output(error)))
+}
+
+/// Fails if the report of a command that has done its work is lost.
+pub(super) fn finish() -> Result<(), CtlError> {
+    match FAILURE.lock().take() {
+        Some(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CtlError::Report(error)),
+        _ => Ok(()),
     }
 }
 
@@ -42,7 +59,8 @@ pub(super) fn line(text: &str) -> Result<(), CtlError> {
 
 /// Writes a line for programs, as it is.
 pub(super) fn raw_line(text: &str) -> Result<(), CtlError> {
-    ignore_broken_pipe(writeln!(io::stdout().lock(), "{text}"))
+    raw(&format!("{text}\n"));
+    Ok(())
 }
 
 /// Writes a line to standard error. The command goes on even if that fails.
@@ -58,9 +76,7 @@ pub(super) fn nodes(ids: &[u64]) -> String {
 
 /// Writes one JSON object on a line.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
-    let mut out = io::stdout().lock();
-    let written = serde_json::to_writer(&mut out, value).map_err(io::Error::from);
-    ignore_broken_pipe(written.and_then(|()| writeln!(out)))
+    raw_line(&serde_json::to_string(value).map_err(|error| CtlError::Output(error.into()))?)
 }
 
 /// Writes rows under their headings, each column as wide as its widest cell.
@@ -86,4 +102,16 @@ pub(super) fn table<const N: usize>(
         line(&row(cells.each_ref().map(String::as_str)))?;
     }
     Ok(())
+}
+
+/// Asks the operator on the terminal. Returns `true` for yes; `false` also if there is no terminal.
+pub(super) fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
+    stderr_line(question);
+    if !io::stdin().is_terminal() || write!(io::stderr(), "Go on? [y/N] ").is_err() {
+        return Ok(false);
+    }
+    let mut answer = String::new();
+    let read = io::stdin().lock().read_line(&mut answer);
+    read.map_err(CtlError::file("read", Path::new("standard input")))?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

@@ -75,7 +75,7 @@ pub(super) fn claim(file: &File) -> bool {
 
 /// From now on, a signal that ends the process removes `path` first. If that cannot be arranged,
 /// the file is left as after a kill.
-fn remove_on_signal(path: &Path) {
+pub(super) fn remove_on_signal(path: &Path) {
     let path = path.to_owned();
     let (listening, listens) = std::sync::mpsc::channel::<()>();
     // The thread registers the handlers itself: without it, they would swallow the signals.

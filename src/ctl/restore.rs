@@ -11,16 +11,17 @@
 //! The marker also explains a write-ahead log that has no Raft log beside it. With the marker, a
 //! killed `restore` left that file, and it is removed. Without the marker, it holds a node's data.
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::error::CtlError;
 use super::progress::Steps;
+use super::spool::InputStream;
 use super::{output, verify_backup};
 use crate::config::visible_path;
 use crate::format::raft_metadata::LogId;
@@ -28,25 +29,30 @@ use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, convert};
+use crate::migration::convert::{Conversion, Converted, convert};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
+use crate::typed::standard_stream;
 
 /// The default of `cluster.peer_listen`.
 const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
 /// The program's name and version, as they are written into the record of a recovery.
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 
+/// Where in the data directory a backup from a stream rests. The name is fixed, so that the next
+/// restore replaces what a killed one has left.
+const RECEIVED: &str = "received-backup";
+
 /// Options of `aspenctl restore`.
 #[derive(Args, Debug)]
 pub(super) struct RestoreOptions {
-    /// The backup: a state machine in SQLite or redb
+    /// The backup: a state machine in SQLite or redb; - is standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     from: PathBuf,
     /// The data directory; it must hold no data of a node, and is created if it is missing
-    #[arg(long, value_name = "DIR", value_parser = visible_path())]
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
     /// The id of the node that begins the cluster
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
@@ -60,7 +66,7 @@ pub(super) struct RestoreOptions {
 #[derive(Args, Debug)]
 pub(super) struct NewClusterOptions {
     /// The data directory of the surviving node
-    #[arg(long, value_name = "DIR", value_parser = visible_path())]
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
     /// Where its peers will reach it
     #[arg(long, value_name = "HOST:PORT", value_parser = super::parse_address, default_value = DEFAULT_PEER_LISTEN)]
@@ -71,6 +77,7 @@ pub(super) struct NewClusterOptions {
 }
 
 pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
+    let stream = InputStream::open(&options.from)?;
     durable::create_dir(&options.data_dir)?;
     let dir = DataDir::new(&options.data_dir);
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
@@ -89,25 +96,23 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     // The path goes into the record of the restore. Make it absolute, because a later reader does
     // not know the current working directory.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
-    let from = verify_backup::resolve_path(&from)?;
-    let request = Conversion {
-        source: &from,
-        target: &target,
-        target_kind: Kind::Sqlite,
-        for_legacy: false,
-        backup: None,
-        files_to_retire: &[],
-        verify: Verified::Full,
-        extra_bytes: 0,
-        run_info: &run_info,
+    let copy = |source: &Path| copy_backup(source, &target, &run_info, &control);
+    let (converted, from) = match &stream {
+        Some(stream) => (
+            stream.as_file(&dir.path().join(RECEIVED), copy)?,
+            stream.name.clone(),
+        ),
+        None => (
+            copy(&from)?,
+            verify_backup::resolve_path(&from)?.display().to_string(),
+        ),
     };
-    let converted = convert(&request, &control)?;
     let applied = converted.record.last_applied;
     let last = applied.map_or("the first entry".to_owned(), |id| {
         format!("entry {}", id.index)
     });
     let missing = format!("all that was written after {last}, the last one in the backup");
-    let recovery = new_recovery_record("restore", &run_info, from.display().to_string(), &missing);
+    let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
         let founded =
             raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
@@ -133,9 +138,30 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         "Restored and verified {} keys from {}. Last applied entry: {applied}.\n\
          What was written after the backup is lost.",
         record.keys,
-        options.from.display()
+        stream.map_or_else(|| options.from.display().to_string(), |stream| stream.name)
     ))?;
     print_next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
+}
+
+/// Copies the backup at `source` under a temporary name, and verifies the copy.
+fn copy_backup(
+    source: &Path,
+    target: &Path,
+    run_info: &RunInfo,
+    control: &Control<'_>,
+) -> Result<Converted, CtlError> {
+    let request = Conversion {
+        source: &verify_backup::resolve_path(source)?,
+        target,
+        target_kind: Kind::Sqlite,
+        for_legacy: false,
+        backup: None,
+        files_to_retire: &[],
+        verify: Verified::Full,
+        extra_bytes: 0,
+        run_info,
+    };
+    Ok(convert(&request, control)?)
 }
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes
@@ -287,7 +313,7 @@ pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
          What may be missing: {missing}.\n\
          The other nodes of the old cluster must never be started on their data again."
     );
-    if !options.yes && !ask_yes_or_no(&question)? {
+    if !options.yes && !output::ask_yes_or_no(&question)? {
         let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
         return Err(CtlError::Transient(why.to_owned()));
     }
@@ -316,16 +342,4 @@ fn is_installed(dir: &DataDir, snapshot: LogId) -> Result<bool, CtlError> {
         }
     }
     Ok(false)
-}
-
-/// Asks the operator on the terminal. Returns `true` for yes; `false` also if there is no terminal.
-fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
-    output::stderr_line(question);
-    if !std::io::stdin().is_terminal() || write!(std::io::stderr(), "Go on? [y/N] ").is_err() {
-        return Ok(false);
-    }
-    let mut answer = String::new();
-    let read = std::io::stdin().lock().read_line(&mut answer);
-    read.map_err(CtlError::file("read", Path::new("standard input")))?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

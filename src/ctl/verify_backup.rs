@@ -1,12 +1,14 @@
 //! Describes a state machine or a backup, and verifies its integrity.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Serialize;
 
 use super::error::CtlError;
-use super::{output, progress};
+use super::spool::{InputStream, Spool};
+use super::{compressed, output, progress};
 use crate::format::Kind;
 use crate::format::api::answers::Position;
 use crate::format::digest::{Digester, RowsDigest};
@@ -43,11 +45,18 @@ pub(super) struct VerifiedBackup {
     pub(super) contents: Contents,
 }
 
-/// Resolves the symbolic links of a path from the command line. Fails if the file is a backup and
-/// has companions beside it: see [`require_no_companions`].
+/// Resolves the symbolic links of a path from the command line. Fails if the file is compressed, or
+/// is a backup and has companions beside it: see [`require_no_companions`].
 pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(CtlError::file("read", path))?;
-    let marked = durable::open(&path).and_then(|file| backup::is_marked(&file));
+    let mut start = [0; 8];
+    let marked = durable::open(&path).and_then(|file| {
+        file.read_exact_at(&mut start, 0)?;
+        backup::is_marked(&file)
+    });
+    if let Some(what) = compressed::describe(&start) {
+        return Err(CtlError::Data(format!("{} {what}", path.display())));
+    }
     if marked.unwrap_or(false) {
         require_no_companions(&path)?;
     }
@@ -142,7 +151,13 @@ fn digest_of_pairs(source: &Source) -> Result<RowsDigest, SourceError> {
 
 /// Examines `path` and prints the result. Never returns false: a damaged file is an error.
 pub(super) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
-    let verified = examine(path)?;
+    let verified = match InputStream::open(path)? {
+        Some(stream) => VerifiedBackup {
+            path: stream.name.clone(),
+            ..stream.as_file(&Spool::temporary_place(), examine)?
+        },
+        None => examine(path)?,
+    };
     if json {
         output::json(&verified)?;
         return Ok(true);

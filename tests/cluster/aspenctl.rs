@@ -4,10 +4,12 @@ mod backups;
 mod closed_output;
 mod elections;
 mod hung_nodes;
+mod import_and_prefixes;
 mod invalid_input;
 mod member_changes;
 mod members;
 mod retry;
+mod standard_streams;
 mod tls;
 mod whole_cluster;
 

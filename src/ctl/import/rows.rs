@@ -1,0 +1,339 @@
+//! Finds the rows of an import: objects one after another, in arrays, or in the `kvs` of etcd's
+//! answer. Only one row is in memory at a time.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::{self, BufRead, Read};
+
+use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
+use serde_json::error::Category;
+
+use crate::ctl::error::CtlError;
+use crate::typed::encoding::as_utf8;
+
+const EXPECTED: &str = r#"{"key":..,"value":..}"#;
+
+/// Which parts of a row are in base64.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum ImportFormat {
+    /// Keys and values as they are, in JSON lines or an array
+    #[default]
+    #[value(aliases = ["jsonl", "ndjson"])]
+    Json,
+    /// Keys and values in base64, as from `etcdctl get "" --prefix -w json`
+    Etcd,
+    /// Values in base64, as from `consul kv export`
+    Consul,
+}
+
+/// Where a row begins.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RowPlace {
+    line: u64,
+    /// Its number, if it is in an array: that may be one line.
+    pub(super) row: Option<u64>,
+}
+
+impl fmt::Display for RowPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(row) = self.row {
+            write!(f, "row {row} in ")?;
+        }
+        write!(f, "line {}", self.line)
+    }
+}
+
+/// A row as the file has it.
+#[derive(Default)]
+pub(super) struct ImportRow {
+    pub(super) place: RowPlace,
+    pub(super) key: Value,
+    pub(super) value: Option<Value>,
+    /// The system whose own fields the row has.
+    pub(super) marked_by: Option<ImportFormat>,
+    /// Whether it has `Key`, as in Consul's HTTP API, but also in PowerShell and Go.
+    pub(super) is_capitalized: bool,
+    /// Whether it has a lease of etcd, or flags or a lock of Consul.
+    pub(super) has_attributes: bool,
+}
+
+/// Why an import ends early.
+#[derive(Debug)]
+pub(super) enum RowsError {
+    Io(io::Error),
+    /// What is wrong at this place, as the rest of a sentence.
+    Invalid(RowPlace, String),
+    /// What the file is, and what to do, as the rest of a sentence.
+    OtherFormat(String),
+    /// The receiver of the rows has failed.
+    Taking(CtlError),
+}
+
+type TakeRow<'a> = &'a mut dyn FnMut(ImportRow) -> Result<(), CtlError>;
+
+/// Calls `take` for every row. Returns whether the file says that it has only a part of the keys.
+pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<bool, RowsError> {
+    let line = Cell::new(1);
+    let mut walk = RowWalk {
+        take,
+        line: &line,
+        rows: 0,
+        depth: 0,
+        in_etcd_answer: false,
+        open_row: None,
+        is_partial: false,
+        failure: None,
+    };
+    let read = (|| {
+        let mut text = LineCounter {
+            text: as_utf8(input).map_err(serde_json::Error::io)?,
+            line: &line,
+            is_at_line_end: false,
+        };
+        while text.skip_to_value().map_err(serde_json::Error::io)? {
+            // An object or an array ends with its own last byte, so nothing is read beyond it.
+            walk.deserialize(&mut serde_json::Deserializer::from_reader(&mut text))?;
+        }
+        Ok(())
+    })();
+    read.map_err(|error| walk.explain(error))?;
+    Ok(walk.is_partial)
+}
+
+/// Gives one byte at a time, as the parser asks for them, and knows the line of the last one.
+struct LineCounter<'a, R> {
+    text: R,
+    line: &'a Cell<u64>,
+    is_at_line_end: bool,
+}
+
+impl<R: BufRead> LineCounter<'_, R> {
+    /// Skips what may stand between two values, such as comments. Returns `false` at the end of the text.
+    fn skip_to_value(&mut self) -> io::Result<bool> {
+        loop {
+            match self.text.fill_buf()?.first() {
+                None => return Ok(false),
+                // 0x1a ends a file that Windows' `copy` has joined; `jq --seq` writes 0x1e.
+                Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | 0x1a | 0x1e) => {
+                    self.read_exact(&mut [0])?;
+                }
+                // The byte order mark of a file that was appended.
+                Some(0xef) => self.skip_exactly("\u{feff}")?,
+                Some(b'#') => self.skip_line()?,
+                Some(b'/') => self.skip_exactly("//").and_then(|()| self.skip_line())?,
+                Some(_) => return Ok(true),
+            }
+        }
+    }
+
+    fn skip_exactly(&mut self, text: &str) -> io::Result<()> {
+        let mut found = Vec::new();
+        self.take(text.len() as u64).read_to_end(&mut found)?;
+        match found == text.as_bytes() {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::InvalidData, "expected value")),
+        }
+    }
+
+    fn skip_line(&mut self) -> io::Result<()> {
+        while self.read(&mut [0])? > 0 && !self.is_at_line_end {}
+        Ok(())
+    }
+}
+
+impl<R: BufRead> Read for LineCounter<'_, R> {
+    #[inline]
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (Some(to), Some(&byte)) = (buffer.first_mut(), self.text.fill_buf()?.first()) else {
+            return Ok(0);
+        };
+        self.text.consume(1);
+        *to = byte;
+        if std::mem::replace(&mut self.is_at_line_end, byte == b'\n') {
+            self.line.set(self.line.get() + 1);
+        }
+        Ok(1)
+    }
+}
+
+/// Visits a row, or an array or etcd's answer with rows in it.
+struct RowWalk<'a> {
+    take: TakeRow<'a>,
+    line: &'a Cell<u64>,
+    rows: u64,
+    /// How many arrays are open.
+    depth: u32,
+    in_etcd_answer: bool,
+    open_row: Option<RowPlace>,
+    is_partial: bool,
+    /// The error of `take`, which serde's error cannot carry.
+    failure: Option<CtlError>,
+}
+
+impl RowWalk<'_> {
+    fn place(&self) -> RowPlace {
+        RowPlace {
+            line: self.line.get(),
+            row: (self.depth > 0).then_some(self.rows + 1),
+        }
+    }
+
+    fn hand_over<E: de::Error>(&mut self, row: ImportRow) -> Result<(), E> {
+        self.rows += 1;
+        (self.take)(row).map_err(|error| {
+            self.failure = Some(error);
+            E::custom("")
+        })
+    }
+
+    fn explain(&mut self, error: serde_json::Error) -> RowsError {
+        if let Some(failure) = self.failure.take() {
+            return RowsError::Taking(failure);
+        }
+        // The parser counts lines from where it began, not from the start of the file.
+        let text = error.to_string();
+        let what = text.rsplit_once(" at line ").map_or(&*text, |it| it.0);
+        let (place, line) = (self.open_row.unwrap_or(self.place()), self.line.get());
+        let why = match error.classify() {
+            Category::Io if error.io_error_kind() != Some(io::ErrorKind::InvalidData) => {
+                return RowsError::Io(error.into());
+            }
+            Category::Eof => "is cut short: the file ends in the middle of its JSON".to_owned(),
+            Category::Syntax if what == "invalid unicode code point" => {
+                "is not UTF-8 (if the file is in Windows-1252, which Windows calls ANSI, save it \
+                 as UTF-8, or pass it through `iconv -f WINDOWS-1252 -t UTF-8`)"
+                    .to_owned()
+            }
+            Category::Data => format!("is not {EXPECTED}: {what}"),
+            _ if line == place.line => format!("is not valid JSON: {what}"),
+            _ => format!("is not valid JSON: {what} in line {line}"),
+        };
+        RowsError::Invalid(place, why)
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &mut RowWalk<'_> {
+    /// A string in an array.
+    type Value = Option<String>;
+
+    fn deserialize<D: de::Deserializer<'de>>(self, from: D) -> Result<Option<String>, D::Error> {
+        from.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for &mut RowWalk<'_> {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Option<String>, E> {
+        match self.depth {
+            0 => Err(E::custom("it is a string")),
+            _ => Ok(Some(text.to_owned())),
+        }
+    }
+
+    /// Rows, or one row in the form `["key", "value"]`.
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<String>, A::Error> {
+        let (mut row, rows_before) = (ImportRow::default(), self.rows);
+        row.place = self.place();
+        self.depth += 1;
+        let mut strings = Vec::new();
+        while strings.len() <= 2
+            && let Some(item) = items.next_element_seed(&mut *self)?
+        {
+            strings.extend(item);
+        }
+        self.depth -= 1;
+        match <[String; 2]>::try_from(strings) {
+            Err(strings) if strings.is_empty() => {}
+            Ok([key, value]) if self.rows == rows_before => {
+                (row.key, row.value) = (key.into(), Some(value.into()));
+                self.hand_over(row)?;
+            }
+            _ => return Err(de::Error::custom("it is an array with strings in it")),
+        }
+        Ok(None)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Option<String>, A::Error> {
+        let mut row = ImportRow {
+            place: self.place(),
+            marked_by: self.in_etcd_answer.then_some(ImportFormat::Etcd),
+            ..ImportRow::default()
+        };
+        self.open_row = Some(row.place);
+        // The spelling in lower case, and any other.
+        let (mut keys, mut values) = ([None, None], [None, None]);
+        let (mut is_etcd_answer, mut other_field) = (false, None);
+        while let Some(name) = fields.next_key::<String>()? {
+            let lower_case = name.to_ascii_lowercase();
+            let spelling = usize::from(name != lower_case);
+            match lower_case.as_str() {
+                "key" | "value" => {
+                    let is_key = lower_case == "key";
+                    let field = &mut (if is_key { &mut keys } else { &mut values })[spelling];
+                    if field.replace(fields.next_value::<Value>()?).is_some() {
+                        return Err(de::Error::custom(format!("it has {name:?} twice")));
+                    }
+                }
+                "kvs" if keys[0].is_none() => {
+                    (is_etcd_answer, self.in_etcd_answer, self.open_row) = (true, true, None);
+                    fields.next_value_seed(&mut *self)?;
+                    self.in_etcd_answer = false;
+                }
+                // etcd leaves out `kvs` if there are none.
+                "header" => {
+                    is_etcd_answer |= fields.next_value::<Value>()?.get("revision").is_some();
+                }
+                "more" if is_etcd_answer => {
+                    self.is_partial |= fields.next_value::<Value>()? == true
+                }
+                "create_revision" | "mod_revision" | "createrevision" | "modrevision" => {
+                    fields.next_value::<IgnoredAny>()?;
+                    row.marked_by = Some(ImportFormat::Etcd);
+                }
+                "flags" | "createindex" | "modifyindex" | "lockindex" => {
+                    // Some tools write a number as `0.0`, or in quotes.
+                    let number = fields.next_value::<Value>()?;
+                    if !(number.is_array() || number.is_object() || number.is_boolean()) {
+                        row.marked_by.get_or_insert(ImportFormat::Consul);
+                        row.has_attributes |= lower_case == "flags" && is_set(&number);
+                    }
+                }
+                "lease" | "session" => row.has_attributes |= is_set(&fields.next_value()?),
+                _ => {
+                    fields.next_value::<IgnoredAny>()?;
+                    other_field.get_or_insert(name);
+                }
+            }
+        }
+        row.is_capitalized = keys[0].is_none();
+        row.value = values.into_iter().flatten().next();
+        match keys.into_iter().flatten().next() {
+            Some(key) => self.hand_over(ImportRow { key, ..row })?,
+            None if is_etcd_answer => {}
+            None => return Err(de::Error::custom(without_key(other_field))),
+        }
+        self.open_row = None;
+        Ok(None)
+    }
+}
+
+fn is_set(field: &Value) -> bool {
+    !(field.is_null() || *field == 0.0 || field == "0" || field == "")
+}
+
+/// What is wrong with an object that has no key, but perhaps `other_field`.
+fn without_key(other_field: Option<String>) -> String {
+    let Some(field) = other_field else {
+        return "it has no field \"key\"".to_owned();
+    };
+    format!(
+        "it has no field \"key\", but {field:?} (if the names of the fields are the keys, pass \
+         the file through `jq 'to_entries'`; if a field holds the rows, through `jq '.FIELD'`)"
+    )
+}

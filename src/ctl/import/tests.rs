@@ -1,0 +1,242 @@
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use crate::typed::encoding::Encoding;
+
+/// The pairs as `key=value`, and all that is said about `file`.
+fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {
+    let (mut pairs, mut said) = (Vec::new(), Vec::new());
+    let read = read(file.as_ref(), format, &mut |decoded| {
+        match decoded {
+            Decoded::Pair(pair) => pairs.push(format!("{}={}", pair.key, pair.value)),
+            Decoded::Skipped(text) | Decoded::Note(text) => said.push(text),
+        }
+        Ok(())
+    });
+    match read {
+        Err(RowsError::Invalid(place, why)) => said.push(format!("{place} {why}")),
+        Err(RowsError::OtherFormat(what)) => said.push(what),
+        read => read.unwrap(),
+    }
+    (pairs, said.join("\n"))
+}
+
+const PAIRS: [&str; 3] = ["city=Köln", "port=8080", "none="];
+const PLAIN: &str = r#"{"key":"city","value":"Köln"}
+{"key":"port","value":"8080"}
+{"key":"none","value":""}"#;
+const ETCD: &str = r#"{"key":"Y2l0eQ==","create_revision":2,"version":1,"value":"S8O2bG4="}
+{"key":"cG9ydA==","create_revision":3,"version":1,"value":"ODA4MA=="}
+{"key":"bm9uZQ==","create_revision":4,"version":1}"#;
+const CONSUL: &str = r#"{"key":"city","flags":0,"value":"S8O2bG4="}
+{"key":"port","flags":0,"value":"ODA4MA=="}
+{"key":"none","flags":0,"value":""}"#;
+const CONSUL_API: &str = r#"{"LockIndex":0,"Key":"city","Flags":0,"Value":"S8O2bG4="}
+{"LockIndex":0,"Key":"port","Flags":0,"Value":"ODA4MA=="}
+{"LockIndex":0,"Key":"none","Flags":0,"Value":null}"#;
+
+fn array(lines: &str) -> String {
+    format!("[{}]", lines.replace('\n', ","))
+}
+
+fn pretty(json: &str) -> String {
+    format!("{:#}\n", json.parse::<serde_json::Value>().unwrap())
+}
+
+#[test]
+fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
+    let answer = format!(
+        r#"{{"header":{{"revision":4}},"kvs":{},"count":3}}"#,
+        array(ETCD)
+    );
+    let mut files = vec![pretty(&answer), answer];
+    let capitalized = PLAIN.replace("key", "Key").replace("value", "Value");
+    let bare_api = CONSUL_API.replace(r#""LockIndex":0,"#, "");
+    let bare_api = bare_api.replace(r#""Flags":0,"#, "");
+    let tuples = "[\"city\",\"Köln\"]\n[\"port\",\"8080\"]\n[\"none\",\"\"]";
+    for lines in [
+        PLAIN,
+        ETCD,
+        CONSUL,
+        CONSUL_API,
+        &capitalized,
+        &bare_api,
+        &CONSUL.replace(":0,", ":\"0\","),
+        tuples,
+    ] {
+        let objects = lines.lines().map(pretty).collect();
+        let joined = lines.replace('\n', "\n# a\n// b\n\u{feff}") + "\x1a";
+        files.extend([
+            lines.to_owned(),
+            array(lines),
+            pretty(&array(lines)),
+            objects,
+            joined,
+        ]);
+    }
+    for file in files {
+        for encoding in [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be] {
+            for text in [
+                file.clone(),
+                format!("\u{feff}{file}").replace('\n', "\r\n"),
+            ] {
+                let (pairs, said) = outcome(encoding.encode(&text), None);
+                assert_eq!(pairs, PAIRS, "{encoding:?} {text}: {said}");
+                assert!(
+                    !said.contains("warning") && !said.contains("line"),
+                    "{said}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn an_empty_export_has_no_keys() {
+    for file in ["", "\r\n", "[]", r#"{"header":{"revision":1}}"#] {
+        assert_eq!(outcome(file, None), (vec![], String::new()), "{file}");
+    }
+}
+
+#[test]
+fn rows_that_were_decoded_already_and_rows_with_other_fields_stay_as_they_are() {
+    for fields in [
+        r#""mod_revision":2"#,
+        r#""flags":0"#,
+        r#""version":1,"more":true"#,
+    ] {
+        let file = PLAIN.replace('{', &format!("{{{fields},"));
+        assert_eq!(
+            outcome(file, None),
+            (PAIRS.map(String::from).into(), String::new())
+        );
+    }
+}
+
+#[test]
+fn base64_without_the_fields_of_its_origin_gets_a_warning_and_is_decoded_only_on_request() {
+    for (key, name, format) in [
+        ("Y2l0eQ==", "--format etcd", ImportFormat::Etcd),
+        ("city", "--format consul", ImportFormat::Consul),
+    ] {
+        let file = format!(r#"{{"key":"{key}","value":"S8O2bG4="}}"#);
+        let literal = vec![format!("{key}=S8O2bG4=")];
+        let (pairs, said) = outcome(&file, None);
+        assert!(pairs == literal && said.contains(name), "{said}");
+        assert_eq!(
+            outcome(&file, Some(ImportFormat::Json)),
+            (literal, String::new())
+        );
+        assert_eq!(outcome(&file, Some(format)).0, [PAIRS[0]]);
+    }
+}
+
+#[test]
+fn what_is_not_text_is_named_and_the_other_rows_are_imported() {
+    for (row, named) in [
+        (
+            r#"{"key":"a","value":1}"#,
+            r#"the value of "a" is a number"#,
+        ),
+        (r#"{"key":"a","value":null}"#, r#""a" is null"#),
+        (r#"{"key":"a","value":{}}"#, r#""a" is an object"#),
+        (r#"{"key":"a"}"#, r#""a" is missing"#),
+        (r#"{"Key":"a","Size":1}"#, r#""a" is missing"#),
+        (r#"{"key":1,"value":""}"#, "its key is a number"),
+        (
+            r#"{"key":"a","flags":0,"value":"/w=="}"#,
+            r#""a" is not text"#,
+        ),
+        (
+            r#"{"key":"a","flags":0,"value":"!"}"#,
+            r#""a" is not base64"#,
+        ),
+        (r#"{"key":"/w==","mod_revision":1}"#, "its key is not text"),
+    ] {
+        let (pairs, said) = outcome(array(&format!("{row}\n{PLAIN}")), None);
+        assert_eq!(pairs, PAIRS);
+        assert!(
+            said.contains("row 1 in line 1 cannot") && said.contains(named),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn what_an_import_leaves_out_is_said() {
+    let file = r#"{"kvs":[{"key":"YQ==","lease":7},{"key":"Yg==","lease":0}],"more":true}"#;
+    let (pairs, said) = outcome(file, None);
+    assert_eq!(pairs, ["a=", "b="]);
+    assert!(
+        said.contains("1 keys had a lease") && said.contains("--limit"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_fault_is_named_with_its_place_after_the_rows_before_it() {
+    let ansi = Encoding::CodePage.encode(PLAIN);
+    let open = format!("{{\"key\":\"a\"\n{PLAIN}");
+    for (rest, named) in [
+        (
+            &ansi[..],
+            "line 4 is not UTF-8 (if the file is in Windows-1252",
+        ),
+        (b"[{\"key\":\"a", "row 4 in line 4 is cut short"),
+        (
+            open.as_bytes(),
+            "line 4 is not valid JSON: expected `,` or `}` in line 5",
+        ),
+        (
+            b"\n{\"a\":\"b\"}",
+            "line 5 is not {\"key\":..,\"value\":..}: it has no field",
+        ),
+        (b"[\"a\",\"b\",\"c\"]", "an array with strings"),
+        (b"{\"key\":\"a\",\"key\":\"b\"}", "twice"),
+    ] {
+        let (pairs, said) = outcome([PLAIN.as_bytes(), b"\n", rest].concat(), None);
+        assert!(pairs == PAIRS && said.contains(named), "{said}");
+    }
+}
+
+#[test]
+fn other_formats_are_named() {
+    let snapshot = [&[0; 16][..], b"\xed\xda\x0c\xed"].concat();
+    for (file, named) in [
+        (&b"key,value\na,b\n"[..], "CSV"),
+        (b"\"key\";\"value\"\n", "CSV"),
+        (b"1\tone\n", "TSV"),
+        (b"# keys\na: b, c\n", "YAML"),
+        (b"A=b,c\n", "KEY=VALUE"),
+        (b"[section]\n", "INI"),
+        (b"<?xml", "XML"),
+        (b"/a\nb\n", "-w json"),
+        (b"\x1f\x8b\x08\0", "zcat"),
+        (b"SQLite format 3\0", "aspenctl restore"),
+        (b"\xff\xfe\0\0{\0\0\0", "UTF-32"),
+        (&snapshot, "snapshot of etcd"),
+    ] {
+        let (pairs, said) = outcome(file, None);
+        assert!(pairs.is_empty() && said.contains(named), "{named}: {said}");
+    }
+}
+
+/// Repeats a row for ever.
+struct Endless(std::iter::Cycle<std::str::Bytes<'static>>);
+
+impl Read for Endless {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        buffer.fill_with(|| self.0.next().unwrap());
+        Ok(buffer.len())
+    }
+}
+
+#[test]
+fn rows_are_handed_over_before_their_array_ends() {
+    for start in ["", "[", r#"{"kvs":["#] {
+        let rows = Endless(r#"{"key":"YQ==","value":""},"#.bytes().cycle());
+        let mut stop = |_| Err(CtlError::Usage(String::new()));
+        let read = read(start.as_bytes().chain(rows), None, &mut stop);
+        assert!(matches!(read, Err(RowsError::Taking(_))));
+    }
+}
