@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
-//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace     may be repeated, default all
+//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --quick           seconds instead of minutes, to try it out
@@ -30,6 +30,7 @@ mod distance;
 mod disturb;
 #[allow(clippy::type_complexity)]
 mod encryption;
+mod import;
 mod join;
 mod little_memory;
 mod load;
@@ -59,6 +60,7 @@ enum Scenario {
     Encryption,
     Start,
     Trace,
+    Import,
     LittleMemory,
     Stalls,
 }
@@ -142,6 +144,7 @@ fn run() -> Result<()> {
             Scenario::Encryption,
             Scenario::Start,
             Scenario::Trace,
+            Scenario::Import,
         ],
         false => arguments.scenario,
     };
@@ -197,6 +200,7 @@ fn run() -> Result<()> {
             Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
+            Scenario::Import => runtime.block_on(import::run(&bench))?,
         }
     }
     Ok(())

@@ -185,6 +185,20 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
+    /// That of the running process `pid`.
+    pub(crate) fn of(pid: u32) -> Result<Self> {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let mib = |name: &str| -> Result<f64> {
+            let line = status.lines().find_map(|line| line.strip_prefix(name));
+            let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
+            Ok(kib.ok_or(format!("no {name}"))?.parse::<f64>()? / 1024.0)
+        };
+        Ok(Self {
+            peak: mib("VmHWM:")?,
+            anonymous: mib("RssAnon:")?,
+        })
+    }
+
     /// Keeps the maximum of two processes of the same server.
     pub(crate) fn add(&mut self, other: Self) {
         self.peak = self.peak.max(other.peak);
@@ -264,16 +278,7 @@ impl Server {
 
     /// Memory under the load so far.
     pub(crate) fn memory(&self) -> Result<Memory> {
-        let status = std::fs::read_to_string(self.proc("status"))?;
-        let mib = |name: &str| -> Result<f64> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
-            Ok(kib.ok_or(format!("no {name}"))?.parse::<f64>()? / 1024.0)
-        };
-        Ok(Memory {
-            peak: mib("VmHWM:")?,
-            anonymous: mib("RssAnon:")?,
-        })
+        Memory::of(self.child.id())
     }
 
     /// Processor time of all its threads so far, in seconds.
