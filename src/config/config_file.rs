@@ -12,7 +12,7 @@ use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::near_toml;
 use crate::fs::durable;
 use crate::typed::encoding::{self, Encoding};
-use crate::typed::{path, words};
+use crate::typed::{path, standard_stream, words};
 
 /// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -44,7 +44,7 @@ pub(super) fn read_file(
             message,
         }])
     })?;
-    let path = path::or_standard_input(&path).to_owned();
+    let path = standard_stream::or_standard_input(&path).to_owned();
     match (durable::read_file_or_pipe(&path, MAX_FILE + 1), named_by) {
         (Ok(bytes), _) => Ok(Some((path, bytes))),
         (Err(source), _) if source.kind() != io::ErrorKind::NotFound => {

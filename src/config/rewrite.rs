@@ -2,7 +2,7 @@
 //!
 //! The file belongs to the operator: comments, order, white space, encoding, line ends, mode, owner,
 //! attributes and a symbolic link to it stay as they are. It is replaced atomically, and only when
-//! something in it has to change.
+//! something in it has to change. Lines that are only nearly TOML (`near_toml`) then become TOML.
 //!
 //! A new file cannot get an owner, a group or an access list that this process may not give away, or
 //! that its user namespace does not map (`PrivateUsers=yes`). Then the new file only stands in while
@@ -18,6 +18,7 @@ use nix::unistd::{Gid, Uid};
 use xattr::FileExt as _;
 
 use super::config_file::MAX_FILE;
+use super::near_toml::repaired;
 use super::settings::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
@@ -184,7 +185,7 @@ pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
 /// Empty if the file cannot be read.
 fn text_of(path: &Path) -> String {
     let read = durable::follow(path).ok().and_then(|path| read(&path).ok());
-    read.map_or_else(String::new, |(_, bytes)| decode(&bytes).0)
+    read.map_or_else(String::new, |(_, bytes)| repaired(&decode(&bytes).0))
 }
 
 fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFailure> {
@@ -212,6 +213,7 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFa
 
     let (old, bytes) = read(&path)?;
     let (text, encoding) = decode(&bytes);
+    let text = repaired(&text);
     let new_text = edit::edit(&text, migrated)?;
     if new_text == text {
         return Ok(RewriteOutcome::Unchanged);

@@ -7,7 +7,7 @@ use super::ConnectionOptions;
 use super::error::CtlError;
 use super::tls::LocalCertificate;
 use crate::config::{self, Invisible};
-use crate::typed::path::or_standard_input;
+use crate::typed::standard_stream::or_standard_input;
 use crate::typed::words::{self, Misread};
 use crate::typed::{address, secret};
 

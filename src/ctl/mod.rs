@@ -52,8 +52,7 @@ use self::error::CtlError;
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::typed::address::of_peer as parse_address;
-use crate::typed::quantity;
-use crate::typed::standard_stream;
+use crate::typed::{quantity, standard_stream};
 use crate::{system_resources, telemetry};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.

@@ -29,7 +29,7 @@ use super::error::CtlError;
 use super::output;
 use crate::certificate;
 use crate::typed::encoding;
-use crate::typed::path::or_standard_input;
+use crate::typed::standard_stream::or_standard_input;
 
 /// Adds TLS to the connections whose URL begins with `https`.
 #[derive(Clone, Debug)]

@@ -99,14 +99,6 @@ pub(crate) fn of_option(given: OsString) -> Result<PathBuf, String> {
     }
 }
 
-/// The file to read for `path`: `-` is standard input.
-pub(crate) fn or_standard_input(path: &Path) -> &Path {
-    match path == Path::new("-") {
-        true => Path::new("/dev/stdin"),
-        false => path,
-    }
-}
-
 /// Parses a path on the command line. Expands `~/`, and refuses a path that looks like a mistake,
 /// such as one with an invisible character in it.
 #[must_use]

@@ -7,6 +7,14 @@ pub(crate) fn is_input(path: &Path) -> bool {
     path.as_os_str() == "-" || path == Path::new("/dev/stdin")
 }
 
+/// The file to open for reading `path`.
+pub(crate) fn or_standard_input(path: &Path) -> &Path {
+    match is_input(path) {
+        true => Path::new("/dev/stdin"),
+        false => path,
+    }
+}
+
 /// Whether `path`, which is to be written, means standard output.
 pub(crate) fn is_output(path: &Path) -> bool {
     path.as_os_str() == "-" || path == Path::new("/dev/stdout")

@@ -21,7 +21,7 @@ fn every_path_is_checked_for_invisible_characters() {
         [""; 0]
     );
     assert_eq!(unchecked(&aspen::ctl::CtlArguments::command()), [""; 0]);
-    // That of the configuration is checked with all that is in it (src/config/tests/invisible_characters.rs).
+    // That of the configuration is checked with all that is in it (src/config/tests/as_typed.rs).
     let node = aspen::service::NodeArguments::command();
     assert_eq!(unchecked(&node), ["aspen-node config"]);
 }

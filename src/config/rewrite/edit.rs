@@ -17,6 +17,7 @@ use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 use super::{Migrated, RewriteFailure};
 use crate::config::fragments::{ConfigSource, Origin};
 use crate::config::settings::Backend;
+use crate::typed::words;
 
 const CLUSTER: &str = "cluster";
 const BACKEND: &str = "storage_backend";
@@ -75,25 +76,20 @@ pub(super) fn by_hand(text: &str, migrated: &Migrated) -> String {
     let text = text.trim_start_matches('\u{feff}');
     let line = backend_in(text).and_then(|(_, line)| text.lines().nth(line - 1));
     let key = line.and_then(|line| Some(line.split_once('=')?.0.trim()));
-    let key = key.filter(|key| normalized(key).contains(BACKEND));
+    let key = key.filter(|key| words::name(key).contains(BACKEND));
     format!("{} = {}", key.unwrap_or(BACKEND), backend_row(migrated).1)
-}
-
-/// A name as the loader compares it.
-fn normalized(name: &str) -> String {
-    name.to_lowercase().replace('-', "_")
 }
 
 /// The item that the loader takes for `name`, and its key as it is written.
 fn find<'a>(table: &'a dyn TableLike, name: &str) -> Option<(&'a str, &'a Item)> {
-    table.iter().find(|(key, _)| normalized(key) == name)
+    table.iter().find(|(key, _)| words::name(key) == name)
 }
 
 /// The table `cluster` in which `name` is, or is to be. To TOML, `[Cluster]` and `[cluster.sqlite]`
 /// are parts of two tables.
 fn cluster_for<'a>(root: &'a Table, name: &str) -> Option<&'a Item> {
     let has_name = |item: &Item| item.as_table_like().and_then(|it| find(it, name)).is_some();
-    let clusters = root.iter().filter(|(key, _)| normalized(key) == CLUSTER);
+    let clusters = root.iter().filter(|(key, _)| words::name(key) == CLUSTER);
     let best = clusters.max_by_key(|(key, item)| (has_name(item), *key == CLUSTER));
     best.map(|(_, item)| item)
 }
@@ -438,7 +434,7 @@ fn other_values<'a>(text: &'a str, document: &Document<&str>) -> BTreeMap<Vec<St
     let mut values = BTreeMap::new();
     collect_values(text, document.as_item(), &mut Vec::new(), &mut values);
     values.retain(|path, _| {
-        let path: Vec<_> = path.iter().map(|name| normalized(name)).collect();
+        let path: Vec<_> = path.iter().map(|name| words::name(name)).collect();
         let path: Vec<_> = path.iter().map(String::as_str).collect();
         !matches!(
             path[..],
