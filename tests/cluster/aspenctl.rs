@@ -86,7 +86,7 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys()
         ""
     );
     assert_eq!(
-        printed(&offline(&["--endpoint=localhost", "get", "a"]), 64),
+        printed(&offline(&["--endpoint=ftp://a", "get", "a"]), 64),
         ""
     );
 }

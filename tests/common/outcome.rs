@@ -153,3 +153,10 @@ pub fn without_timestamps(text: &str, root: &Path, known: &BTreeSet<String>) -> 
     }
     out + rest
 }
+
+/// The lines of a configuration, without empty ones and the record of a migration.
+pub fn operators_lines(config: &str) -> Vec<&str> {
+    let paragraphs = config.split("\n\n");
+    let own = paragraphs.filter(|text| !text.starts_with("# Written by aspen-node"));
+    own.flat_map(str::lines).collect()
+}

@@ -436,10 +436,11 @@ fn every_rename_and_removal_comes_after_the_syncs_that_it_relies_on() {
     let retired = after(retire, "fsync directory ", "ROOT/data");
     let history = after(0, "append ", "/migrations.jsonl");
     let config = after(0, "rename over ", "/config.toml");
-    assert!(retired < history && history < config, "{operations:#?}");
+    let recorded = after(config, "fsync directory ", "ROOT/etc");
+    assert!(retired < config && recorded < history, "{operations:#?}");
     let content = after(0, "fsync ", "/.config.toml.aspen-tmp");
     assert!(content < config, "{operations:#?}");
-    let last = after(config, "fsync directory ", "ROOT/etc");
+    let last = after(history, "fsync directory ", "ROOT/data");
     assert!(
         operations[last + 1..].iter().all(is_startup_sync),
         "{operations:#?}"

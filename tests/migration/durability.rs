@@ -36,8 +36,8 @@ const STEPS: [&str; 7] = [
     "raft-log.redb",
     "state-machine.db",
     "state-machine.redb.aspen-retired",
-    "migrations.jsonl",
     "config.toml",
+    "migrations.jsonl",
 ];
 /// The Raft log must use its write-ahead log after at most this many writes.
 const MAX_PUTS: usize = 10_000;

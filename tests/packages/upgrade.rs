@@ -3,6 +3,7 @@
 use crate::packages::artifacts::Kind;
 use crate::packages::host::{HEALTH, Host, MIGRATED, SERVES};
 use aspen::telemetry::events;
+use common::outcome::operators_lines;
 
 /// The configuration of the legacy package, where it is a conffile.
 const LEGACY_CONFIG: &str = "# The node.\n[cluster]\nstorage_backend = \"redb\"\n";
@@ -78,7 +79,7 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
         assert_eq!(host.property("aspen-node", "NRestarts"), "0");
         assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
         let config = host.ok("cat /etc/aspen/config.toml");
-        assert!(config.starts_with(kept.trim()), "{config}");
+        assert_eq!(operators_lines(&config), operators_lines(&kept));
         let migrated = config.contains("[cluster.migrated]");
         assert_eq!(migrated, storage == "sqlite", "{config}");
         // After the upgrade, a migration takes only one restart.

@@ -111,7 +111,7 @@ fn the_program_of_the_first_release_restarts_the_named_nodes_with_its_token_and_
     for wrong in [
         &["--dry-run"][..],
         &[&url],
-        &["--dry-run", "localhost"],
+        &["--dry-run", "ftp://a"],
         &["--dry-run", "--timeout", "soon", &url],
         &["--dry-run", "--token-file", "/nonexistent", &url],
         &["--frobnicate", &url],

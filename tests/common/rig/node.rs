@@ -2,6 +2,7 @@
 //! legacy node, and what tests ask of it.
 
 use super::Machine;
+use crate::outcome::operators_lines;
 use crate::paths::{all_programs, repository};
 use std::io::Read as _;
 use std::ops::Deref;
@@ -164,7 +165,7 @@ impl Node {
         assert_eq!(backup, self.source);
         let config = self.ok("cat /etc/aspen/config.toml");
         let kept = CONFIG.replace("\"redb\"", "\"sqlite\"");
-        assert!(config.starts_with(&kept), "{config}");
+        assert_eq!(operators_lines(&config), operators_lines(&kept));
         assert!(config.contains("[cluster.migrated]"), "{config}");
         assert_eq!(
             self.listing(),
