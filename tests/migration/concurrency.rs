@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use common::client::healthy;
@@ -15,6 +15,7 @@ use common::paths::migrate_program;
 use common::scenario::{Scenario, ScenarioCopy};
 use common::{contents, convert, each, listing, read};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
@@ -95,20 +96,20 @@ fn if_many_nodes_start_on_one_directory_one_migrates_and_the_others_exit() {
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
 
-/// Pauses the tool during `act`, so that the tool cannot finish first.
-fn while_paused<T>(tool: &Child, act: impl FnOnce() -> T) -> T {
-    let pid = Pid::from_raw(tool.id().try_into().unwrap());
-    kill(pid, Signal::SIGSTOP).unwrap();
-    let _go_on = OnDrop(|| kill(pid, Signal::SIGCONT).unwrap());
-    act()
-}
-
-/// Starts the tool with a slow copy.
-fn slow_tool(source: &Path, target: &Path) -> Child {
+/// Runs the tool to its end. During `act`, it is paused with its copy made but not published.
+fn while_tool_runs(source: &Path, target: &Path, act: impl FnOnce(Pid)) {
     let mut tool = Command::new(migrate_program());
     tool.arg("--source").arg(source).arg("--target").arg(target);
-    let tool = tool.env(SLOW, "50").stdout(Stdio::null());
-    tool.stderr(Stdio::piped()).spawn().unwrap()
+    let sync = format!("fsync {}.aspen-tmp", target.file_name().unwrap().display());
+    let tool = tool.env("ASPEN_TEST_PAUSE_AT", sync).stdout(Stdio::null());
+    let mut tool = tool.spawn().unwrap();
+    let pid = Pid::from_raw(tool.id().cast_signed());
+    let paused = waitpid(pid, Some(WaitPidFlag::WUNTRACED));
+    assert_eq!(paused, Ok(WaitStatus::Stopped(pid, Signal::SIGSTOP)));
+    let go_on = OnDrop(|| kill(pid, Signal::SIGCONT).unwrap());
+    act(pid);
+    drop(go_on);
+    assert!(tool.wait().unwrap().success());
 }
 
 #[test]
@@ -137,18 +138,12 @@ fn a_node_ends_while_the_tool_runs_and_names_it() {
     let scenario = plain();
     let copy = scenario.copy();
     let dir = copy.data();
-    let mut tool = slow_tool(
-        &dir.join("state-machine.redb"),
-        &dir.join("state-machine.db"),
-    );
-    copy.wait_until_rows_are_copied();
-    let ended = while_paused(&tool, || refused(&copy, 75));
-    let owner = format!(
-        "in use by another process (pid {} aspen-migrate)",
-        tool.id()
-    );
-    assert!(ended.log.contains(&owner), "{ended:?}");
-    assert!(tool.wait().unwrap().success());
+    let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));
+    while_tool_runs(&source, &target, |pid| {
+        let ended = refused(&copy, 75);
+        let owner = format!("in use by another process (pid {pid} aspen-migrate)");
+        assert!(ended.log.contains(&owner), "{ended:?}");
+    });
     // The node finishes what the tool began.
     let outcome = copy.complete();
     assert_eq!(
@@ -166,12 +161,7 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
     let dir = scratch();
     let (source, target) = (dir.join("legacy.redb"), dir.join("new.db"));
     std::fs::copy(unpacked.join(legacy.file()), &source).unwrap();
-    let mut first = slow_tool(&source, &target);
-    while !dir.join("new.db.aspen-tmp").exists() {
-        assert_eq!(first.try_wait().unwrap(), None, "it ended");
-        std::thread::sleep(std::time::Duration::from_millis(1));
-    }
-    while_paused(&first, || {
+    while_tool_runs(&source, &target, |_| {
         for _ in 0..3 {
             let second = convert(&source, &target, &[]);
             assert_eq!(second.code, 75, "{second:?}");
@@ -179,7 +169,6 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
             assert!(second.err.contains(expected_text), "{second:?}");
         }
     });
-    assert!(first.wait().unwrap().success());
     assert_eq!(listing(&dir), ["legacy.redb", "new.db"]);
     let rows = read::sqlite_table(&target, "state_machine_kv");
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);
