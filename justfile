@@ -20,6 +20,14 @@ lint:
     cargo fmt
     cargo clippy --fix --allow-dirty --all-targets -- -D warnings
 
+# The files that repeat the tables of keys and events
+generate:
+    ASPEN_TEST_GENERATE=1 cargo test --test integration project::generated
+
+# The documentation of all modules, not only of the library's interface
+internals:
+    RUSTDOCFLAGS='--cfg internals' cargo doc --no-deps --lib --open
+
 # Advisories, licences and sources of all dependencies; needs cargo-deny and the network
 deny:
     cargo deny check

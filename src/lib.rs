@@ -1,54 +1,96 @@
-//! Aspen: a Raft key-value node for systemd that migrates its legacy redb
-//! state machine to SQLite at start-up.
+//! Aspen is a Raft key-value node for systemd. This library lets another program do what the node
+//! does at its start: migrate a legacy data directory from redb to SQLite, with a backup and a
+//! complete verification.
 //!
-//! The modules below are listed roughly in the order in which a start uses them. A module imports
-//! only modules that are listed before it (`tests/project/house_style.rs` checks that):
+//! Lock the directory, and call [`prepare`]. It may be stopped or killed at any point, and called
+//! again.
 //!
-//! 1. [`exit`]: exit codes.
-//! 2. [`panics`]: turns the panics of libraries into errors.
-//! 3. [`threads`]: starts threads.
-//! 4. [`blocking_pool`]: runs blocking work outside the event loop.
-//! 5. [`system_resources`]: resources that a process can run out of, such as disk space.
-//! 6. [`fs`]: the data directory: its file names, its lock, and the only code that changes files.
-//! 7. [`format`](mod@format): the formats of files and messages.
-//! 8. `typed`: reads what people type and save.
-//! 9. [`config`]: turns command line, environment and configuration file into validated settings,
-//!    and rewrites that file after a migration.
-//! 10. [`telemetry`], [`systemd_notify`]: messages to the journal and to systemd.
-//! 11. [`statefile`]: reads, copies and verifies the file of a state machine, of either engine.
-//! 12. [`migration`]: turns whatever is on disk into storage that may be opened.
-//! 13. [`offline`]: manual migration, for `aspen-migrate`.
-//! 14. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
-//! 15. [`certificate`]: certificates and keys for TLS.
-//! 16. [`lingering_close`]: how the listeners for clients and for peers close a connection.
-//! 17. [`raft`]: the node; the only module that uses openraft.
-//! 18. [`http`]: the API.
-//! 19. [`service`]: start order, signals, stop order.
-//! 20. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
+//! ```
+//! use std::sync::Arc;
+//! use std::sync::atomic::{AtomicBool, Ordering};
 //!
-//! The three programs in `src/bin/` only parse their arguments and call this library.
+//! use aspen::{Control, DataDir, LockedDir, MigrationError, MigrationEvent, MigrationOptions};
+//! use aspen::{NoObserver, Observer, Phase};
+//!
+//! /// Prints the progress, and asks for a stop when the copy begins. Any thread may ask.
+//! struct Impatient(Arc<AtomicBool>);
+//!
+//! impl Observer for Impatient {
+//!     fn event(&self, _: &MigrationEvent<'_>) {}
+//!
+//!     fn work(&self, phase: Phase, done: u64, total: u64) {
+//!         println!("{}: {done} of {total}", phase.name());
+//!         if phase == Phase::Copy {
+//!             self.0.store(true, Ordering::Relaxed);
+//!         }
+//!     }
+//! }
+//!
+//! # let legacy = common::fixture::one("golden", "alone-redb-2.6-clean").unpack();
+//! # let path = legacy.to_path_buf();
+//! let dir = LockedDir::take(DataDir::new(&path), "my-installer")?;
+//! let options = MigrationOptions::new("my-installer 1.0");
+//!
+//! let stop = Arc::new(AtomicBool::new(false));
+//! let observer = Impatient(Arc::clone(&stop));
+//! let stopped = aspen::prepare(&dir, &options, &Control { observer: &observer, stop });
+//! assert!(matches!(stopped, Err(MigrationError::Stopped)));
+//! assert!(!path.join("state-machine.db").exists());
+//!
+//! let control = Control { observer: &NoObserver, stop: Arc::default() };
+//! let prepared = aspen::prepare(&dir, &options, &control)?;
+//! assert_eq!(prepared.record.map(|record| record.keys), Some(1234));
+//! assert!(path.join("state-machine.db").exists());
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 // clippy.toml gives the reasons and the exceptions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-pub mod blocking_pool;
-pub mod certificate;
+#[doc(inline)]
+pub use self::{
+    config::settings::{Backend, BackupKind, Verify},
+    fs::lock::{LockError, LockedDir},
+    fs::names::DataDir,
+    migration::history::Record,
+    migration::progress::{Control, MigrationEvent, NoObserver, Observer, Phase, Unit},
+    migration::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare},
+    os::exit::Exit,
+};
+
+// The rest serves Aspen's own programs; docs/design.md has its map. What a release has made public
+// stays public. `just internals` shows its documentation.
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod config;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod ctl;
-pub mod exit;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod format;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod fs;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod http;
-pub mod lingering_close;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod migration;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod offline;
-pub mod panics;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod raft;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod service;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod statefile;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod storage;
-pub mod system_resources;
-pub mod systemd_notify;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod telemetry;
-pub mod threads;
+
+mod net;
+mod os;
 mod typed;
+
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub use self::{
+    net::{certificate, lingering_close},
+    os::{blocking_pool, exit, panics, system_resources, systemd_notify, threads},
+};

@@ -4,10 +4,8 @@
 //! Precedence, highest first: the command line, the environment, systemd's credentials (secrets
 //! only), the file, the defaults. All problems are reported at once, by place and key.
 //!
-//! - [`keys_and_defaults`] is the table of what may be set; `key_names` finds a name in it.
-//! - `command_line`, `environment`, `credentials`, `secret_files` and `config_file` each read one
-//!   source.
-//! - `fragments` checks each value alone, and merges the values by precedence.
+//! - `keys` has the table of what may be set.
+//! - `sources` reads the values, checks each alone, and merges them by precedence.
 //! - `cross_key_checks` finds conflicts between values.
 //! - [`settings`] has the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file.
@@ -19,41 +17,33 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
-mod command_line;
-mod config_file;
-mod credentials;
 mod cross_key_checks;
-mod default_data_dir;
-mod environment;
-mod foreign_variables;
-mod fragments;
-mod key_names;
-pub mod keys_and_defaults;
+mod keys;
 pub mod log_filter;
-mod near_toml;
 mod report;
 pub mod rewrite;
-mod secret_files;
 pub mod settings;
+mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
-mod value_types;
 
-pub use command_line::Overrides;
-pub use config_file::DEFAULT_FILE;
-pub use fragments::{ConfigProblem, Origin};
+pub use self::sources::command_line::Overrides;
+pub use self::sources::config_file::DEFAULT_FILE;
+pub use self::sources::fragments::{ConfigProblem, Origin};
+use self::sources::{config_file, fragments};
 pub use settings::Settings;
 
 pub use crate::typed::address::is_address;
 pub use crate::typed::invisible::Invisible;
 pub use crate::typed::path::visible_path;
 
-use crate::exit::Exit;
-use crate::system_resources::cure;
-use credentials::{CREDENTIAL_STORES, credential_prefixes};
-use fragments::{ConfigSource, Fragment};
-use secret_files::ReadBy;
-use value_types::Doubt;
+pub use self::keys::keys_and_defaults;
+use self::keys::value_types::Doubt;
+use self::sources::credentials::{CREDENTIAL_STORES, credential_prefixes};
+use self::sources::fragments::{ConfigSource, Fragment};
+use self::sources::secret_files::ReadBy;
+use crate::os::exit::Exit;
+use crate::os::system_resources::cure;
 
 /// A conflict between values that are each valid alone.
 struct SettingsConflict {

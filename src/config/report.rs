@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use figment::value::Value;
 
 use super::Loaded;
-use super::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
+use super::keys::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
 
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";

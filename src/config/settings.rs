@@ -1,6 +1,6 @@
 //! The validated settings: what the rest of the program is given.
 //!
-//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`]. It has
+//! A value of these types has passed the checks of each key in [`super::keys::keys_and_defaults`]. It has
 //! also passed the checks between keys, unless it comes from [`super::of_local_node`].
 
 use std::collections::BTreeMap;

@@ -3,13 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::certificate::TlsError;
 use crate::config::ConfigError;
-use crate::exit::Exit;
 use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
+use crate::net::certificate::TlsError;
+use crate::os::exit::Exit;
 use crate::raft::NewClusterError;
 use crate::statefile::reader::SourceError;
 

@@ -1,45 +1,17 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
-//! - `client`: one request to whichever node answers, repeated where that is safe.
-//! - `endpoints`: which nodes are asked.
-//! - `request`: one request to one node, and its timeouts.
-//! - `tls`: which certificates the client trusts.
-//! - `liveness`: whether a silent node is busy or hangs.
-//! - `discover_members`: who the members are, as the nodes report it.
-//! - `kv_commands`, `import`, `cluster`, `maintenance`, `compare_members`, `backup`,
-//!   `rolling_restart`: commands for a running cluster.
-//! - `verify_backup`, `restore`: commands for files that no node is using.
-//! - `output`: standard output.
-//! - `output_file`: files that a command makes.
-//! - `spool`: backups that come from a stream, or go to one.
-//! - `compressed`: names a compressed file.
-//! - `progress`: progress bars.
+//! `commands` use `connection` to ask nodes, and `files` for what they read and make.
 //!
 //! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
 //! prints one for each key). Progress and errors go to standard error. So does the result, if
 //! standard output carries a backup or an export.
 
-mod backup;
-mod client;
-mod cluster;
-mod compare_members;
-mod compressed;
-mod discover_members;
-mod endpoints;
+mod commands;
+mod connection;
 mod error;
-mod import;
-mod kv_commands;
-mod liveness;
-mod maintenance;
+mod files;
 mod output;
-mod output_file;
 mod progress;
-mod request;
-mod restore;
-mod rolling_restart;
-mod spool;
-mod tls;
-mod verify_backup;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -47,13 +19,18 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use serde_json::json;
 
-use self::client::Client;
+use self::commands::{
+    backup, cluster, compare_members, import, keys, maintenance, restore, rolling_restart,
+    verify_backup,
+};
+use self::connection::client::Client;
 use self::error::CtlError;
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
+use crate::os::system_resources;
+use crate::telemetry;
 use crate::typed::address::of_peer as parse_address;
 use crate::typed::{quantity, standard_stream};
-use crate::{system_resources, telemetry};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///
@@ -122,7 +99,7 @@ enum CtlCommand {
     /// Show every member: role, version, engine, applied entries, lag; exit 1 if anything is wrong
     Status,
     /// Print the value of a key; exit 1 if the key does not exist
-    Get(kv_commands::GetOptions),
+    Get(keys::GetOptions),
     /// Set a key
     Put {
         /// The key
@@ -133,12 +110,12 @@ enum CtlCommand {
         value: String,
     },
     /// Delete a key, or all keys with a prefix; exit 1 if there is none
-    Delete(kv_commands::DeleteOptions),
+    Delete(keys::DeleteOptions),
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
-    List(kv_commands::ListOptions),
+    List(keys::ListOptions),
     /// Write keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
-    Export(kv_commands::ExportOptions),
+    Export(keys::ExportOptions),
     /// Set the keys of a file from export, etcd or Consul; exit 65 if some cannot be written
     ///
     /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
@@ -239,7 +216,7 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
     // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.
     let _ = system_resources::prepare();
     if let CtlCommand::Backup(backup::BackupOptions { path, .. })
-    | CtlCommand::Export(kv_commands::ExportOptions { file: path, .. }) = &arguments.command
+    | CtlCommand::Export(keys::ExportOptions { file: path, .. }) = &arguments.command
         && standard_stream::is_output(path)
     {
         output::reserve_for_data();
@@ -284,11 +261,11 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     }
     match &arguments.command {
         CtlCommand::Status => cluster::status(&client()?, json),
-        CtlCommand::Get(options) => kv_commands::get(&client()?, options, json),
-        CtlCommand::Put { key, value } => kv_commands::put(&client()?, key, value, json),
-        CtlCommand::Delete(options) => kv_commands::delete(&client()?, options, json),
-        CtlCommand::List(options) => kv_commands::list(&client()?, options, json),
-        CtlCommand::Export(options) => kv_commands::export(&client()?, options, json),
+        CtlCommand::Get(options) => keys::get(&client()?, options, json),
+        CtlCommand::Put { key, value } => keys::put(&client()?, key, value, json),
+        CtlCommand::Delete(options) => keys::delete(&client()?, options, json),
+        CtlCommand::List(options) => keys::list(&client()?, options, json),
+        CtlCommand::Export(options) => keys::export(&client()?, options, json),
         CtlCommand::Import(options) => import::import(&client()?, options, json),
         CtlCommand::Members { change: None } => cluster::members(&client()?, json),
         CtlCommand::Members {

@@ -9,7 +9,7 @@
 //! written only once the cluster has reached the level that introduced it. The level never
 //! decreases. A release that does not know the level refuses the data.
 
-/// The lowest and the highest version of the peer protocol ([`peer`](super::peer)) that this
+/// The lowest and the highest version of the peer protocol ([`peer`](super::wire::peer)) that this
 /// release speaks. 0.1.0 spoke 1, without TLS, and no other.
 const PROTOCOLS: [u32; 2] = [2, 3];
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use super::redb_header::MAGIC;
+use super::redb::header::MAGIC;
 
 /// The first bytes of every SQLite database
 /// (<https://sqlite.org/fileformat2.html#the_database_header>).

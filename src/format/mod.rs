@@ -6,24 +6,24 @@
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-pub(crate) mod api;
 pub mod compatibility;
 pub mod digest;
 pub mod entry;
 pub mod idempotency;
 pub mod limits;
 mod magic_bytes;
-pub mod peer;
 pub mod raft_metadata;
-pub mod redb_header;
-pub mod redb_leaves;
-mod redb_page;
-pub mod redb_tables;
-pub mod redb_tree;
+pub(crate) mod redb;
 pub mod sqlite;
-pub mod write_result;
+pub(crate) mod wire;
 
 pub use self::magic_bytes::Kind;
+pub use self::redb::header as redb_header;
+pub use self::redb::leaves as redb_leaves;
+pub use self::redb::tables as redb_tables;
+pub use self::redb::tree as redb_tree;
+pub use self::wire::peer;
+pub use self::wire::write_result;
 
 /// Formats a UTC time as `YYYY-MM-DDTHH:MM:SS.ffffffZ`, without the zeros at the end of the
 /// fraction.

@@ -34,9 +34,9 @@ pub use self::write_behind::WriteBehind;
 use super::directory_handle::{self, DirectoryEntry};
 pub use super::names::parent;
 use super::names::with_suffix;
-use crate::blocking_pool::assert_may_wait;
-use crate::exit::Exit;
-use crate::system_resources::Exhausted;
+use crate::os::blocking_pool::assert_may_wait;
+use crate::os::exit::Exit;
+use crate::os::system_resources::Exhausted;
 
 pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,

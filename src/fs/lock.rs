@@ -16,11 +16,11 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc::{SEEK_SET, flock};
 
-use crate::exit::Exit;
 use crate::fs::directory_handle::{DirectoryEntry, HeldDirectory};
 use crate::fs::durable::{self, FILE_MODE};
 use crate::fs::names::DataDir;
-use crate::system_resources::cure;
+use crate::os::exit::Exit;
+use crate::os::system_resources::cure;
 
 /// Longest owner note that is read back.
 const MAX_OWNER_BYTES: usize = 200;

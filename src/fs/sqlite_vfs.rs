@@ -28,7 +28,7 @@ pub use self::large_reads::with_large_reads;
 pub use self::large_writes::with_large_writes;
 use super::directory_handle::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};
-use crate::system_resources::Exhausted;
+use crate::os::system_resources::Exhausted;
 
 /// Devices that SQLite opens.
 const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];

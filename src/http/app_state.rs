@@ -10,9 +10,9 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use utoipa::ToSchema;
 
-use super::error::ApiError;
-use super::limits::Limits;
-use super::metrics::RequestMetrics;
+use super::messages::error::ApiError;
+use super::messages::limits::Limits;
+use super::request_metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
 use crate::raft::{Member, Node, RaftStatus};

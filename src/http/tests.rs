@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request, StatusCode, header};
+use axum::response::Response;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
+use super::middleware::request_guard;
 use super::*;
-use crate::blocking_pool::in_a_test;
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::format::limits;
 use crate::format::raft_metadata::LogId;
@@ -20,6 +22,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
+use crate::os::blocking_pool::in_a_test;
 use crate::raft::{LockReport, Member, Node, NodeOptions, RaftStatus, Tcp};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;

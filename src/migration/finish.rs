@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use time::OffsetDateTime;
 
-use super::backup::{self, Backup};
-use super::backup_retention;
+use super::backup::{self, Backup, retention};
 use super::history::{self, Record};
 use super::original_file::Original;
 use super::progress::{Control, MigrationEvent};
@@ -172,7 +171,7 @@ pub(super) fn prune_backups(
     let now = OffsetDateTime::now_utc();
     let (observer, keep) = (control.observer, options.keep_backups);
     let mut removed = Vec::new();
-    let result = backup_retention::prune(source, keep, current, now, |path| removed.push(path));
+    let result = retention::prune(source, keep, current, now, |path| removed.push(path));
     if !removed.is_empty() {
         observer.event(&MigrationEvent::BackupsRemoved(&removed));
     }
@@ -215,7 +214,6 @@ fn config_record(record: &Record) -> Migrated {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::config::settings::{BackupKind, Verify};
     use crate::migration::progress::NoObserver;
 
     /// Regression: after retiring had failed halfway, the line lacked the backup's path for ever.
@@ -223,14 +221,7 @@ mod tests {
     fn the_history_gets_no_line_while_the_source_may_still_become_a_backup() {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::new(root.path());
-        let options = MigrationOptions {
-            backend: Backend::Sqlite,
-            backup: BackupKind::Auto,
-            keep_backups: 1,
-            verify: Verify::Full,
-            config_file: None,
-            program: "test".to_owned(),
-        };
+        let options = MigrationOptions::new("test");
         let control = Control {
             observer: &NoObserver,
             stop: std::sync::Arc::default(),

@@ -34,24 +34,17 @@
 //! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
 
 pub mod backup;
-pub mod backup_retention;
 pub mod convert;
+pub(crate) mod decide;
 pub mod history;
-pub mod inspect;
+pub(crate) mod legacy;
 pub mod original_file;
-pub mod plan;
-pub mod preflight;
 pub mod progress;
-pub mod rollback_to_legacy;
-pub mod take_over_raft_log;
 
 mod error;
 mod finish;
-mod redb_open_progress;
 mod refusal;
 mod remove_leftovers;
-mod step_error;
-mod temporary_file;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -61,14 +54,14 @@ use std::sync::Arc;
 use nix::libc::F_WRLCK;
 
 use self::backup::Backup;
+use self::convert::preflight::RESERVE_BYTES;
+use self::convert::temporary_file::Temporary;
 use self::convert::{Conversion, Converted, convert};
+use self::decide::inspect::Inventory;
+use self::decide::plan::{Decision, decide};
 use self::history::{Record, RunInfo, Verified};
-use self::inspect::Inventory;
-use self::plan::{Decision, decide};
-use self::preflight::RESERVE_BYTES;
+use self::legacy::take_over_raft_log::LegacyLog;
 use self::progress::{Control, MigrationEvent};
-use self::take_over_raft_log::LegacyLog;
-use self::temporary_file::Temporary;
 use crate::config::rewrite::records_migration;
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::format::Kind;
@@ -79,7 +72,13 @@ use crate::fs::same_file::ExaminedFile;
 use crate::statefile::reader::identify;
 use crate::statefile::writer;
 
+pub use self::backup::retention as backup_retention;
+pub use self::convert::preflight;
+pub use self::decide::inspect;
+pub use self::decide::plan;
 pub use self::error::{MigrationError, Refused};
+pub use self::legacy::rollback_to_legacy;
+pub use self::legacy::take_over_raft_log;
 
 /// Maximum size of an empty state machine; in redb it takes 1.6 MB.
 const EMPTY_BYTES: u64 = 4 << 20;
@@ -99,6 +98,21 @@ pub struct MigrationOptions {
     pub config_file: Option<PathBuf>,
     /// Program and version, for the record.
     pub program: String,
+}
+
+impl MigrationOptions {
+    /// The node's defaults, and no configuration file. The record names `program`.
+    #[must_use]
+    pub fn new(program: &str) -> Self {
+        Self {
+            backend: Backend::Sqlite,
+            backup: BackupKind::Auto,
+            keep_backups: 3,
+            verify: Verify::Full,
+            config_file: None,
+            program: program.to_owned(),
+        }
+    }
 }
 
 /// Storage that may be opened.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::MigrationError;
 use crate::format::Kind;
-use crate::format::redb_header::Header;
+use crate::format::redb::header::Header;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;

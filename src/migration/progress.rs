@@ -3,16 +3,14 @@
 use std::error::Error;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::decide::plan::Decision;
 use super::history::HistoryError;
-use super::plan::Decision;
 use crate::config::rewrite::RewriteError;
-use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, VerifiedPart};
+use crate::os::system_resources::Exhausted;
+use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, StepControl, VerifiedPart};
 use crate::statefile::reader::{Metadata, Unsortable};
-use crate::system_resources::Exhausted;
 
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -290,28 +288,13 @@ impl CopyObserver for &dyn Observer {
     }
 }
 
-/// The observer and the stop flag, handed to every step.
-#[derive(Clone)]
-pub struct Control<'a> {
-    /// Receives events and progress.
-    pub observer: &'a dyn Observer,
-    /// Set to end the migration early.
-    pub stop: Arc<AtomicBool>,
-}
+/// The observer and the stop flag of a migration.
+pub type Control<'a> = StepControl<'a, dyn Observer + 'a>;
 
 impl Control<'_> {
     /// The control for the code that copies or verifies rows.
     pub(super) fn copy_control(&self) -> CopyControl<'_> {
-        CopyControl {
-            observer: &self.observer,
-            stop: Arc::clone(&self.stop),
-        }
-    }
-
-    /// Whether a stop was requested.
-    #[must_use]
-    pub fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
+        self.reporting_to(&self.observer)
     }
 }
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use super::backup;
+use super::decide::inspect::Inventory;
+use super::decide::plan::StartRefusal;
 use super::error::Refused;
-use super::inspect::Inventory;
-use super::plan::StartRefusal;
 use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};

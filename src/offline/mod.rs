@@ -17,19 +17,18 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::MigrateArguments;
 use self::output::Output;
-use crate::exit::Exit;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::{LockError, LockedDir};
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::{Record, RunInfo, Verified};
+use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
-use crate::migration::rollback_to_legacy;
 use crate::migration::{MigrationError, survey_log};
+use crate::os::exit::Exit;
+use crate::os::{system_resources, threads};
 use crate::statefile::reader::{Source, SourceError, identify};
-use crate::system_resources;
-use crate::threads;
 
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);

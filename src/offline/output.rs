@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{MigrateArguments, OfflineError};
-use crate::exit::Exit;
 use crate::format::Kind;
+use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
+use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
-use crate::migration::{MigrationError, rollback_to_legacy};
+use crate::os::exit::Exit;
 use crate::statefile::progress_and_cancel::VerifiedPart;
 use crate::statefile::writer::TargetError;
 use crate::telemetry::{Chain, visible_lines};

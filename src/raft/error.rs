@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::storage::StorageError;
+use crate::telemetry::{Chain, events};
 
 /// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -64,4 +65,19 @@ pub enum CommandError {
     /// There is no leader, this node is not an active member, or it is stopping.
     #[error(transparent)]
     Request(#[from] RequestError),
+}
+
+/// Logs why the state machine failed, and returns the error for the client. A closed state machine
+/// is not logged: it only means that the node stops.
+pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
+    if matches!(error, StorageError::Closed) {
+        return RequestError::Stopping;
+    }
+    tracing::error!(
+        target: "aspen::raft::reads",
+        MESSAGE_ID = events::STORAGE_FAILED,
+        "The state machine failed: {}",
+        Chain(&error)
+    );
+    RequestError::Storage(Arc::new(error))
 }

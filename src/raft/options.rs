@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::disk_health::LockReport;
-use super::tcp_transport::Transport;
+use super::disk::health::LockReport;
+use super::network::tcp_transport::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;
 

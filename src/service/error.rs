@@ -4,15 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::exit::{Exit, cannot_listen};
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
+use crate::os::exit::{Exit, cannot_listen};
+use crate::os::threads::NoThread;
 use crate::raft::StartError;
 use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
 use crate::telemetry::events;
-use crate::threads::NoThread;
 
 /// Why a node ends with an error: while it starts, serves or stops.
 #[derive(Debug, thiserror::Error)]

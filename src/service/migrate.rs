@@ -17,10 +17,10 @@ use crate::fs::{durable, names};
 use crate::http::NodePhase;
 use crate::migration::progress::Control;
 use crate::migration::{self, MigrationError, MigrationOptions, Prepared};
+use crate::os::threads;
 use crate::raft::missing_state::{self, Beginning};
 use crate::raft::{self, MigrationProgress, NodeOptions};
 use crate::telemetry::events;
-use crate::threads;
 
 impl Lifecycle {
     /// Prepares the data directory, and migrates it if necessary. Returns `None` if a stop was

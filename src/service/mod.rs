@@ -32,11 +32,11 @@ use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
-use crate::blocking_pool::blocking;
 use crate::config::settings::Settings;
 use crate::http::AppState;
+use crate::os::blocking_pool::blocking;
+use crate::os::systemd_notify::Notify;
 use crate::raft;
-use crate::systemd_notify::Notify;
 use crate::telemetry::events;
 
 /// Name and version, for the record of a migration.

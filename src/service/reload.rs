@@ -7,10 +7,10 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::NodeArguments;
-use crate::certificate;
 use crate::config::Loaded;
 use crate::config::settings::{ClusterSettings, HttpSettings, Protection, Settings};
 use crate::http::ListenerAccess;
+use crate::net::certificate;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 

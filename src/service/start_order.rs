@@ -31,20 +31,19 @@ use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
 use super::{Lifecycle, NodeArguments, check_manual_start, stop};
-use crate::blocking_pool::{MAX_THREADS, blocking};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
-use crate::exit::Exit;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::http::{self, ListenerAccess, NodePhase, TlsError};
+use crate::os::blocking_pool::{MAX_THREADS, blocking};
+use crate::os::exit::Exit;
+use crate::os::systemd_notify::Notify;
+use crate::os::{system_resources, threads};
 use crate::raft::{self, Node, Presence};
 use crate::storage::{self, StateMachine, StorageError};
-use crate::system_resources;
-use crate::systemd_notify::Notify;
 use crate::telemetry::{self, Chain, TelemetryError, events};
-use crate::threads;
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
 /// signals, write the text log and the Raft log, apply entries, run checkpoints, and wait for the

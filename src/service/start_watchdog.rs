@@ -14,10 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use procfs::process::Process;
 
-use crate::exit::Exit;
-use crate::systemd_notify::Notify;
+use crate::os::exit::Exit;
+use crate::os::systemd_notify::Notify;
+use crate::os::threads::{self, NoThread};
 use crate::telemetry::{self, events};
-use crate::threads::{self, NoThread};
 
 /// How long a start may go without progress.
 const LIMIT: Duration = Duration::from_secs(5 * 60);

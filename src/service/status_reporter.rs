@@ -13,9 +13,9 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::{self, AppState};
 use crate::migration::Prepared;
-use crate::migration::plan::Decision;
+use crate::migration::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::systemd_notify::Notify;
+use crate::os::systemd_notify::Notify;
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.

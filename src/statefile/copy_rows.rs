@@ -11,7 +11,7 @@ use super::progress_and_cancel::CopyControl;
 use super::reader::{Source, SourceError, StopScan};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
-use crate::threads;
+use crate::os::threads;
 
 /// A batch is sent when it holds this many bytes: large enough that passing it between threads
 /// costs almost nothing, small enough to stay in the processor's cache.

@@ -42,13 +42,36 @@ impl CopyObserver for NoCopyObserver {
     fn verified(&self, _: VerifiedPart) {}
 }
 
-/// The observer and the stop flag.
-pub struct CopyControl<'a> {
+/// The observer and the stop flag, handed to every step of a copy or a migration.
+pub struct StepControl<'a, O: ?Sized> {
     /// Receives the progress reports.
-    pub observer: &'a dyn CopyObserver,
-    /// Set to end the copy early.
+    pub observer: &'a O,
+    /// Set to end the work early.
     pub stop: Arc<AtomicBool>,
 }
+
+impl<O: ?Sized> StepControl<'_, O> {
+    /// Whether a stop was requested.
+    #[must_use]
+    pub fn stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    /// The same stop flag, with another observer.
+    pub(crate) fn reporting_to<'b, P: ?Sized>(&self, observer: &'b P) -> StepControl<'b, P> {
+        let stop = Arc::clone(&self.stop);
+        StepControl { observer, stop }
+    }
+}
+
+impl<O: ?Sized> Clone for StepControl<'_, O> {
+    fn clone(&self) -> Self {
+        self.reporting_to(self.observer)
+    }
+}
+
+/// The control of a copy, which knows nothing of a migration's other steps.
+pub type CopyControl<'a> = StepControl<'a, dyn CopyObserver + 'a>;
 
 impl CopyControl<'_> {
     /// For a copy without an observer, such as a snapshot that is made while the node serves.
@@ -58,11 +81,5 @@ impl CopyControl<'_> {
             observer: &NoCopyObserver,
             stop: Arc::clone(stop),
         }
-    }
-
-    /// Whether to stop.
-    #[must_use]
-    pub fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
     }
 }

@@ -18,10 +18,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::format::redb_header::{Header, Layout};
-use crate::format::redb_tree;
+use crate::format::redb::header::{Header, Layout};
+use crate::format::redb::tree;
 use crate::fs::durable;
-use crate::system_resources::memory;
+use crate::os::system_resources::memory;
 
 /// redb's page size.
 const PAGE: u64 = 4096;
@@ -160,7 +160,7 @@ impl Overlay {
     pub fn read_page(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, page)?;
         if let Some(layout) = *self.0.layout.read() {
-            let places = redb_tree::children(page).filter_map(|number| layout.locate(number));
+            let places = tree::children(page).filter_map(|number| layout.locate(number));
             for (at, length) in read_ahead_ranges(places) {
                 durable::read_ahead(&self.0.source, at, length);
             }

@@ -27,7 +27,7 @@ use crate::format::entry::{Change, Request};
 use crate::format::sqlite::PAGE_BYTES;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{self, durable};
-use crate::threads::{self, NoThread};
+use crate::os::threads::{self, NoThread};
 
 /// Twice the largest `unit`.
 pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;

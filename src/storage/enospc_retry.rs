@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::system_resources::Exhausted;
+use crate::os::system_resources::Exhausted;
 use crate::telemetry::Chain;
 
 /// Pause between two attempts on a full disk. It is short, so that an operator who frees space

@@ -4,13 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::redb::check_and_open;
-use crate::exit::Exit;
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
+use crate::os::exit::Exit;
+use crate::os::system_resources::Exhausted;
 use crate::statefile::reader::SourceError;
 use crate::statefile::writer::TargetError;
-use crate::system_resources::Exhausted;
 
 /// Why the state machine cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]

@@ -21,9 +21,9 @@ mod text;
 
 use crate::config::log_filter::{self, FilterError};
 use crate::config::settings::{LogFormat, LogSettings};
-use crate::exit::Exit;
-use crate::panics;
-use crate::threads::{self, NoThread};
+use crate::os::exit::Exit;
+use crate::os::panics;
+use crate::os::threads::{self, NoThread};
 use file::{StandardStream, TextLogFile};
 use queue::Queue;
 use std::backtrace::{Backtrace, BacktraceStatus};

@@ -16,7 +16,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::{counters, events};
-use crate::threads::{self, NoThread};
+use crate::os::threads::{self, NoThread};
 
 /// The maximum bytes queued for one output: about 20,000 lines.
 const MAX_BYTES: usize = 4 << 20;

@@ -3,31 +3,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::new_without_default)]
 #![allow(missing_docs)] // only tests use this library; a name that says enough needs no comment
 
-pub mod authority;
-pub mod browser;
-pub mod client;
-pub mod cluster;
+mod clients;
+mod data;
 pub mod disk;
-pub mod fixture;
 pub mod harness;
 pub mod history;
-pub mod killed;
 pub mod linearizable;
-pub mod load;
-pub mod memory;
 pub mod needs;
-pub mod node;
-pub mod operator;
-pub mod outcome;
-pub mod paths;
-pub mod previous_release;
-pub mod probe;
-pub mod read;
-pub mod retrying;
+mod programs;
 pub mod rig;
-pub mod scenario;
 pub mod seed;
-pub mod tls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -38,8 +23,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub use aspen_test_attribute::test;
+pub use clients::*;
+pub use data::*;
 pub use needs::{all_tests_required, find, has, has_next_release, skip};
 use paths::migrate_program;
+pub use programs::*;
 
 /// The exit code of `timeout` when the program ran too long.
 const HUNG: i32 = 124;

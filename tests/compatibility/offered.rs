@@ -28,7 +28,7 @@ fn nothing_that_a_release_offered_is_renamed_or_removed() {
     add_keys(&mut offered);
     add_api(&mut offered);
     add_events(&mut offered);
-    let metrics = crate::node::metrics::exported_names().into_iter();
+    let metrics = crate::node::monitoring::metrics::exported_names().into_iter();
     offered.extend(metrics.map(|name| format!("metric {name}")));
     let text: String = offered.iter().map(|line| format!("{line}\n")).collect();
     std::fs::write(target_tmp_dir().join("offered.txt"), text).unwrap();

@@ -282,3 +282,26 @@ fn no_directories_import_each_other_in_a_cycle() {
         part.to_vec()
     });
 }
+
+#[test]
+fn a_part_of_raft_imports_only_parts_that_its_header_lists_before_it() {
+    let header = std::fs::read_to_string("src/raft/mod.rs").unwrap();
+    let is_numbered = |line: &&str| line.starts_with("//! ") && line[5..].starts_with(". ");
+    let numbered = header.lines().filter(is_numbered);
+    let order: Vec<_> = numbered
+        .flat_map(|line| line.split('`').skip(1).step_by(2))
+        .collect();
+    let place = |module: &[String]| match module {
+        [top, part, ..] if top == "raft" => {
+            Some(order.iter().position(|name| name == part).expect(part))
+        }
+        _ => None,
+    };
+    let (all, mut wrong) = (imports(), Vec::new());
+    for (module, paths) in all.iter().filter(|(module, _)| place(module).is_some()) {
+        let owners = paths.iter().filter_map(|path| owner_of(path, module, &all));
+        let later = owners.filter(|owner| place(owner) > place(module));
+        wrong.extend(later.map(|owner| format!("{module:?} imports {owner:?}")));
+    }
+    super::house_style::assert_none(&wrong, "against the order");
+}

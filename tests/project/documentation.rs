@@ -252,21 +252,6 @@ fn the_exit_codes_are_those_of_the_programs() {
 }
 
 #[test]
-fn the_configuration_is_explained_key_by_key_with_its_defaults() {
-    let text = page("docs/configuration.md");
-    let rows = table(&text, "key");
-    let named: Vec<_> = rows.iter().map(|row| row[0]).collect();
-    let keys: Vec<_> = KEYS.iter().map(|key| key.path).collect();
-    assert_eq!(named, keys);
-    for (row, key) in rows.iter().zip(KEYS) {
-        if let Some(default) = key.default {
-            assert_eq!(row[1], default, "{}", key.path);
-        }
-        assert_eq!(row[2], key.short.unwrap_or_default(), "{}", key.path);
-    }
-}
-
-#[test]
 fn every_key_and_variable_that_is_named_exists() {
     let sections: BTreeSet<_> = KEYS
         .iter()
@@ -308,17 +293,7 @@ fn every_key_and_variable_that_is_named_exists() {
 }
 
 #[test]
-fn every_event_is_documented_and_every_documented_message_id_exists() {
-    let text = page("docs/journal.md");
-    let listed = table(&text, "event");
-    let listed: Vec<_> = listed
-        .iter()
-        .map(|row| (row[0], row[1], row[2].replace('`', "")))
-        .collect();
-    let known = events::ALL
-        .iter()
-        .map(|event| (event.name, event.id, event.fields.join(", ")));
-    assert_eq!(listed, known.collect::<Vec<_>>());
+fn every_documented_message_id_exists() {
     for (path, text) in pages() {
         for id in text
             .split("MESSAGE_ID=")

@@ -1,8 +1,8 @@
 //! Rules that keep the tree readable: imports point one way, one module changes files, one uses
 //! bincode, and files and functions stay short.
 //!
-//! The order of the modules is the list at the top of `src/lib.rs`; this file reads it there, so
-//! that list and code cannot disagree.
+//! The order of the modules is the source map in `docs/design.md`; this file reads it there, so
+//! that map and code cannot disagree.
 
 use std::path::{Path, PathBuf};
 
@@ -152,23 +152,11 @@ fn in_braces(group: &str) -> Vec<&str> {
     parts
 }
 
-/// The modules in the order of the list in `src/lib.rs`, and then the programs.
+/// The modules in the order of the source map.
 fn order() -> Vec<String> {
-    let text = std::fs::read_to_string("src/lib.rs").unwrap();
-    let mut order = Vec::new();
-    for line in text.lines() {
-        let Some(item) = line.strip_prefix("//! ") else {
-            continue;
-        };
-        let numbered = item
-            .split_once(". ")
-            .filter(|(n, _)| n.parse::<u8>().is_ok());
-        let Some((_, item)) = numbered else { continue };
-        let names = item.split_once(": ").unwrap().0.split('`');
-        order.extend(names.skip(1).step_by(2).map(str::to_owned));
-    }
-    order.push("bin".to_owned());
-    order
+    let text = std::fs::read_to_string("docs/design.md").unwrap();
+    let name = |row: &str| Some(row.strip_prefix("| `src/")?.split_once('`')?.0.to_owned());
+    text.lines().filter_map(name).collect()
 }
 
 #[track_caller]
@@ -177,7 +165,7 @@ pub(crate) fn assert_none(found: &[String], what: &str) {
 }
 
 #[test]
-fn every_module_is_in_the_list_of_the_crate() {
+fn every_module_is_in_the_source_map() {
     let (order, lib) = (order(), std::fs::read_to_string("src/lib.rs").unwrap());
     let mut declared: Vec<_> = lib
         .lines()
@@ -192,13 +180,13 @@ fn every_module_is_in_the_list_of_the_crate() {
 }
 
 #[test]
-fn a_module_imports_only_modules_that_lib_rs_lists_before_it() {
+fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
     let order = order();
     let place = |name: &str| order.iter().position(|module| module == name);
     let mut wrong = Vec::new();
     for source in code_of_src() {
         let module = source.module();
-        if module == "lib" {
+        if module == "lib" || module == "bin" {
             continue;
         }
         let here = place(&module).expect(&module);
@@ -232,7 +220,7 @@ fn libraries_are_used_only_by_their_modules() {
         ("redb2", &["statefile"]),
         ("figment", &["config"]),
         ("toml_edit", &["config"]),
-        ("sd_notify", &["systemd_notify"]),
+        ("sd_notify", &["os"]),
     ];
     let mut wrong = Vec::new();
     for source in code_of_src() {
@@ -264,7 +252,7 @@ fn only_aspen_migrate_imports_the_offline_module() {
 
 #[test]
 fn the_migration_plan_does_no_input_or_output() {
-    let text = std::fs::read_to_string("src/migration/plan.rs").unwrap();
+    let text = std::fs::read_to_string("src/migration/decide/plan.rs").unwrap();
     let code = code(&text);
     for part in ["std::", "fs::", "tracing", "unsafe", "static"] {
         assert!(!code.contains(part), "{part}");
@@ -295,7 +283,7 @@ fn one_module_starts_threads() {
         let found = ways.iter().filter(|way| source.code.contains(**way));
         wrong.extend(found.map(|way| format!("{}: {way}", source.path.display())));
     }
-    assert_none(&wrong, "only src/threads.rs may");
+    assert_none(&wrong, "only src/os/threads.rs may");
 }
 
 /// What in `code` changes files.
@@ -377,7 +365,7 @@ fn every_warning_and_error_is_an_event_that_the_catalog_explains() {
             }
         }
     }
-    assert_none(&wrong, "without a MESSAGE_ID (src/telemetry/events.rs)");
+    assert_none(&wrong, "without a MESSAGE_ID (systemd/aspen.catalog)");
 }
 
 /// What stands between the parentheses of every call of one of these macros.

@@ -3,6 +3,7 @@
 mod command_lines;
 mod dependencies;
 mod documentation;
+mod generated;
 mod harness;
 mod house_style;
 mod log_targets;

@@ -15,8 +15,8 @@ use std::path::Path;
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
 use super::{Migrated, RewriteFailure};
-use crate::config::fragments::{ConfigSource, Origin};
 use crate::config::settings::Backend;
+use crate::config::sources::fragments::{ConfigSource, Origin};
 use crate::typed::words;
 
 const CLUSTER: &str = "cluster";

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use figment::value::Value;
 
-use crate::config::fragments::ConfigSource;
 use crate::config::settings::MIN_NODE_ID;
+use crate::config::sources::fragments::ConfigSource;
 use crate::config::{Loaded, Origin};
 
 impl Loaded {

@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use super::copy::{COPY_CHUNK, drop_cached_range, start_writeback, write_back_and_wait};
-use crate::threads;
+use crate::os::threads;
 
 /// Writes the finished parts of one growing file to the disk, until this value is dropped.
 #[derive(Debug)]

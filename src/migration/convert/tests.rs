@@ -4,8 +4,8 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
+use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::progress::Observer;
-use crate::migration::rollback_to_legacy::{self, CheckedLog};
 use crate::statefile::reader::Unsortable;
 use crate::statefile::reader::tests::{scan, some_leaves, sorted};
 

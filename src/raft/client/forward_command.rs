@@ -6,11 +6,12 @@ use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::{KnownLeader, LeaderClient};
-use crate::format::api::answers::NEWCOMER_UNREACHABLE;
-use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
+use crate::format::wire::api::answers::NEWCOMER_UNREACHABLE;
+use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, Refusal};
+use crate::raft::identity::peer_identities::ProcessClass;
+use crate::raft::leader::{leadership_transfer, members};
 use crate::raft::network::handshake::{HandshakeError, sanitize};
-use crate::raft::network::peer_identities::ProcessClass;
-use crate::raft::{CommandError, Leadership, leadership_transfer, members};
+use crate::raft::{CommandError, Leadership};
 use crate::telemetry::Chain;
 
 /// Timeout for a forwarded command. A command can have several steps on the leader, each with its
@@ -19,7 +20,7 @@ const COMMAND_TIME: Duration = Duration::from_secs(25);
 
 impl LeaderClient {
     /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.
-    pub(in crate::raft) async fn command(
+    pub(crate) async fn command(
         &self,
         command: Command,
         time_limit: Duration,
@@ -53,10 +54,7 @@ impl LeaderClient {
     }
 
     /// Carries out a command on this node, if it leads.
-    pub(in crate::raft) async fn execute(
-        &self,
-        command: Command,
-    ) -> Result<CommandOutcome, Refusal> {
+    pub(crate) async fn execute(&self, command: Command) -> Result<CommandOutcome, Refusal> {
         match command {
             Command::Lead(to) => {
                 let Leadership { leader, term } =
@@ -104,9 +102,11 @@ impl LeaderClient {
         }
         let refused = |why: String| Err(Refusal::Refused(why));
         // Until the cluster has agreed on its id, every joining node refuses.
-        let was_provisional = local.is_provisional();
+        let was_provisional = local.cluster.is_provisional();
         let error = match identify.await {
-            Ok(found) if local.classify(id, found.process, &[]) == ProcessClass::OtherData => {
+            Ok(found)
+                if local.known.classify(id, found.process, &[]) == ProcessClass::OtherData =>
+            {
                 return refused(format!(
                     "node {id} was met before, with other data than the node at {peer} has; start \
                      the new node with an id that was never used"
@@ -129,7 +129,7 @@ impl LeaderClient {
             false,
         )?;
         let why = Chain(&error);
-        let is_former = local.is_recorded(id) && !members::is_member(raft, id);
+        let is_former = local.known.is_recorded(id) && !members::is_member(raft, id);
         match error {
             HandshakeError::OtherCluster(_) => refused(format!(
                 "the node at {peer} belongs to another cluster; a node that starts without \
@@ -162,7 +162,7 @@ impl LeaderClient {
     }
 
     /// Completes a membership change that another leader left unfinished.
-    pub(in crate::raft) async fn complete_change(&self) {
+    pub(crate) async fn complete_change(&self) {
         // If another change holds the lock, that change completes the unfinished one first.
         if let Ok(_guard) = self.begin_change()
             && let Err(refusal) = members::complete_change(&self.context.raft).await

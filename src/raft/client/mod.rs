@@ -1,4 +1,5 @@
 //! Requests to the leader, whether that is this node or another.
+//! It uses `leader` and the rooms before that.
 //!
 //! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
 //! is idempotent. The caller sets how long a request waits for a leader to be elected.
@@ -24,6 +25,7 @@
 //! only.
 
 mod forward_command;
+pub(crate) mod read_batcher;
 mod read_index;
 mod write_batcher;
 
@@ -38,15 +40,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
-use super::leadership_transfer::is_established_leader;
+use super::context::Context;
+use super::leader::leadership_transfer::is_established_leader;
 use super::network::{CONNECT_TIME, PeerError};
-use super::shared_handles::Context;
+use super::timing::REQUEST_TIME;
 use super::types::from_log_id;
-use super::{AppliedWrite, Consistency, REQUEST_TIME, RequestError};
+use super::{AppliedWrite, Consistency, RequestError};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, Call};
 use crate::format::raft_metadata::LogId;
-use crate::format::write_result::WriteResult;
+use crate::format::wire::peer::{Answer, Call};
+use crate::format::wire::write_result::WriteResult;
 
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -195,7 +198,7 @@ impl LeaderClient {
         members.nodes().all(|(id, _)| *id == metrics.id)
             && metrics.last_applied >= *members.log_id()
             && is_established_leader(&metrics)
-            && self.context.peers.local().barred().is_none()
+            && self.context.peers.local().cluster.barred().is_none()
     }
 
     /// Records that a majority confirmed the round that began at `began`, and its index is applied
@@ -248,7 +251,7 @@ impl LeaderClient {
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports
     /// that it can neither write nor lead.
     pub(super) fn disk_state(&self) -> Answer {
-        let keeps_running = !self.context.gate.condition.is_about_to_stop();
+        let keeps_running = !self.context.gate.condition.run.is_about_to_stop();
         Answer::Disk {
             writes: keeps_running && self.context.gate.can_follow(),
             leads: keeps_running && self.context.gate.can_lead(),
@@ -283,7 +286,7 @@ impl LeaderClient {
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
             // A barred node that is alone would go on leading.
-            _ if self.context.peers.local().barred().is_some() => KnownLeader::Unknown,
+            _ if self.context.peers.local().cluster.barred().is_some() => KnownLeader::Unknown,
             None => KnownLeader::Unknown,
             Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {
@@ -300,9 +303,9 @@ impl LeaderClient {
 
     /// Why this node is not an active member; `None` for an active member. Only an active member
     /// has a reason to wait for a leader.
-    pub(in crate::raft) fn why_not_member(&self) -> Option<String> {
+    pub(crate) fn why_not_member(&self) -> Option<String> {
         let local = self.context.peers.local();
-        if let Some(why) = local.barred() {
+        if let Some(why) = local.cluster.barred() {
             return Some(format!("this node takes no part in the cluster: {why}"));
         }
         let (has_membership, is_listed) = {
@@ -312,10 +315,10 @@ impl LeaderClient {
             let is_listed = stored.get_node(&metrics.id).is_some();
             (stored.log_id().is_some(), is_listed)
         };
-        let why = match (has_membership, is_listed && !local.is_removed()) {
+        let why = match (has_membership, is_listed && !local.cluster.is_removed()) {
             // This node has no membership yet, but it does not wait to be added: it belongs to a
             // cluster already, and the leader will send it the first entry.
-            (false, _) if !local.joins() => return None,
+            (false, _) if !local.cluster.joins() => return None,
             (false, _) => "this node waits to be added to a cluster with `aspenctl members add`",
             (true, false) => "this node was removed from the cluster; ask a member of it",
             (true, true) => return None,
@@ -357,7 +360,7 @@ impl LeaderClient {
         let answered = async { link?.call(&call, time_limit).await };
         match answered.await {
             Ok(Answer::NoMember(at)) => {
-                self.context.peers.local().record_removal(at);
+                self.context.peers.local().cluster.record_removal(at);
                 Ok(None)
             }
             Err(error) if error.had_no_effect() => Ok(None),

@@ -31,12 +31,12 @@ use tokio::time::{Instant, sleep};
 
 use super::{Confirmation, LeaderClient};
 use crate::format::entry::Vote;
-use crate::format::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
 use crate::format::raft_metadata::LogId;
-use crate::raft::election_timing::READERS_LEASE;
+use crate::format::wire::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
+use crate::raft::RequestError;
 use crate::raft::network::{CONNECT_TIME, Link};
+use crate::raft::timing::{READERS_LEASE, REQUEST_TIME};
 use crate::raft::types::{to_log_id, to_vote};
-use crate::raft::{REQUEST_TIME, RequestError};
 use crate::telemetry::Chain;
 
 /// How long a read on the leader waits for a heartbeat's answer before the voters are queried:
@@ -71,7 +71,7 @@ impl LeaderView {
 impl LeaderClient {
     /// The entry that has to be applied before a read; `None` if this node does not lead, or no
     /// majority confirms that it leads.
-    pub(in crate::raft) async fn read_index(
+    pub(crate) async fn read_index(
         &self,
         confirmation: Confirmation,
     ) -> Result<Option<LogId>, RequestError> {
@@ -98,7 +98,7 @@ impl LeaderClient {
 
     /// The read index for a read on node `from`. That node reported `vote` as its last vote after
     /// the read had begun.
-    pub(in crate::raft) async fn read_index_for(
+    pub(crate) async fn read_index_for(
         &self,
         from: u64,
         vote: Option<Vote>,
@@ -113,7 +113,7 @@ impl LeaderClient {
     }
 
     /// The vote that this node gave last.
-    pub(in crate::raft) fn last_vote(&self) -> Option<Vote> {
+    pub(crate) fn last_vote(&self) -> Option<Vote> {
         self.context.gate.log.vote()
     }
 
@@ -202,7 +202,7 @@ impl LeaderClient {
         match answered {
             Ok(Answer::ReadIndex(upto)) => Ok(upto),
             Ok(Answer::NoMember(at)) => {
-                self.context.peers.local().record_removal(at);
+                self.context.peers.local().cluster.record_removal(at);
                 Ok(None)
             }
             Ok(_) => Ok(None),

@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout};
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, Call};
-use crate::format::write_result::WriteResult;
-use crate::raft::REQUEST_TIME;
-use crate::raft::write_gate::SPACE_TIME;
+use crate::format::wire::peer::{Answer, Call};
+use crate::format::wire::write_result::WriteResult;
+use crate::raft::disk::write_gate::SPACE_TIME;
+use crate::raft::timing::REQUEST_TIME;
 use crate::storage::disk_reserve::Demand;
 use crate::telemetry::Chain;
 
@@ -54,10 +54,7 @@ impl Responder {
 
 impl LeaderClient {
     /// Proposes writes that another node has forwarded to this one. They are never forwarded again.
-    pub(in crate::raft) async fn propose_for_others(
-        &self,
-        requests: Vec<Request>,
-    ) -> Vec<WriteResult> {
+    pub(crate) async fn propose_for_others(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let _in_flight = self.forwarded_writes.subscribe();
         self.propose_all(requests).await
     }
@@ -65,7 +62,7 @@ impl LeaderClient {
     /// Proposes a request that only a leader may make, if this node leads. Returns no result: the
     /// caller sees the effect in the state machine. The request is never forwarded, because another
     /// leader would refuse it, together with all other writes in the same message.
-    pub(in crate::raft) async fn propose_as_leader(&self, request: Request) {
+    pub(crate) async fn propose_as_leader(&self, request: Request) {
         self.propose_all(vec![request]).await;
     }
 

@@ -34,17 +34,16 @@ use super::message_checks::{
 use super::peer_error::encode_for;
 use super::{APPEND_TIME, Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
-use crate::format::peer::{Append, Appended, decode, encode};
 use crate::format::raft_metadata::LogId;
-use crate::raft::Raft;
+use crate::format::wire::peer::{Append, Appended, decode, encode};
+use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::store::state_machine::Raft;
 use crate::raft::types::{
     RaftLogId, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
-use crate::raft::write_gate::WriteGate;
 use crate::storage::disk_reserve::Demand;
 
-pub(in crate::raft) type Results<'s> =
-    BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+pub(crate) type Results<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
 /// So many unanswered appends are sent at once. Further ones are paced, to about as many in the time
 /// that an answer takes. An answer may take two syncs, and a backlog must clear: so this is well
@@ -98,12 +97,7 @@ struct AppendSender<S> {
 
 /// Sends the appends of `input` to a peer, which must accept the stream within `time_limit`. The
 /// results end after the first append that fails or is refused.
-pub(in crate::raft) fn stream<'s, S>(
-    peers: Peers,
-    link: Link,
-    input: S,
-    time_limit: Duration,
-) -> Results<'s>
+pub(crate) fn stream<'s, S>(peers: Peers, link: Link, input: S, time_limit: Duration) -> Results<'s>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
@@ -264,7 +258,7 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
 }
 
 /// The follower's end: handles the stream of appends from node `from`, and returns the answers.
-pub(in crate::raft) fn receive(
+pub(crate) fn receive(
     raft: &Raft,
     local: &Arc<LocalNode>,
     gate: &Arc<WriteGate>,
@@ -346,17 +340,17 @@ fn decode_and_check(
     }
     let id = local.id();
     if let Some(applied) = reverted_entry(raft, &append) {
-        local.bar(&format!(
+        local.cluster.bar(&format!(
             "node {from} leads without entry {applied}, which node {id} has applied: a member has \
              lost confirmed writes, for example because it was restored from an older copy. {}",
             lost_writes_advice(id)
         ));
         return Err("it would revert an applied entry".to_owned());
     }
-    if let Some((log, _)) = &local.log_and_path
+    if let Some((log, _)) = local.recorder.log_and_path.get()
         && let Some(entry) = rewritten_entry(log, &append)
     {
-        local.bar(&format!(
+        local.cluster.bar(&format!(
             "node {from} leads and has written entry {entry} a second time: it was rolled back while it \
              ran, for example as a virtual machine with its memory, and has lost confirmed writes. {}",
             lost_writes_advice(id)

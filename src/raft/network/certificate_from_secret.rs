@@ -11,8 +11,8 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::certificate::OwnCertificate;
 use crate::config::settings::Secret;
+use crate::net::certificate::OwnCertificate;
 
 /// The purpose of the key that is derived from the secret (RFC 5869, `info`).
 const AUTHORITY_OF_SECRET: &[u8] = b"aspen: authority for the certificates of nodes";

@@ -17,26 +17,26 @@ use tonic::{Status, Streaming};
 
 /// The maximum size of one message. A new write has at most about 8 MiB, but the log of a legacy
 /// node may hold larger entries. This is also the largest message that a legacy node could send.
-pub(in crate::raft) const MAX_MESSAGE_BYTES: usize = 64 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The flow-control window of HTTP/2, per stream and per connection.
-pub(in crate::raft) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
+pub(crate) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
 
 /// A keep-alive ping is sent when nothing has arrived on a connection for this long.
-pub(in crate::raft) const PING_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection is closed if a ping gets no answer in this time.
-pub(in crate::raft) const PING_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests with one answer.
-pub(in crate::raft) const CALL: &str = "/aspen.Peer/Call";
+pub(crate) const CALL: &str = "/aspen.Peer/Call";
 /// The stream of appends.
-pub(in crate::raft) const APPEND: &str = "/aspen.Peer/Append";
+pub(crate) const APPEND: &str = "/aspen.Peer/Append";
 /// The stream of a snapshot.
-pub(in crate::raft) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
+pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 
 /// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]
-pub(in crate::raft) struct BytesCodec;
+pub(crate) struct BytesCodec;
 
 impl Codec for BytesCodec {
     type Encode = Bytes;
@@ -74,7 +74,7 @@ impl Decoder for BytesCodec {
 
 /// An open HTTP/2 connection, wrapped as the `Service` that tonic's client needs.
 #[derive(Clone)]
-pub(in crate::raft) struct Http2(pub(in crate::raft) SendRequest<Body>);
+pub(crate) struct Http2(pub(crate) SendRequest<Body>);
 
 impl tower_service::Service<http::Request<Body>> for Http2 {
     type Response = http::Response<Incoming>;
@@ -100,11 +100,7 @@ impl Http2 {
     }
 
     /// Sends one message, and returns its answer.
-    pub(in crate::raft) async fn unary(
-        &self,
-        path: &'static str,
-        message: Bytes,
-    ) -> Result<Bytes, Status> {
+    pub(crate) async fn unary(&self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
         let mut client = self.client();
         client.ready().await.map_err(closed)?;
         let request = tonic::Request::new(message);
@@ -114,7 +110,7 @@ impl Http2 {
     }
 
     /// Sends a stream of messages, and returns the stream of answers.
-    pub(in crate::raft) async fn stream<S>(
+    pub(crate) async fn stream<S>(
         &self,
         path: &'static str,
         messages: S,
@@ -134,7 +130,7 @@ impl Http2 {
 /// Whether the peer certainly did not process the failed request. Either the connection closed
 /// before the request was sent, or the peer refused it with `GOAWAY` or `REFUSED_STREAM` (RFC 9113,
 /// 6.8 and 8.7).
-pub(in crate::raft) fn was_not_processed(status: &Status) -> bool {
+pub(crate) fn was_not_processed(status: &Status) -> bool {
     let mut error: Option<&dyn Error> = Some(status);
     while let Some(cause) = error {
         if cause

@@ -14,7 +14,7 @@
 //!
 //! Each message is JSON, preceded by its length as a little-endian `u16`.
 
-pub(in crate::raft) mod introduction;
+pub(crate) mod introduction;
 
 use std::io;
 use std::time::Duration;
@@ -26,12 +26,12 @@ use tokio::time::timeout;
 
 use self::introduction::{InVerdict, Introduced, Introduction};
 use super::LocalNode;
-use super::peer_identities::{
+use super::tcp_transport::Connection;
+use crate::format::compatibility;
+use crate::format::wire::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
+use crate::raft::identity::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
-use crate::format::compatibility;
-use crate::format::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
-use crate::raft::tcp_transport::Connection;
 
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
@@ -43,7 +43,7 @@ const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum HandshakeError {
+pub(crate) enum HandshakeError {
     /// The connection could not be opened.
     #[error("there is no connection")]
     Connect(#[source] io::Error),
@@ -76,9 +76,9 @@ pub(in crate::raft) enum HandshakeError {
 
 impl HandshakeError {
     /// Adds the reason why TLS failed, if it is known.
-    pub(in crate::raft) fn explained(self, local: &LocalNode) -> Self {
+    pub(crate) fn explained(self, local: &LocalNode) -> Self {
         match self {
-            Self::Io(source) => match local.explain(&source) {
+            Self::Io(source) => match local.connector.explain(&source) {
                 Some(why) => Self::Channel { why, source },
                 None => Self::Io(source),
             },
@@ -89,20 +89,20 @@ impl HandshakeError {
 
 /// The result of a handshake: the peer's process and the protocol version.
 #[derive(Debug)]
-pub(in crate::raft) struct HandshakeResult {
-    pub(in crate::raft) process: Process,
+pub(crate) struct HandshakeResult {
+    pub(crate) process: Process,
     /// The version of the peer protocol that both speak.
-    pub(in crate::raft) protocol: u32,
-    pub(in crate::raft) introduction: Introduction,
+    pub(crate) protocol: u32,
+    pub(crate) introduction: Introduction,
 }
 
 /// Connects to `address`. This step has its own timeout, so that the error can name the slow step.
 /// The caller's timeout expires a little later, and covers TLS and the handshake, too.
-pub(in crate::raft) async fn connect(
+pub(crate) async fn connect(
     local: &LocalNode,
     address: &str,
 ) -> Result<Box<dyn Connection>, HandshakeError> {
-    let connected = timeout(TCP_CONNECT_TIME, local.connect(address)).await;
+    let connected = timeout(TCP_CONNECT_TIME, local.connector.connect(address)).await;
     let connected = connected.unwrap_or_else(|_| {
         let why = "name resolution or the network takes too long";
         Err(io::Error::new(io::ErrorKind::TimedOut, why))
@@ -113,7 +113,7 @@ pub(in crate::raft) async fn connect(
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
 /// protocol version. Bars this node if the peer says so. For [`Purpose::Requests`], also checks and
 /// records the peer's identity and the cluster id.
-pub(in crate::raft) async fn ask<S>(
+pub(crate) async fn ask<S>(
     stream: &mut S,
     local: &LocalNode,
     to: u64,
@@ -122,14 +122,14 @@ pub(in crate::raft) async fn ask<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    if let Some(why) = local.barred() {
+    if let Some(why) = local.cluster.barred() {
         return Err(rejected(why));
     }
-    let Some(cluster) = local.cluster() else {
+    let Some(cluster) = local.cluster.id() else {
         return Err(rejected("this node belongs to no cluster yet"));
     };
     let is_for_requests = purpose == Purpose::Requests;
-    let session_before = local.session(to);
+    let session_before = local.known.session(to);
     let hello = Introduced::by(local, hello(local, cluster, to, purpose));
     write(stream, &hello).await?;
     let mut answer = read_introduced(stream).await?;
@@ -156,7 +156,7 @@ where
         Verdict::Migrating(progress) => return Err(HandshakeError::Migrating(progress)),
         Verdict::Again => return Err(refused("it asks for the hello again and again")),
         Verdict::Barred(reason) => {
-            local.bar(&sanitize(&reason));
+            local.cluster.bar(&sanitize(&reason));
             return Err(refused(&reason));
         }
     };
@@ -165,7 +165,7 @@ where
         return Err(rejected(why));
     }
     if is_for_requests {
-        match local.classify(to, process, &history) {
+        match local.known.classify(to, process, &history) {
             ProcessClass::Known | ProcessClass::Restarted => {}
             ProcessClass::OtherData => return Err(rejected(other_data_message(to))),
             ProcessClass::OlderCopy => return Err(rejected(older_copy_message(to))),
@@ -175,10 +175,14 @@ where
                 return Err(rejected(why));
             }
         }
-        let accepted = local.accept_process(to, process, session_before).await;
+        let accepted = local
+            .known
+            .accept_process(to, process, session_before)
+            .await;
         accepted.map_err(rejected)?;
         local
-            .record_cluster(&cluster, agreed)
+            .cluster
+            .record_id(&cluster, agreed)
             .await
             .map_err(rejected)?;
         introduction.record(local, to);
@@ -198,16 +202,19 @@ fn hello(local: &LocalNode, cluster: String, to: u64, purpose: Purpose) -> Hello
         to,
         process: local.process(),
         purpose,
-        provisional: local.is_provisional(),
-        members_at: local.membership_index(),
-        addresses: [local.address_of(local.id()), local.address_of(to)],
-        feature_level: local.feature_level(),
+        provisional: local.cluster.is_provisional(),
+        members_at: local.cluster.membership_index(),
+        addresses: [
+            local.cluster.address_of(local.id()),
+            local.cluster.address_of(to),
+        ],
+        feature_level: local.cluster.feature_level(),
         admitted: local.leader_contact.is_admitted(),
         history: local.history.clone(),
     }
 }
 
-pub(in crate::raft) fn rejected(reason: impl Into<String>) -> HandshakeError {
+pub(crate) fn rejected(reason: impl Into<String>) -> HandshakeError {
     HandshakeError::Rejected(reason.into())
 }
 
@@ -216,12 +223,12 @@ fn refused(reason: &str) -> HandshakeError {
 }
 
 /// Sanitizes a peer's text for the text log: removes control characters, and truncates it.
-pub(in crate::raft) fn sanitize(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     let visible = text.chars().filter(|c| !c.is_control());
     visible.take(MAX_REASON_CHARS).collect()
 }
 
-pub(in crate::raft) async fn read<T: DeserializeOwned>(
+pub(crate) async fn read<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, HandshakeError> {
     let (message, ()) = read_introduced(stream).await?;
@@ -229,7 +236,7 @@ pub(in crate::raft) async fn read<T: DeserializeOwned>(
 }
 
 /// Reads a message, and the introduction in it, if there is one.
-pub(in crate::raft) async fn read_introduced<T: DeserializeOwned, I: DeserializeOwned + Default>(
+pub(crate) async fn read_introduced<T: DeserializeOwned, I: DeserializeOwned + Default>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(T, I), HandshakeError> {
     let length = stream.read_u16_le().await?;
@@ -244,7 +251,7 @@ pub(in crate::raft) async fn read_introduced<T: DeserializeOwned, I: Deserialize
     Ok((serde_json::from_slice(&bytes)?, introduction))
 }
 
-pub(in crate::raft) async fn write<T: Serialize>(
+pub(crate) async fn write<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &T,
 ) -> Result<(), HandshakeError> {

@@ -8,11 +8,11 @@ use tokio::time::timeout;
 use super::CONNECT_TIME;
 use super::handshake::HandshakeError;
 use super::peer_connections::Peers;
-use crate::format::peer::Purpose;
+use crate::format::wire::peer::Purpose;
 
 impl Peers {
     /// The id of a node in `members` that answers and belongs to another cluster, if there is one.
-    pub(in crate::raft) async fn member_of_other_cluster(
+    pub(crate) async fn member_of_other_cluster(
         &self,
         members: &BTreeMap<u64, String>,
     ) -> Option<u64> {
@@ -26,7 +26,7 @@ impl Peers {
 
     /// Does a handshake with each initial member that answers. Returns why this node must not form
     /// the cluster, if one of them belongs to another cluster.
-    pub(in crate::raft) async fn handshake_with_initial_members(
+    pub(crate) async fn handshake_with_initial_members(
         &self,
         members: &BTreeMap<u64, String>,
     ) -> Option<String> {

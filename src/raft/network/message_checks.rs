@@ -3,9 +3,9 @@
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::format::entry::{Entry, Payload, Vote};
-use crate::format::peer::Append;
 use crate::format::raft_metadata::LogId;
-use crate::raft::Raft;
+use crate::format::wire::peer::Append;
+use crate::raft::store::state_machine::Raft;
 use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;
 
@@ -16,11 +16,7 @@ const MAX_ENTRIES_AHEAD: u64 = 1 << 52;
 
 /// Says what is impossible about a message's `vote` and `last` entry; `None` if both are plausible.
 /// If this node adopted an impossibly high term or index, incrementing it might overflow.
-pub(in crate::raft) fn implausible(
-    raft: &Raft,
-    vote: &Vote,
-    last: Option<LogId>,
-) -> Option<&'static str> {
+pub(crate) fn implausible(raft: &Raft, vote: &Vote, last: Option<LogId>) -> Option<&'static str> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     if vote.term > metrics.current_term.saturating_add(MAX_TERMS_AHEAD) {
@@ -41,7 +37,7 @@ pub(in crate::raft) fn implausible(
 /// term. The peer's vote then names this node. openraft would take that vote for its own, and keep
 /// leading in the earlier term. So the vote is changed to name node 0, which does not exist. That
 /// makes openraft step down.
-pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
+pub(crate) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
     match answered.node_id == sent.node_id && answered.term > sent.term {
         true => Vote {
             node_id: 0,
@@ -63,7 +59,7 @@ pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
 ///
 /// An elected leader has every committed entry, unless a member was restored from an older copy and
 /// has forgotten entries. openraft assumes that this never happens.
-pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
+pub(crate) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
     // Read the applied entry before `is_outdated` reads the vote, so that the vote is not older.
     let applied = raft.metrics().borrow_watched().last_applied;
     let applied = applied.as_ref().map(to_log_id)?;
@@ -86,7 +82,7 @@ pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<Lo
 /// together with its memory, it forgets its latest entries and reuses their log ids. openraft would
 /// take the new entries for the old ones. Only entries that are still in memory are compared. That
 /// is enough, because the other nodes soon elect another leader.
-pub(in crate::raft) fn rewritten_entry(log: &Log, append: &Append) -> Option<LogId> {
+pub(crate) fn rewritten_entry(log: &Log, append: &Append) -> Option<LogId> {
     let (first, last) = (append.entries.first()?, append.entries.last()?);
     let first = first.log_id.index;
     let indexes = first..last.log_id.index.saturating_add(1);

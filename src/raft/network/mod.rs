@@ -1,20 +1,6 @@
 //! The protocol between nodes: gRPC frames over HTTP/2 and TCP. The messages are encoded as
-//! [`format::peer`](crate::format::peer) describes.
-//!
-//! - `own_identity`: this node's own identity, and what it knows about its peers.
-//! - `leader_contact`: when this node last heard a leader, and whether it is admitted.
-//! - `tls`, `certificate_from_secret`: encryption and certificates.
-//! - `handshake`: identifies the peer, after TLS has started and before HTTP/2 starts.
-//! - `peer_identities`: the incarnation and the session of each peer.
-//! - `peer_connections`: outgoing connections. Incoming connections and their requests are in
-//!   [`server`](super::server).
-//! - `peer_error`: why a request to a peer failed.
-//! - `initial_members`: the handshakes between nodes that are about to form a cluster.
-//! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
-//! - `append`, `snapshot`: both ends of the two streams.
-//! - `message_checks`: detects impossible messages.
-//! - `refusal_log`: which refusals of peers are logged.
-//! - `reachability`: which failed connection attempts are logged.
+//! [`format::peer`](crate::format::wire::peer) describes.
+//! It uses `disk`, `identity` and `store`.
 //!
 //! Invariants:
 //!
@@ -43,23 +29,24 @@
 
 pub(super) mod append;
 mod certificate_from_secret;
+mod connector;
+pub(crate) mod factory;
 pub(super) mod grpc;
 pub(super) mod handshake;
 mod initial_members;
-mod leader_contact;
+mod local_node;
 pub(super) mod message_checks;
-mod own_identity;
 mod peer_connections;
 mod peer_error;
-pub(super) mod peer_identities;
 mod reachability;
 mod refusal_log;
 pub(super) mod snapshot;
+pub(crate) mod tcp_transport;
 pub(super) mod tls;
 
 use std::time::Duration;
 
-pub(super) use self::own_identity::LocalNode;
+pub(super) use self::local_node::LocalNode;
 pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
 pub(super) use self::snapshot::Receiver;

@@ -22,12 +22,12 @@ use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::peer_error::{PeerError, encode_for};
 use super::reachability::{Reachability, peer_name};
+use super::tcp_transport::Connection;
 use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
 use crate::format::entry::Vote;
-use crate::format::peer::{Answer, Call, Process, Purpose, decode};
 use crate::format::raft_metadata::LogId;
-use crate::raft::tcp_transport::Connection;
+use crate::format::wire::peer::{Answer, Call, Process, Purpose, decode};
 use crate::telemetry::{Chain, events};
 
 const TARGET: &str = "aspen::raft::network::peer_connections";
@@ -41,7 +41,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// A connection to a peer; a cheap handle.
 #[derive(Clone)]
-pub(in crate::raft) struct Link {
+pub(crate) struct Link {
     id: u64,
     http: Http2,
     protocol: u32,
@@ -51,7 +51,7 @@ pub(in crate::raft) struct Link {
 
 impl Link {
     /// Sends a request, and returns its answer.
-    pub(in crate::raft) async fn call(
+    pub(crate) async fn call(
         &self,
         call: &Call,
         time_limit: Duration,
@@ -80,17 +80,17 @@ impl Link {
     }
 
     /// A permit for a vote query, if one is free.
-    pub(in crate::raft) fn vote_query_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn vote_query_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.vote_queries).try_acquire_owned().ok()
     }
 
-    pub(in crate::raft) fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
     /// The version of the peer protocol that both ends speak. Messages that are new in a version
     /// are sent only to peers that speak it: see `docs/compatibility.md`.
-    pub(in crate::raft) fn protocol(&self) -> u32 {
+    pub(crate) fn protocol(&self) -> u32 {
         self.protocol
     }
 
@@ -118,7 +118,7 @@ impl Link {
 
 /// The other nodes; a cheap handle.
 #[derive(Clone)]
-pub(in crate::raft) struct Peers(Arc<PeerConnections>);
+pub(crate) struct Peers(Arc<PeerConnections>);
 
 struct PeerConnections {
     local: Arc<LocalNode>,
@@ -150,7 +150,7 @@ struct SharedConnection {
 
 impl Peers {
     /// `addresses` override the addresses that are stored in the membership.
-    pub(in crate::raft) fn new(local: Arc<LocalNode>, addresses: BTreeMap<u64, String>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, addresses: BTreeMap<u64, String>) -> Self {
         Self(Arc::new(PeerConnections {
             local,
             configured_addresses: addresses,
@@ -161,14 +161,14 @@ impl Peers {
         }))
     }
 
-    pub(in crate::raft) fn local(&self) -> &Arc<LocalNode> {
+    pub(crate) fn local(&self) -> &Arc<LocalNode> {
         &self.0.local
     }
 
     /// The error of the last connection attempt, for each member that is unreachable. Former
     /// members and former addresses are left out: no later attempt would clear their errors.
-    pub(in crate::raft) fn failures(&self) -> Vec<String> {
-        let ids = self.local().member_ids().into_iter();
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let ids = self.local().cluster.member_ids().into_iter();
         ids.map(|id| peer_name(id, &self.address(id, "")))
             .filter_map(|peer| self.0.reachability.failure(&peer))
             .collect()
@@ -176,14 +176,14 @@ impl Peers {
 
     /// The connection to node `id`; connects if there is none. For `fallback_address`, see
     /// [`Self::address`].
-    pub(in crate::raft) async fn link(
+    pub(crate) async fn link(
         &self,
         id: u64,
         fallback_address: &str,
         time_limit: Duration,
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
-        if let Some(why) = self.0.local.barred() {
+        if let Some(why) = self.0.local.cluster.barred() {
             return Err(self.unreached(id, fallback_address, HandshakeError::Rejected(why)));
         }
         let address = self.address(id, fallback_address);
@@ -219,7 +219,7 @@ impl Peers {
     }
 
     /// Connects if necessary, and sends a request. `time_limit` applies to each of the two steps.
-    pub(in crate::raft) async fn call(
+    pub(crate) async fn call(
         &self,
         id: u64,
         fallback_address: &str,
@@ -231,7 +231,7 @@ impl Peers {
     }
 
     /// The connection to node `id`, if a usable one is open. Never connects and never waits.
-    pub(in crate::raft) fn existing_link(&self, id: u64) -> Option<Link> {
+    pub(crate) fn existing_link(&self, id: u64) -> Option<Link> {
         let slot = self.0.slots.lock().get(&id).cloned()?;
         let slot = slot.try_lock().ok()?;
         slot.usable(&self.address(id, ""))
@@ -272,7 +272,7 @@ impl Peers {
         let local = Arc::clone(self.local());
         // `mark_data_lost` also closes the connections to and from that node.
         tokio::spawn(async move {
-            if let Err(why) = local.mark_data_lost(id).await {
+            if let Err(why) = local.known.mark_data_lost(id).await {
                 tracing::debug!(target: TARGET, "Cannot record that node {id} has lost entries: {why}");
             }
         });
@@ -292,18 +292,18 @@ impl Peers {
 
     /// Records the incarnation of member `id`, and learns its session. Connects only if one of them
     /// is unknown, or if recording fails. The member then learns this node's identity, too.
-    pub(in crate::raft) async fn exchange_identities(&self, id: u64, fallback_address: &str) {
+    pub(crate) async fn exchange_identities(&self, id: u64, fallback_address: &str) {
         // Errors are ignored: the caller repeats this until the member's process is known.
-        if !self.local().record_incarnation_if_known(id).await {
+        if !self.local().known.record_incarnation_if_known(id).await {
             let _ = self.connect(id, &self.address(id, fallback_address)).await;
-        } else if self.local().session(id).is_none() {
+        } else if self.local().known.session(id).is_none() {
             let _ = timeout(CONNECT_TIME, self.handshake_only(id, Purpose::Requests)).await;
         }
     }
 
     /// Does the handshake with node `id`, and closes the connection. Returns the process that
     /// answers.
-    pub(in crate::raft) async fn handshake_only(
+    pub(crate) async fn handshake_only(
         &self,
         id: u64,
         purpose: Purpose,
@@ -315,7 +315,7 @@ impl Peers {
     }
 
     /// Asks which process of node `id` listens at `address`. Neither node records anything.
-    pub(in crate::raft) async fn identify_at(
+    pub(crate) async fn identify_at(
         &self,
         id: u64,
         address: &str,
@@ -341,7 +341,7 @@ impl Peers {
         let local = self.local();
         let connecting = async {
             let stream = handshake::connect(local, address).await?;
-            let (mut stream, certificates) = local.connect_tls(stream, id).await?;
+            let (mut stream, certificates) = local.connector.connect_tls(stream, id).await?;
             let agreed = handshake::ask(&mut stream, local, id, purpose).await?;
             Ok((stream, certificates, agreed))
         };
@@ -352,11 +352,11 @@ impl Peers {
 
     /// The address of node `id`: from the configuration, else from the current membership, else
     /// `fallback_address`, which may be empty.
-    pub(in crate::raft) fn address(&self, id: u64, fallback_address: &str) -> String {
+    pub(crate) fn address(&self, id: u64, fallback_address: &str) -> String {
         if let Some(given) = self.0.configured_addresses.get(&id) {
             return given.clone();
         }
-        match self.0.local.address_of(id) {
+        match self.0.local.cluster.address_of(id) {
             address if address.is_empty() => fallback_address.to_owned(),
             address => address,
         }

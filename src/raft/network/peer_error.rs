@@ -9,12 +9,12 @@ use serde::Serialize;
 use tonic::Status;
 
 use super::handshake::HandshakeError;
-use crate::format::peer::{MigrationProgress, encode};
+use crate::format::wire::peer::{MigrationProgress, encode};
 use crate::raft::types::Types;
 
 /// Why a request to a peer failed.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(in crate::raft) enum PeerError {
+pub(crate) enum PeerError {
     /// A defect of this node: the message was not sent.
     #[error("this node cannot encode a message for node {id}: {what}")]
     NotEncoded { id: u64, what: String },
@@ -46,7 +46,7 @@ pub(in crate::raft) enum PeerError {
 
 impl PeerError {
     /// Whether the peer certainly did not process the request.
-    pub(in crate::raft) fn had_no_effect(&self) -> bool {
+    pub(crate) fn had_no_effect(&self) -> bool {
         matches!(
             self,
             Self::NotEncoded { .. } | Self::Unreached { .. } | Self::Closing { .. }
@@ -54,7 +54,7 @@ impl PeerError {
     }
 
     /// The progress of the peer's migration, if that is why there is no connection.
-    pub(in crate::raft) fn migration(&self) -> Option<MigrationProgress> {
+    pub(crate) fn migration(&self) -> Option<MigrationProgress> {
         match self {
             Self::Unreached { source, .. } => match **source {
                 HandshakeError::Migrating(progress) => Some(progress),
@@ -78,7 +78,7 @@ pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, Pee
 /// Converts the error for openraft. `Unreachable` makes openraft back off before it retries;
 /// `Network` does not. An interrupted request or a closing connection is `Network`, because the
 /// next attempt may succeed.
-pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
+pub(crate) fn rpc_error(error: PeerError) -> RPCError<Types> {
     match error {
         PeerError::NotEncoded { .. }
         | PeerError::Unreached { .. }

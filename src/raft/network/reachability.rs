@@ -92,16 +92,22 @@ mod tests {
     async fn the_failure_of_a_member_is_not_reported_after_it_has_moved_or_was_removed() {
         let peers = Peers::new(Arc::new(LocalNode::new(1)), BTreeMap::new());
         let member_at = |address: &str| BTreeMap::from([(2, address.to_owned())]);
-        peers.local().set_members(Some(1), member_at("127.0.0.1:1"));
+        peers
+            .local()
+            .cluster
+            .set_members(Some(1), member_at("127.0.0.1:1"));
         assert!(peers.dedicated_link(2, "").await.is_err());
         assert_eq!(peers.failures().len(), 1);
 
-        peers.local().set_members(Some(2), member_at("127.0.0.1:2"));
+        peers
+            .local()
+            .cluster
+            .set_members(Some(2), member_at("127.0.0.1:2"));
         assert_eq!(peers.failures(), [""; 0]);
         assert!(peers.dedicated_link(2, "").await.is_err());
         assert_eq!(peers.failures().len(), 1);
 
-        peers.local().set_members(Some(3), BTreeMap::new());
+        peers.local().cluster.set_members(Some(3), BTreeMap::new());
         assert_eq!(peers.failures(), [""; 0]);
     }
 

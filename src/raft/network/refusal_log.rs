@@ -19,7 +19,7 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_CHARACTERS: usize = 500;
 
 /// Limits the lines about refusals.
-pub(in crate::raft) struct Refusals(Mutex<RefusalLimits>);
+pub(crate) struct Refusals(Mutex<RefusalLimits>);
 
 struct RefusalLimits {
     per_peer: ReasonLimit,
@@ -38,7 +38,7 @@ impl Default for Refusals {
 
 impl Refusals {
     /// What to log when `peer` is refused, if anything.
-    pub(in crate::raft) fn line_for(&self, peer: &str, why: &str) -> Option<String> {
+    pub(crate) fn line_for(&self, peer: &str, why: &str) -> Option<String> {
         let why: String = why.chars().take(MAX_CHARACTERS).collect();
         let mut limits = self.0.lock();
         match limits.per_peer.check(peer, &why) {
@@ -49,7 +49,7 @@ impl Refusals {
     }
 
     /// Logs that node `from` sent an invalid message, unless the limits suppress the line.
-    pub(in crate::raft) fn log_invalid_message(&self, from: u64, what: &str) {
+    pub(crate) fn log_invalid_message(&self, from: u64, what: &str) {
         if let Some(what) = self.line_for(&from.to_string(), what) {
             tracing::warn!(
                 target: "aspen::raft::network::refusal_log",
@@ -61,13 +61,13 @@ impl Refusals {
     }
 
     /// What to log when an unidentified peer is refused, if anything.
-    pub(in crate::raft) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
+    pub(crate) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
         let why = why.chars().take(MAX_CHARACTERS).collect();
         self.0.lock().summary_line(why)
     }
 
     /// Forgets the reasons that were logged for `peer`, so that they may be logged again.
-    pub(in crate::raft) fn forget(&self, peer: &str) {
+    pub(crate) fn forget(&self, peer: &str) {
         self.0.lock().per_peer.forget(peer);
     }
 }

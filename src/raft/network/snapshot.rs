@@ -36,17 +36,16 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-pub(in crate::raft) use self::send::send;
+pub(crate) use self::send::send;
 #[cfg(test)]
-pub(in crate::raft) use self::send::send_as;
+pub(crate) use self::send::send_as;
 use super::LocalNode;
 use super::message_checks::implausible;
-use crate::blocking_pool::blocking;
 use crate::format::entry::Vote;
-use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
+use crate::format::wire::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::fs::durable;
-use crate::raft::Raft;
-use crate::raft::state_machine::{SnapshotData, meta};
+use crate::os::blocking_pool::blocking;
+use crate::raft::store::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
 use crate::storage::{self, Applied};
 use crate::telemetry::{Chain, counters, events, milliseconds};
@@ -58,7 +57,7 @@ const STALL_TIME: Duration = Duration::from_secs(30);
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Receives snapshots.
-pub(in crate::raft) struct Receiver {
+pub(crate) struct Receiver {
     raft: Raft,
     local: Arc<LocalNode>,
     path: PathBuf,
@@ -81,7 +80,7 @@ type PartialGuard = OwnedMutexGuard<Option<Partial>>;
 
 impl Receiver {
     /// `path` is where the file is kept until it is installed.
-    pub(in crate::raft) fn new(raft: Raft, local: Arc<LocalNode>, path: PathBuf) -> Self {
+    pub(crate) fn new(raft: Raft, local: Arc<LocalNode>, path: PathBuf) -> Self {
         Self {
             raft,
             local,
@@ -142,7 +141,7 @@ fn internal_error(error: impl std::error::Error + 'static) -> Status {
 }
 
 /// The receiving end: handles the snapshot stream from node `from`, and returns the answers.
-pub(in crate::raft) fn receive(
+pub(crate) fn receive(
     receiver: &Arc<Receiver>,
     from: u64,
     messages: Streaming<Bytes>,
@@ -234,7 +233,7 @@ fn check_offer(
     if (last.term, last.node_id) > (head.vote.term, head.vote.node_id) {
         return invalid("it is of a later term than its leader");
     }
-    let cluster = receiver.local.agreed_cluster();
+    let cluster = receiver.local.cluster.agreed_id();
     if head.cluster.is_some() && cluster.is_some() && cluster != head.cluster {
         return invalid("it belongs to another cluster");
     }

@@ -28,9 +28,9 @@ use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
-use crate::certificate::{self, OwnCertificate, SettingNames, TlsError};
+use super::tcp_transport::Connection;
 use crate::config::settings::{PeerFiles, Protection, Secret};
-use crate::raft::tcp_transport::Connection;
+use crate::net::certificate::{self, OwnCertificate, SettingNames, TlsError};
 use crate::telemetry::counters;
 
 /// The configuration keys of this node's own certificate, for errors.
@@ -44,12 +44,12 @@ const AUTHORITIES: (&str, &str) = ("certificate", "cluster.tls_ca");
 const REVOKED: (&str, &str) = ("certificate revocation list", "cluster.tls_crl");
 
 /// The name of node `id` in its certificate.
-pub(in crate::raft) fn name_of(id: u64) -> String {
+pub(crate) fn name_of(id: u64) -> String {
     format!("node-{id}.aspen")
 }
 
 /// The TLS configuration for both directions; it can be replaced while connections are served.
-pub(in crate::raft) struct PeerTls {
+pub(crate) struct PeerTls {
     id: u64,
     /// Whether the certificates are derived from the secret, and not read from files.
     by_secret: bool,
@@ -64,11 +64,11 @@ struct Current {
 }
 
 /// A connection, and the peer's certificates if the connection uses TLS.
-pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<PeerCertificates>);
+pub(crate) type Secured = (Box<dyn Connection>, Option<PeerCertificates>);
 
 /// The certificates that a peer has shown, and when.
 #[derive(Clone)]
-pub(in crate::raft) struct PeerCertificates {
+pub(crate) struct PeerCertificates {
     chain: Arc<[CertificateDer<'static>]>,
     shown_at: UnixTime,
 }
@@ -83,17 +83,14 @@ impl PeerCertificates {
     }
 
     /// Whether the peer's own certificate, the first of the chain, is valid for node `id`.
-    pub(in crate::raft) fn is_for_node(&self, id: u64) -> bool {
+    pub(crate) fn is_for_node(&self, id: u64) -> bool {
         self.chain.first().is_some_and(|own| is_for_node(own, id))
     }
 }
 
 impl PeerTls {
     /// Reads the files, if there are any. Returns warnings about them, one sentence each.
-    pub(in crate::raft) fn load(
-        id: u64,
-        protection: &Protection,
-    ) -> Result<(Self, Vec<String>), TlsError> {
+    pub(crate) fn load(id: u64, protection: &Protection) -> Result<(Self, Vec<String>), TlsError> {
         let (current, warnings) = read(id, protection)?;
         let current = watch::Sender::new(Arc::new(current));
         let by_secret = matches!(protection, Protection::Secret { .. });
@@ -107,14 +104,14 @@ impl PeerTls {
 
     /// Loads the configuration again, like [`Self::load`]. New connections use it, and
     /// [`Self::until_distrusted`] checks existing connections against it.
-    pub(in crate::raft) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
+    pub(crate) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
         let (current, warnings) = read(self.id, protection)?;
         self.current.send_replace(Arc::new(current));
         Ok(warnings)
     }
 
     /// Protects a connection to node `id`.
-    pub(in crate::raft) async fn connect(
+    pub(crate) async fn connect(
         &self,
         stream: Box<dyn Connection>,
         id: u64,
@@ -127,7 +124,7 @@ impl PeerTls {
     }
 
     /// Protects a connection from another node.
-    pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
+    pub(crate) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         let acceptor = self.current.borrow().acceptor.clone();
         let stream = acceptor.accept(stream).await?;
         let certificates = PeerCertificates::new(stream.get_ref().1.peer_certificates());
@@ -136,7 +133,7 @@ impl PeerTls {
 
     /// Explains a failed TLS handshake to the operator; "it" in the text is the peer. `None` if
     /// `error` is not a TLS error.
-    pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
+    pub(crate) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
             (rustls::Error::InvalidCertificate(why), by_secret) => match (why, by_secret) {
@@ -169,10 +166,10 @@ impl PeerTls {
 
     /// Resolves once a peer with this certificate would be refused. Expiry alone does not count:
     /// the certificate is verified for the time at which the peer showed it.
-    pub(in crate::raft) fn until_distrusted(
+    pub(crate) fn until_distrusted(
         &self,
         certificates: PeerCertificates,
-    ) -> impl Future<Output = ()> + Send + 'static {
+    ) -> impl Future<Output = ()> + Send + use<> {
         let mut current = self.current.subscribe();
         async move {
             let refuses = |now: &Arc<Current>| match &*certificates.chain {

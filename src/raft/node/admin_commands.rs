@@ -8,16 +8,16 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::blocking_pool::OPERATORS;
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
-use crate::format::peer::{Answer, Call, Command, CommandOutcome, MemberState};
+use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
-use crate::migration::preflight::{self, LiveDryRun, PlannedWrites};
-use crate::raft::start_checks::identity_records;
-use crate::raft::{
-    CommandError, LEADER_WAIT_LIMIT, Leadership, MemberReport, Members, RequestError, members,
-};
+use crate::migration::convert::preflight::{self, LiveDryRun, PlannedWrites};
+use crate::os::blocking_pool::OPERATORS;
+use crate::raft::identity::records;
+use crate::raft::leader::members;
+use crate::raft::timing::LEADER_WAIT_LIMIT;
+use crate::raft::{CommandError, Leadership, MemberReport, Members, RequestError};
 use crate::storage::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
 
@@ -109,7 +109,7 @@ impl Node {
             // The receiver is gone after the timeout.
             let _ = sender.send(());
         });
-        identity_records::save_last_backup(&self.0.context.gate.log, at, done);
+        records::save_last_backup(&self.0.context.gate.log, at, done);
         let _ = timeout(RECORD_TIME, recorded).await;
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Node, request_error};
-use crate::blocking_pool::OPERATORS;
-use crate::format::api::answers::Compacted;
 use crate::format::sqlite::OpenError;
+use crate::format::wire::api::answers::Compacted;
 use crate::fs::durable;
+use crate::os::blocking_pool::OPERATORS;
 use crate::raft::{CommandError, RequestError};
 use crate::storage::log::Log;
 use crate::storage::{self, StateMachine, StorageError};

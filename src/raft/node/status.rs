@@ -4,8 +4,89 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
 use super::Node;
-use crate::raft::{Member, RaftStatus, leadership_transfer, members, raise_feature_level};
+use crate::format::raft_metadata::LogId;
+use crate::raft::Member;
+use crate::raft::leader::{leadership_transfer, members};
+use crate::raft::start::force_new_cluster::RecoveryRecord;
+use crate::raft::tasks::raise_feature_level;
+use crate::storage::Sizes;
+use crate::storage::disk_reserve::Free;
 use crate::telemetry::milliseconds;
+
+/// The state of consensus and storage, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// This node's id.
+    pub node_id: u64,
+    /// The cluster's id; empty until this node knows the id on which the cluster has agreed.
+    pub cluster_id: String,
+    /// The cluster's feature level, as far as this node has applied its log.
+    pub feature_level: u32,
+    /// The members that are not known to support the next feature level, and so prevent its use.
+    /// Empty if this release supports no higher level.
+    pub feature_level_waits_for: Vec<u64>,
+    /// This node's membership: `voter`, `learner`, `joining` (not yet a
+    /// member), `removed`, or `barred`.
+    pub membership: &'static str,
+    /// Why this node takes no part, if it is barred.
+    pub barred: Option<String>,
+    /// `leader`, `follower`, `candidate`, `learner` or `stopped`. A leader that has lost its
+    /// majority is a candidate.
+    pub role: &'static str,
+    /// The current term.
+    pub term: u64,
+    /// The leader's id. `None` if none is known, if the leader has been silent for two election
+    /// timeouts, or if this node leads and has not heard from a majority for as long.
+    pub leader: Option<u64>,
+    /// The members, ordered by id.
+    pub members: Vec<Member>,
+    /// The last entry in the log.
+    pub last_log_index: Option<u64>,
+    /// The term of the last entry, and the id of the leader that wrote it. Both are needed, because
+    /// openraft allows two successive leaders in one term. Of two logs, the one with the greater
+    /// pair is more up-to-date. If the pairs are equal, the longer log is more up-to-date.
+    pub last_log_term_and_leader: Option<(u64, u64)>,
+    /// The last entry that this node knows to be committed.
+    pub committed: Option<u64>,
+    /// The last applied entry.
+    pub last_applied: Option<LogId>,
+    /// The last purged entry.
+    pub last_purged: Option<u64>,
+    /// The last entry in a snapshot.
+    pub snapshot: Option<u64>,
+    /// Milliseconds since a majority last answered this leader. `None` if this node does not lead,
+    /// or if no majority has answered yet.
+    pub quorum_age_ms: Option<u64>,
+    /// The engine.
+    pub backend: &'static str,
+    /// The sizes of the state machine.
+    pub sizes: Sizes,
+    /// The bytes that a compaction gives back; `None` if that is not known.
+    pub reclaimable_bytes: Option<u64>,
+    /// The bytes that a running compaction has copied.
+    pub compaction_bytes: Option<u64>,
+    /// The size of the Raft log, in bytes.
+    pub log_bytes: u64,
+    /// Free space in the data directory; `None` if it cannot be determined.
+    pub disk: Option<Free>,
+    /// Why writes are refused for lack of disk space, if they are.
+    pub full: Option<String>,
+    /// Which lock of another process keeps entries from being applied, if so, and for how long.
+    pub locked: Option<String>,
+    /// Describes a current or recent disk stall, or else a disk that is too slow for votes or
+    /// reads.
+    pub stalled: Option<String>,
+    /// Which members hold different data, as far as they have been compared.
+    pub difference: Option<String>,
+    /// How far this node is behind its cluster, if entries wait for seconds to be applied.
+    pub(crate) behind: Option<String>,
+    /// One error for each member to which the last connection attempt failed.
+    pub peer_errors: Vec<String>,
+    /// How this node's cluster was founded, if it was founded on the data of another cluster.
+    pub recovery: Option<RecoveryRecord>,
+    /// The fatal error that has stopped consensus, if there is one. The node then exits soon.
+    pub failed: Option<String>,
+}
 
 impl Node {
     /// Where clients reach `member`, as that member has told this node.
@@ -31,19 +112,19 @@ impl Node {
         let (gate, health) = (&node.context.gate, node.context.gate.health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
-            _ if local.barred().is_some() => "barred",
+            _ if local.cluster.barred().is_some() => "barred",
             None => "joining",
-            Some(_) if !is_member(node.options.id) || local.is_removed() => "removed",
+            Some(_) if !is_member(node.options.id) || local.cluster.is_removed() => "removed",
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
         RaftStatus {
             node_id: node.options.id,
-            cluster_id: local.agreed_cluster().unwrap_or_default(),
-            feature_level: local.feature_level(),
+            cluster_id: local.cluster.agreed_id().unwrap_or_default(),
+            feature_level: local.cluster.feature_level(),
             feature_level_waits_for: raise_feature_level::waits_for(local, membership),
             membership: own_membership,
-            barred: local.barred(),
+            barred: local.cluster.barred(),
             role: match lost_majority {
                 // openraft still calls this node the leader, but it has no majority.
                 true => role(ServerState::Candidate),

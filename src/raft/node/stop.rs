@@ -9,9 +9,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
-use crate::format::peer::Refusal;
-use crate::raft::leadership_transfer;
-use crate::raft::start_checks::StartError;
+use crate::format::wire::peer::Refusal;
+use crate::raft::leader::leadership_transfer;
+use crate::raft::start_error::StartError;
 use crate::telemetry::events;
 
 /// How long a stopping node waits, after the hand-over, to answer the writes that other nodes

@@ -9,17 +9,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::format::compatibility;
-use crate::format::peer::{Hello, Process, Purpose, Verdict};
-use crate::raft::accidental_cluster;
+use crate::format::wire::peer::{Hello, Process, Purpose, Verdict};
+use crate::raft::identity::peer_identities::{
+    ProcessClass, duplicate_message, older_copy_message, other_data_message,
+};
 use crate::raft::network::handshake::introduction::{Introduction, introduced};
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, read_introduced, rejected, sanitize, write,
 };
-use crate::raft::network::peer_identities::{
-    ProcessClass, duplicate_message, older_copy_message, other_data_message,
-};
 use crate::raft::network::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
+use crate::raft::tasks::accidental_cluster;
 
 /// The timeout for asking which process runs at a node's address. That happens during a handshake.
 /// The connecting peer waits only `CONNECT_TIME` for the whole handshake, so this timeout must be
@@ -27,7 +27,7 @@ use crate::raft::network::{LocalNode, Peers};
 const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
-pub(in crate::raft) async fn answer<S>(
+pub(crate) async fn answer<S>(
     stream: &mut S,
     peers: &Peers,
     certificates: Option<&PeerCertificates>,
@@ -40,15 +40,16 @@ where
     let verdict = match check_hello(&hello, local, certificates) {
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::bar_if_listed(local, &hello).await;
-            local.barred().map_or(refusal, Verdict::Refused)
+            local.cluster.barred().map_or(refusal, Verdict::Refused)
         }
         Err(refusal) => refusal,
         Ok(common) => match &hello.purpose {
             Purpose::Requests => classify_and_accept(stream, &hello, common, peers).await?,
             Purpose::Identify => accepted(local, common),
             Purpose::Bar(target, why) => {
-                if target.session == local.process().session && local.is_member(hello.from) {
-                    local.bar(&sanitize(why));
+                if target.session == local.process().session && local.cluster.is_member(hello.from)
+                {
+                    local.cluster.bar(&sanitize(why));
                 }
                 accepted(local, common)
             }
@@ -107,15 +108,15 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (local, from, process) = (peers.local(), hello.from, hello.process);
-    let current_session = local.session(from);
-    let class = local.classify(from, process, &hello.history);
+    let current_session = local.known.session(from);
+    let class = local.known.classify(from, process, &hello.history);
     let other_session = match class {
         ProcessClass::Known => None,
         ProcessClass::Duplicate => return Ok(Verdict::Barred(duplicate_message(from))),
         ProcessClass::OtherData => {
             let answering = identify(peers, from).await;
             let in_use = answering.is_some_and(|answering| {
-                local.classify(from, answering, &[]) != ProcessClass::OtherData
+                local.known.classify(from, answering, &[]) != ProcessClass::OtherData
             });
             return Ok(Verdict::Barred(match in_use {
                 true => id_in_use_message(from),
@@ -146,7 +147,9 @@ where
     if let Some(other_session) =
         other_session.filter(|other_session| *other_session != process.session)
     {
-        local.mark_duplicates(from, [other_session, process.session]);
+        local
+            .known
+            .mark_duplicates(from, [other_session, process.session]);
         let other = Process {
             session: other_session,
             ..process
@@ -160,10 +163,16 @@ where
     if class == ProcessClass::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy_message(from)));
     }
-    if let Err(reason) = local.accept_process(from, process, current_session).await {
+    if let Err(reason) = local
+        .known
+        .accept_process(from, process, current_session)
+        .await
+    {
         return Ok(Verdict::Refused(reason));
     }
-    let recorded = local.record_cluster(&common.cluster_id, common.is_cluster_id_final);
+    let recorded = local
+        .cluster
+        .record_id(&common.cluster_id, common.is_cluster_id_final);
     if let Err(reason) = recorded.await {
         return Ok(Verdict::Refused(reason));
     }
@@ -222,6 +231,7 @@ fn check_hello(
     }
     // A barred node still answers a hello that only asks for its identity.
     if let Some(why) = local
+        .cluster
         .barred()
         .filter(|_| hello.purpose != Purpose::Identify)
     {
@@ -241,21 +251,26 @@ fn check_hello(
              that id; each node needs its own id"
         ));
     }
-    let (cluster_id, is_cluster_id_final) = match local.cluster() {
-        Some(cluster) if cluster == hello.cluster => {
-            (cluster, !local.is_provisional() || !hello.provisional)
-        }
+    let (cluster_id, is_cluster_id_final) = match local.cluster.id() {
+        Some(cluster) if cluster == hello.cluster => (
+            cluster,
+            !local.cluster.is_provisional() || !hello.provisional,
+        ),
         Some(cluster) => {
             choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
                 // clusters from serving clients at once. A barred node serves no clients, so it
                 // answers with a plain refusal.
-                Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
+                Verdict::OtherCluster(why) if local.cluster.barred().is_some() => {
+                    Verdict::Refused(why)
+                }
                 verdict => verdict,
             })?
         }
-        None if local.joins() && !hello.provisional => (hello.cluster.clone(), true),
-        None if local.joins() => return refused("the cluster has agreed on no id yet".into()),
+        None if local.cluster.joins() && !hello.provisional => (hello.cluster.clone(), true),
+        None if local.cluster.joins() => {
+            return refused("the cluster has agreed on no id yet".into());
+        }
         None => return refused(format!("node {own} belongs to no cluster yet")),
     };
     Ok(Common {
@@ -271,7 +286,7 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
     let (our_max, their_max) = (local.process().feature_level, hello.process.feature_level);
     let (level_in_use, outdated_node, its_max) = match hello.feature_level > our_max {
         true => (hello.feature_level, local.id(), our_max),
-        false => (local.feature_level(), hello.from, their_max),
+        false => (local.cluster.feature_level(), hello.from, their_max),
     };
     (level_in_use > its_max).then(|| {
         format!(
@@ -296,12 +311,15 @@ fn choose_cluster_id(
     ours: String,
 ) -> Result<(String, bool), Verdict> {
     let (own, from) = (local.id(), hello.from);
-    let known_addresses = [local.address_of(from), local.address_of(own)];
+    let known_addresses = [
+        local.cluster.address_of(from),
+        local.cluster.address_of(own),
+    ];
     let related = known_addresses == hello.addresses
         && known_addresses.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
-    let (our_index, their_index) = (local.membership_index(), hello.members_at);
-    match (local.is_provisional(), hello.provisional) {
+    let (our_index, their_index) = (local.cluster.membership_index(), hello.members_at);
+    match (local.cluster.is_provisional(), hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
         (true, true) if related && our_index > their_index => Ok((ours, false)),

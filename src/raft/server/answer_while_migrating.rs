@@ -12,14 +12,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::blocking_pool::blocking;
 use crate::format::compatibility;
-use crate::format::peer::{Hello, MigrationProgress, Verdict};
+use crate::format::wire::peer::{Hello, MigrationProgress, Verdict};
+use crate::os::blocking_pool::blocking;
 use crate::raft::network::handshake::{self, HandshakeError};
+use crate::raft::network::tcp_transport::{Connection, Listener};
 use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
 use crate::raft::options::NodeOptions;
-use crate::raft::start_checks::StartError;
-use crate::raft::tcp_transport::{Connection, Listener};
+use crate::raft::start_error::StartError;
 use crate::telemetry::Chain;
 
 /// How often a starting node checks whether a migration is running. A migration that is shorter
@@ -77,7 +77,9 @@ pub async fn announce_migration(
 
 async fn listen(options: &NodeOptions) -> Result<(Arc<LocalNode>, Box<dyn Listener>), StartError> {
     let mut local = LocalNode::new(options.id);
-    local.set_transport(Arc::clone(&options.transport));
+    local
+        .connector
+        .set_transport(Arc::clone(&options.transport));
     let protection = options.protection.clone();
     // On a blocking thread, because this reads certificate files.
     let protected = blocking(move || {
@@ -88,7 +90,7 @@ async fn listen(options: &NodeOptions) -> Result<(Arc<LocalNode>, Box<dyn Listen
         Ok::<_, StartError>(local)
     });
     let local = protected.await.map_err(StartError::raft)??;
-    let listener = local.listen(options.peer_listen).await?;
+    let listener = local.connector.listen(options.peer_listen).await?;
     Ok((Arc::new(local), listener))
 }
 
@@ -97,7 +99,7 @@ async fn answer(
     local: &LocalNode,
     progress: MigrationProgress,
 ) -> Result<(), HandshakeError> {
-    let (mut stream, _) = local.accept(stream).await?;
+    let (mut stream, _) = local.connector.accept(stream).await?;
     let hello: Hello = handshake::read(&mut stream).await?;
     let verdict = match compatibility::common_protocol(hello.protocols) {
         Some(_) => Verdict::Migrating(progress),
@@ -112,7 +114,7 @@ async fn answer(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::format::peer::Purpose;
+    use crate::format::wire::peer::Purpose;
 
     #[tokio::test]
     async fn a_node_that_migrates_says_how_far_it_is_and_lets_nobody_in() {
@@ -122,7 +124,7 @@ mod tests {
         };
         let (mut here, there) = tokio::io::duplex(4096);
         let (asks, answers) = (LocalNode::new(1), LocalNode::new(2));
-        asks.set_cluster("c", false);
+        asks.cluster.set_id("c", false);
         let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
         let answering = answer(Box::new(there), &answers, progress);
         let (asked, answered) = tokio::join!(asking, answering);
@@ -133,6 +135,6 @@ mod tests {
             "{refused}"
         );
         assert_eq!(refused.to_string(), "it migrates its data (37 %)");
-        assert_eq!(asks.session(2), None);
+        assert_eq!(asks.known.session(2), None);
     }
 }

@@ -16,11 +16,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Service, accept_handshake};
-use crate::format::peer::Process;
+use crate::format::wire::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
+use crate::raft::network::tcp_transport::Connection;
 use crate::raft::network::tls::PeerCertificates;
-use crate::raft::tcp_transport::Connection;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of concurrent handshakes. A handful of members need one or two each. A
@@ -129,7 +129,7 @@ async fn run_handshake(
     let (local, deadline) = (service.local(), Instant::now() + CONNECT_TIME);
     let network = origin(from).to_string();
     let timed_out = || HandshakeError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
-    let accepted = match timeout_at(deadline, local.accept(stream)).await {
+    let accepted = match timeout_at(deadline, local.connector.accept(stream)).await {
         Ok(accepted) => accepted.map_err(HandshakeError::from),
         Err(_) => Err(timed_out()),
     };

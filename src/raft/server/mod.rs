@@ -1,4 +1,5 @@
 //! The server for requests from other nodes.
+//! It uses `tasks` and the rooms before that.
 //!
 //! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
 //! accepted. `service`: handles the calls. `answer_while_migrating`: answers peers while the node
@@ -26,10 +27,10 @@ pub use self::answer_while_migrating::announce_migration;
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
+use super::network::tcp_transport::Listener;
 use super::network::{LocalNode, has_others};
 use super::{NodeOptions, StartError};
-use crate::lingering_close::LingeringClose;
-use crate::raft::tcp_transport::Listener;
+use crate::net::lingering_close::LingeringClose;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of connections from peers. A peer needs two: the shared one, and one for a
@@ -54,8 +55,8 @@ pub(super) async fn listen(
     expects_peers: bool,
 ) -> Result<Option<Box<dyn Listener>>, StartError> {
     match (options.names_peers(), expects_peers) {
-        (true, _) => local.listen(options.peer_listen).await.map(Some),
-        (false, true) => Ok(local.listen(options.peer_listen).await.ok()),
+        (true, _) => local.connector.listen(options.peer_listen).await.map(Some),
+        (false, true) => Ok(local.connector.listen(options.peer_listen).await.ok()),
         (false, false) => Ok(None),
     }
 }
@@ -92,7 +93,7 @@ async fn listen_when_peers_exist(
         metrics.changed().await.ok()?;
     }
     loop {
-        match service.local().listen(address).await {
+        match service.local().connector.listen(address).await {
             Ok(listener) => return Some(listener),
             Err(error) => tracing::error!(
                 target: "aspen::raft::server",

@@ -19,37 +19,40 @@ use tonic::server::StreamingService;
 use tonic::{Status, Streaming};
 
 use crate::format::limits;
-use crate::format::peer::{Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode};
 use crate::format::raft_metadata::LogId;
+use crate::format::wire::peer::{
+    Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode,
+};
+use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::disk_usage::DiskUsageReader;
+use crate::raft::disk::usage::DiskUsageReader;
+use crate::raft::disk::vote_durability::Votes;
+use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::message_checks::implausible;
-use crate::raft::network::snapshot::Receiver;
-use crate::raft::network::{LocalNode, Peers, append, snapshot};
-use crate::raft::periodic_comparison::ComparisonState;
+use crate::raft::network::snapshot::{self, Receiver};
+use crate::raft::network::{LocalNode, Peers, append};
+use crate::raft::store::state_machine::Raft;
+use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
-use crate::raft::vote_durability::Votes;
-use crate::raft::vote_lease::VoteLease;
-use crate::raft::{Raft, RequestError};
 use crate::telemetry::counters;
 
 /// How long peers may take to learn that their connections are closing, and to close them.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// Answers requests from other nodes.
-pub(in crate::raft) struct Service {
-    pub(in crate::raft) raft: Raft,
-    pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) leader: LeaderClient,
-    pub(in crate::raft) receiver: Arc<Receiver>,
-    pub(in crate::raft) vote_lease: VoteLease,
-    pub(in crate::raft) votes: Votes,
-    pub(in crate::raft) comparison: ComparisonState,
-    pub(in crate::raft) disk_usage: DiskUsageReader,
+pub(crate) struct Service {
+    pub(crate) raft: Raft,
+    pub(crate) peers: Peers,
+    pub(crate) leader: LeaderClient,
+    pub(crate) receiver: Arc<Receiver>,
+    pub(crate) vote_lease: VoteLease,
+    pub(crate) votes: Votes,
+    pub(crate) comparison: ComparisonState,
+    pub(crate) disk_usage: DiskUsageReader,
     /// Turns true when the node stops. Each open connection holds a receiver, so that a stop can
     /// wait until all are closed.
-    pub(in crate::raft) stopping: watch::Sender<bool>,
+    pub(crate) stopping: watch::Sender<bool>,
 }
 
 /// One stream of requests from node `from`.
@@ -75,7 +78,7 @@ impl StreamingService<Bytes> for Rpc {
         let path = std::mem::take(&mut self.path);
         Box::pin(async move {
             let messages = request.into_inner();
-            if let Some(why) = service.local().barred() {
+            if let Some(why) = service.local().cluster.barred() {
                 return Err(Status::failed_precondition(why));
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
@@ -108,7 +111,7 @@ impl StreamingService<Bytes> for Rpc {
 impl Service {
     /// Tells the peers that their connections are closing, and answers the requests that are
     /// already on their way. Returns when all connections are closed, or after `CLOSE_TIME`.
-    pub(in crate::raft) async fn close_connections(&self) {
+    pub(crate) async fn close_connections(&self) {
         self.stopping.send_replace(true);
         // The timeout does no harm: a peer that is still connected sees its connection break.
         let _ = timeout(CLOSE_TIME, self.stopping.closed()).await;
@@ -170,7 +173,7 @@ impl Service {
     /// by a later entry that this node does not have yet. A node that knows no membership refuses
     /// nobody.
     fn refuse_non_member(&self, from: u64, call: &Call) -> Option<Answer> {
-        let membership_index = self.local().membership_index()?;
+        let membership_index = self.local().cluster.membership_index()?;
         let last_log_id = match call {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
             Call::Transfer { .. } => return None,
@@ -186,7 +189,8 @@ impl Service {
             | Call::LastVote => None,
         };
         let is_behind = last_log_id.is_none_or(|last| last.index < membership_index);
-        (is_behind && !self.local().is_member(from)).then_some(Answer::NoMember(membership_index))
+        (is_behind && !self.local().cluster.is_member(from))
+            .then_some(Answer::NoMember(membership_index))
     }
 
     async fn execute(&self, from: u64, call: Call) -> Result<Answer, Status> {
@@ -265,7 +269,7 @@ impl Service {
     }
 
     /// This node's condition, as reported to other members.
-    pub(in crate::raft) async fn condition(&self) -> MemberCondition {
+    pub(crate) async fn condition(&self) -> MemberCondition {
         self.disk_usage.refresh().await;
         let applied = self.raft.metrics().borrow_watched().last_applied;
         MemberCondition {

@@ -7,11 +7,11 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::super::network::send_snapshot_as;
 use super::untrusted_peers::impostor;
 use super::*;
-use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Entry, Payload, Vote};
-use crate::format::peer::SnapshotHead;
 use crate::format::raft_metadata::LogId;
+use crate::format::wire::peer::SnapshotHead;
 use crate::fs::durable;
+use crate::os::blocking_pool::in_a_test;
 
 /// The value in the snapshot that the test corrupts.
 const VALUE: &str = "what the leader holds";

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::members::refused;
 use super::*;
-use crate::blocking_pool::in_a_test;
+use crate::os::blocking_pool::in_a_test;
 use crate::raft::CommandError;
-use crate::raft::cluster_formation::form;
-use crate::raft::log_storage::LogStore;
+use crate::raft::start::cluster_formation::form;
+use crate::raft::store::log_storage::LogStore;
 use crate::storage::log::Log;
 
 /// Three nodes that have all met, of which two have lost their disks. The third is down.

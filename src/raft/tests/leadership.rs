@@ -5,7 +5,7 @@ use tokio::sync::watch;
 
 use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
-use crate::format::peer::{Answer, Call};
+use crate::format::wire::peer::{Answer, Call};
 use crate::raft::CommandError;
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];

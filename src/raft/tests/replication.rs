@@ -1,10 +1,10 @@
 //! Forming a cluster, writing and reading on any node, and losing the leader.
 
 use super::*;
-use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Outcome, Vote};
-use crate::raft::start_checks::cluster_id;
-use crate::raft::start_checks::identity_records::{NodeIdentity, record};
+use crate::os::blocking_pool::in_a_test;
+use crate::raft::identity::records::{NodeIdentity, record};
+use crate::raft::start::checks::cluster_id;
 use crate::storage::Range;
 use crate::storage::log::Log;
 

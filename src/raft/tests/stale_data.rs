@@ -6,7 +6,7 @@ use futures_util::{StreamExt as _, stream};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::*;
-use crate::blocking_pool::in_a_test;
+use crate::os::blocking_pool::in_a_test;
 use crate::raft::network::{Peers, append};
 use crate::raft::types::{from_log_id, to_vote};
 use crate::storage::log::Log;

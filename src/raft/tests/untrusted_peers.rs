@@ -6,11 +6,11 @@ use tokio::net::TcpStream;
 use super::super::network::{LocalNode, PeerError, Peers};
 use super::authority::Authority;
 use super::*;
-use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Idempotent, Plain, Vote};
 use crate::format::limits::MAX_KEY_BYTES;
-use crate::format::peer::{Answer, Call, Candidacy, Purpose};
 use crate::format::raft_metadata::LogId;
+use crate::format::wire::peer::{Answer, Call, Candidacy, Purpose};
+use crate::os::blocking_pool::in_a_test;
 
 /// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
@@ -19,7 +19,7 @@ pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &st
     if let Some(node) = cluster.running.get(&id) {
         local.pose_as(node.process());
     }
-    local.set_cluster(cluster_id, false);
+    local.cluster.set_id(cluster_id, false);
     Peers::new(Arc::new(local), cluster.addresses.clone())
 }
 
@@ -173,7 +173,7 @@ async fn a_peer_without_a_certificate_for_its_node_id_is_refused() {
             in_a_test(|| local.configure_tls(&files)).unwrap();
         }
         local.speak_as(2);
-        local.set_cluster(&id, false);
+        local.cluster.set_id(&id, false);
         let peer = Peers::new(Arc::new(local), cluster.addresses.clone());
         let asked = send_call(&peer, 1, &Call::Vote(candidacy(2, false))).await;
         assert!(
@@ -198,7 +198,7 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
         authority.sign_for(1, name, 4000, &usages);
         let files = Protection::Certificates(authority.files(1));
         let refused = LocalNode::new(1).configure_tls(&files).unwrap_err();
-        assert_eq!(refused.exit(), crate::exit::Exit::Config);
+        assert_eq!(refused.exit(), crate::os::exit::Exit::Config);
         let text = refused.to_string();
         assert!(text.contains("DNS:node-1.aspen"), "{text}");
     }
@@ -227,7 +227,7 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     let mut local = LocalNode::new(2);
     let files = Protection::Certificates(authority.files(2));
     in_a_test(|| local.configure_tls(&files)).unwrap();
-    local.set_cluster(&cluster.id().await, false);
+    local.cluster.set_id(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);
     let other = Peers::new(Arc::new(local), swapped);
     let asked = send_call(&other, 1, &Call::ReadIndex).await.unwrap_err();

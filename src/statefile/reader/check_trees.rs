@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::SourceError;
 use super::redb::EngineError;
-use crate::format::redb_header::Header;
-use crate::format::redb_tree::{self, Scope, TreeError};
+use crate::format::redb::header::Header;
+use crate::format::redb::tree::{self, Scope, TreeError};
 use crate::statefile::read_only_overlay::Overlay;
 
 /// Checks the trees that `scope` selects, in the current commit and in the other commits that redb
@@ -39,5 +39,5 @@ pub(super) fn walk(
     let header = Header::read(file).map_err(header_error)?;
     let commit = header.commit().map_err(header_error)?;
     let mut read = |at, page: &mut [u8]| overlay.read_page(at, page);
-    redb_tree::walk_all(&header, &commit, scope, &mut read).map_err(damaged)
+    tree::walk_all(&header, &commit, scope, &mut read).map_err(damaged)
 }

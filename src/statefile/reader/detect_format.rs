@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{SourceError, sqlite};
 use crate::format::Kind;
-use crate::format::redb_header::Header;
+use crate::format::redb::header::Header;
 use crate::fs::durable;
 
 /// The facts about a source that are known before its engine opens it.

@@ -16,10 +16,9 @@ use std::sync::atomic::Ordering;
 
 use super::merge_sort::{Sorted, Sorter, require_room};
 use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
-use crate::format::redb_header::Header;
-use crate::format::redb_leaves::Leaf;
-use crate::format::redb_tables;
-use crate::format::redb_tree;
+use crate::format::redb::header::Header;
+use crate::format::redb::leaves::Leaf;
+use crate::format::redb::{tables, tree};
 use crate::fs::durable;
 use crate::statefile::read_only_overlay::Overlay;
 
@@ -128,13 +127,8 @@ impl Source {
         let commit = header.commit().map_err(io::Error::other)?;
         let mut read = |at, page: &mut [u8]| overlay.read_at(at, page);
         let prefetch = |at, length| durable::read_ahead(&self.file, at, length);
-        let leaves = redb_tree::walk_to_leaves(
-            &commit,
-            header.layout(),
-            redb_tables::KV,
-            &mut read,
-            &prefetch,
-        )?;
+        let leaves =
+            tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &prefetch)?;
         if leaves.has_oversized() {
             return Err(Unsortable::LongRow);
         }

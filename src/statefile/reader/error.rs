@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use super::redb::EngineError;
 use super::sqlite::SqliteError;
-use crate::exit::Exit;
 use crate::format::raft_metadata::RecordError;
-use crate::format::redb_header::HeaderError;
-use crate::format::redb_leaves::LONGEST_LEAF_BYTES;
-use crate::format::redb_tree::TreeError;
+use crate::format::redb::header::HeaderError;
+use crate::format::redb::leaves::LONGEST_LEAF_BYTES;
+use crate::format::redb::tree::TreeError;
 use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
 use crate::fs::shell_quote;
-use crate::threads::NoThread;
+use crate::os::exit::Exit;
+use crate::os::threads::NoThread;
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use super::redb::EngineError;
 use super::{Engine, IdempotentSink, Source, SourceError, StopScan};
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 
 impl Source {
     /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns
@@ -22,10 +22,10 @@ impl Source {
         match &self.engine {
             Engine::Sqlite(reader) => reader.scan_idempotency(&mut checked)?,
             Engine::Redb(engine) => {
-                if self.rows_of(redb_tables::IDEMPOTENCY)? == 0 {
+                if self.rows_of(tables::IDEMPOTENCY)? == 0 {
                     return Ok(());
                 }
-                match engine.scan_idempotency(redb_tables::IDEMPOTENCY, &mut checked) {
+                match engine.scan_idempotency(tables::IDEMPOTENCY, &mut checked) {
                     Ok(()) | Err(EngineError::Stopped) => {}
                     Err(error) => return Err(self.damaged(error)),
                 }

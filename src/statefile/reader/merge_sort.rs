@@ -24,10 +24,10 @@ use std::thread::JoinHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RowSink, StopScan, Unsortable};
-use crate::format::redb_leaves::OrderHash;
+use crate::format::redb::leaves::OrderHash;
 use crate::fs::{RESERVE_BYTES, attributes_and_quota, durable};
-use crate::system_resources::memory;
-use crate::threads;
+use crate::os::system_resources::memory;
+use crate::os::threads;
 
 /// Maximum bytes of a run that are read at once, unless a group is longer. Runs are also written in
 /// pieces of about this size.

@@ -32,9 +32,10 @@ use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::read_only_overlay::Overlay;
-use crate::format::redb_header::{HEADER_BYTES, Header};
-use crate::format::redb_tree::Scope;
-use crate::format::{Kind, redb_tables};
+use crate::format::Kind;
+use crate::format::redb::header::{HEADER_BYTES, Header};
+use crate::format::redb::tables;
+use crate::format::redb::tree::Scope;
 
 /// Receives rows in key order; an error ends the scan.
 pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
@@ -338,7 +339,7 @@ impl Source {
     pub fn rows(&self) -> Result<u64, SourceError> {
         match &self.engine {
             Engine::Sqlite(reader) => Ok(reader.rows()?),
-            Engine::Redb(_) => self.rows_of(redb_tables::KV),
+            Engine::Redb(_) => self.rows_of(tables::KV),
         }
     }
 
@@ -350,7 +351,7 @@ impl Source {
         let records = match &self.engine {
             Engine::Sqlite(reader) => reader.meta()?,
             Engine::Redb(engine) => engine
-                .read_meta(redb_tables::META)
+                .read_meta(tables::META)
                 .map_err(|error| self.damaged(error))?,
         };
         Metadata::new(records).map_err(|source| SourceError::Record {
@@ -364,7 +365,7 @@ impl Source {
         match (&self.sorting, &self.engine) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
             (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
-            (_, Engine::Redb(engine)) => match engine.scan(redb_tables::KV, sink) {
+            (_, Engine::Redb(engine)) => match engine.scan(tables::KV, sink) {
                 Ok(()) | Err(EngineError::Stopped) => Ok(()),
                 Err(error) => Err(self.damaged(error)),
             },
@@ -379,7 +380,7 @@ impl Source {
         match &self.engine {
             Engine::Sqlite(reader) => Ok(reader.get(key)?),
             Engine::Redb(engine) => engine
-                .get(redb_tables::KV, key)
+                .get(tables::KV, key)
                 .map_err(|error| self.damaged(error)),
         }
     }

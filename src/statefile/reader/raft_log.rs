@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use super::redb::{EngineError, Redb};
 use super::{Engine, EntrySink, Source, SourceError};
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 
 impl Source {
     /// How many entries the log has.
     pub(crate) fn entries(&self) -> Result<u64, SourceError> {
-        self.rows_of(redb_tables::RAFT_LOG)
+        self.rows_of(tables::RAFT_LOG)
     }
 
     /// Hands every entry to `sink`, in order, until it returns [`StopScan`](super::StopScan).
     pub(crate) fn scan_entries(&self, sink: EntrySink<'_>) -> Result<(), SourceError> {
-        match self.redb()?.scan_entries(redb_tables::RAFT_LOG, sink) {
+        match self.redb()?.scan_entries(tables::RAFT_LOG, sink) {
             Ok(()) | Err(EngineError::Stopped) => Ok(()),
             Err(error) => Err(self.damaged(error)),
         }
@@ -23,7 +23,7 @@ impl Source {
     /// All records of the log's metadata, such as the vote and the committed and purged positions.
     pub(crate) fn log_records(&self) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
         self.redb()?
-            .read_meta(redb_tables::RAFT_META)
+            .read_meta(tables::RAFT_META)
             .map_err(|error| self.damaged(error))
     }
 

@@ -11,8 +11,8 @@ use std::mem::ManuallyDrop;
 
 use super::{EntrySink, IdempotentSink, RowSink};
 use crate::format::raft_metadata::{MetadataSize, TooMuchMetadata};
-use crate::format::redb_tree::TreeError;
-use crate::panics;
+use crate::format::redb::tree::TreeError;
+use crate::os::panics;
 use crate::statefile::read_only_overlay::Overlay;
 
 /// The size of redb's page cache: enough for the branch pages from the root to one leaf. A scan

@@ -26,9 +26,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{IdempotentSink, RowSink, StopScan};
-use crate::exit::Exit;
 use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell_quote};
+use crate::os::exit::Exit;
 
 /// How every source is opened.
 const READ_ONLY: OpenFlags =

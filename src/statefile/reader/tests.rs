@@ -9,9 +9,11 @@ use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::*;
-use crate::exit::Exit;
+use crate::format::redb::header::Header;
+use crate::format::redb::leaves::OrderHash;
+use crate::format::redb::tree;
 use crate::format::sqlite::SCHEMA;
-use crate::format::{redb_header::Header, redb_leaves::OrderHash, redb_tree};
+use crate::os::exit::Exit;
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
 /// hundred again.
@@ -21,7 +23,7 @@ macro_rules! write_with {
         for rows in $rows.chunks(100) {
             let write = database.begin_write().unwrap();
             {
-                let kv = $redb::TableDefinition::<&str, &str>::new(redb_tables::KV);
+                let kv = $redb::TableDefinition::<&str, &str>::new(tables::KV);
                 let mut kv = write.open_table(kv).unwrap();
                 for (key, value) in rows {
                     kv.insert(key.as_str(), value.as_str()).unwrap();
@@ -29,7 +31,7 @@ macro_rules! write_with {
                 for (key, _) in rows.iter().take($removed) {
                     kv.remove(key.as_str()).unwrap();
                 }
-                let meta = $redb::TableDefinition::<&str, &[u8]>::new(redb_tables::META);
+                let meta = $redb::TableDefinition::<&str, &[u8]>::new(tables::META);
                 write.open_table(meta).unwrap();
             }
             write.commit().unwrap();
@@ -294,13 +296,7 @@ fn leaves(path: &Path, each: &mut dyn FnMut(u64, u64)) -> bool {
     let header = Header::read(&file).unwrap();
     let mut read = |at, page: &mut [u8]| file.read_exact_at(page, at);
     let commit = header.commit().unwrap();
-    let found = redb_tree::walk_to_leaves(
-        &commit,
-        header.layout(),
-        redb_tables::KV,
-        &mut read,
-        &|_, _| {},
-    );
+    let found = tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &|_, _| {});
     let found = found.unwrap();
     found.for_each_leaf(each);
     found.read(&mut read, &mut |_| Ok(())).unwrap()
@@ -421,7 +417,7 @@ fn a_database_with_a_huge_row_before_others_is_left_to_engine() {
 
 #[test]
 fn a_header_that_cannot_be_read_is_not_reported_as_damage() {
-    let cause = crate::format::redb_header::HeaderError::Read(std::io::Error::other("bad cable"));
+    let cause = crate::format::redb::header::HeaderError::Read(std::io::Error::other("bad cable"));
     let error = SourceError::header(Path::new("file"))(cause);
     assert_eq!(error.to_string(), "cannot read file");
 }

@@ -1,7 +1,7 @@
 //! Refuses a source that has data which a copy would leave behind.
 
 use super::{Engine, Source, SourceError};
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 
 /// What a redb file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,21 +24,19 @@ impl FileRole {
     /// database, which must not be accepted.
     fn required_tables(self) -> [&'static str; 2] {
         match self {
-            Self::StateMachine => [redb_tables::KV, redb_tables::META],
-            Self::RaftLog => [redb_tables::RAFT_LOG, redb_tables::RAFT_META],
+            Self::StateMachine => [tables::KV, tables::META],
+            Self::RaftLog => [tables::RAFT_LOG, tables::RAFT_META],
         }
     }
 
     /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
     fn may_have_rows(self, table: &str) -> bool {
         let optional = match self {
-            Self::StateMachine => {
-                [redb_tables::IDEMPOTENCY, redb_tables::IDEMPOTENCY_KEYS].as_slice()
-            }
+            Self::StateMachine => [tables::IDEMPOTENCY, tables::IDEMPOTENCY_KEYS].as_slice(),
             Self::RaftLog => &[],
         };
         self.required_tables().contains(&table)
-            || table == redb_tables::SNAPSHOTS
+            || table == tables::SNAPSHOTS
             || optional.contains(&table)
     }
 }

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::exit::Exit;
 use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
+use crate::os::exit::Exit;
 use crate::statefile::reader::SourceError;
 
 /// Why the copy could not be made, or does not match its source.

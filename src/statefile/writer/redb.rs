@@ -13,7 +13,8 @@ use redb::{
 
 use super::{Expected, Records, TargetError, compare_records, compare_sample};
 use crate::format::digest::Digester;
-use crate::format::{idempotency, redb_tables};
+use crate::format::idempotency;
+use crate::format::redb::tables;
 use crate::statefile::copy_rows::{Feed, SampledRow};
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
@@ -21,9 +22,9 @@ use crate::statefile::reader::Metadata;
 super::redb_common::functions!(redb, std::convert::identity, ?);
 
 pub(super) const IDEMPOTENCY: TableDefinition<'_, u64, (&str, &[u8])> =
-    TableDefinition::new(redb_tables::IDEMPOTENCY);
+    TableDefinition::new(tables::IDEMPOTENCY);
 pub(super) const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
-    TableDefinition::new(redb_tables::IDEMPOTENCY_KEYS);
+    TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
 /// Makes the tables in the empty `file` and fills them.
 pub(crate) fn build(

@@ -14,15 +14,15 @@ pub(super) const ROWS_PER_REPORT: u64 = 10_000;
 macro_rules! functions {
     ($redb:ident, $newest:path $(, $try:tt)?) => {
         pub(super) const KV: $redb::TableDefinition<'_, &str, &str> =
-            $redb::TableDefinition::new($crate::format::redb_tables::KV);
+            $redb::TableDefinition::new($crate::format::redb::tables::KV);
         pub(super) const META: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::redb_tables::META);
+            $redb::TableDefinition::new($crate::format::redb::tables::META);
         const SNAPSHOTS: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::redb_tables::SNAPSHOTS);
+            $redb::TableDefinition::new($crate::format::redb::tables::SNAPSHOTS);
         pub(super) const RAFT_LOG: $redb::TableDefinition<'_, u64, &[u8]> =
-            $redb::TableDefinition::new($crate::format::redb_tables::RAFT_LOG);
+            $redb::TableDefinition::new($crate::format::redb::tables::RAFT_LOG);
         pub(super) const RAFT_META: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::redb_tables::RAFT_META);
+            $redb::TableDefinition::new($crate::format::redb::tables::RAFT_META);
 
         /// Runs `work`, and adds `operation` and `path` to its redb error.
         pub(super) fn with_context<T>(

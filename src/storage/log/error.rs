@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::exit::Exit;
 use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::{self, DurableError};
+use crate::os::exit::Exit;
+use crate::os::system_resources::{self, Exhausted};
 use crate::storage::redb::check_and_open;
-use crate::system_resources::{self, Exhausted};
 
 /// What an operator can do about a damaged log. A single node can continue without the log: its
 /// state machine lacks only the last writes (with the memory engine, all writes after its

@@ -24,11 +24,10 @@ use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
 use super::tables::{ENTRIES, META, MetaTable};
 use super::wal::{self, Unflushed};
-use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId};
-use crate::fs::durable;
-use crate::fs::names;
+use crate::fs::{durable, names};
+use crate::os::blocking_pool::assert_may_wait;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::check_and_open::{self, Opened, contained};
 

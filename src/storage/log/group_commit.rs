@@ -23,9 +23,8 @@ use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
 use super::{Done, LogError};
 use crate::format::raft_metadata::LogId;
-use crate::fs::durable;
-use crate::fs::names;
-use crate::panics;
+use crate::fs::{durable, names};
+use crate::os::panics;
 use crate::telemetry::{Chain, counters};
 
 /// Pause before the next try, after a WAL could not be made.

@@ -14,7 +14,7 @@ use super::wal::{FLUSHED, MARK};
 use super::{Bounds, LogError};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId, RecordError};
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 use crate::storage::redb::check_and_open::{contained, missing_table};
 
 /// About this many entries are read when the log is opened, to check them and to estimate the size
@@ -49,7 +49,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
         let read = database.begin_read()?;
-        let missing = missing_table(&read, [redb_tables::RAFT_LOG, redb_tables::RAFT_META])?;
+        let missing = missing_table(&read, [tables::RAFT_LOG, tables::RAFT_META])?;
         Ok((read, missing))
     });
     let (read, missing) = read.map_err(failed)?;

@@ -63,11 +63,11 @@ use self::file::LogFile;
 use self::group_commit::QueueWriter;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
-use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, VOTE, Vote};
 use crate::format::raft_metadata::LogId;
+use crate::os::blocking_pool::assert_may_wait;
+use crate::os::threads;
 use crate::storage::Work;
-use crate::threads;
 
 /// While a caller waits for a metadata record to become durable, it checks at this interval whether
 /// the disk is full.

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use redb::StorageBackend;
 
+use crate::os::system_resources::Exhausted;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::check_and_open::forward_close_and_locks;
-use crate::system_resources::Exhausted;
 use crate::telemetry::counters;
 
 #[derive(Debug)]

@@ -8,12 +8,10 @@ use redb::{Table, TableDefinition};
 use super::LogError;
 use super::error::damaged;
 use crate::format::entry::Entry;
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 
-pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> =
-    TableDefinition::new(redb_tables::RAFT_LOG);
-pub(super) const META: TableDefinition<'_, &str, &[u8]> =
-    TableDefinition::new(redb_tables::RAFT_META);
+pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(tables::RAFT_LOG);
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);
 
 /// [`META`] in a transaction that writes.
 pub(super) type MetaTable<'t> = Table<'t, &'static str, &'static [u8]>;

@@ -17,8 +17,7 @@ use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
 use crate::format::raft_metadata::LogId;
-use crate::panics;
-use crate::threads;
+use crate::os::{panics, threads};
 
 /// Entries that are purged in one transaction: under a millisecond of work.
 const PURGE_STEP: u64 = 4096;

@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use redb::{Builder, Database, ReadTransaction, StorageBackend, TableHandle as _};
 
-use crate::exit::Exit;
-use crate::format::redb_header::{HEADER_BYTES, Header, HeaderError};
-use crate::format::redb_tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
-use crate::panics;
+use crate::format::redb::header::{HEADER_BYTES, Header, HeaderError};
+use crate::format::redb::tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
+use crate::os::exit::Exit;
+use crate::os::panics;
 
 /// Pages up to this size are accepted without a check against the length of the file.
 const SHORT_PAGE_BYTES: u64 = 1 << 20;
@@ -195,7 +195,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
         }
         header.check_length()?;
         let mut read = |at, page: &mut [u8]| file.read(at, page);
-        redb_tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)?;
+        tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)?;
         Ok(())
     };
     Ok(check()?)
@@ -243,7 +243,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
             check(&self.file)?;
         }
         self.file.read(offset, out)?;
-        let child_bytes = redb_tree::longest_child(out);
+        let child_bytes = tree::longest_child(out);
         if child_bytes > SHORT_PAGE_BYTES && child_bytes > self.file.len()?.min(LONGEST_PAGE_BYTES)
         {
             return Err(Damage::HugePage(child_bytes).into());

@@ -33,28 +33,27 @@ use self::write::apply_rows;
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::digest::Digesting;
-use super::disk_reserve::{Demand, PageGauge, Pages};
+use super::disk_reserve::{self, Demand, PageGauge, Pages};
 use super::pagination::{self, Collector};
 use super::{
-    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
-    snapshot_file,
+    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file,
 };
-use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
+use crate::os::blocking_pool::assert_may_wait;
 use crate::statefile::reader::Metadata;
 
-const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(redb_tables::KV);
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(redb_tables::META);
+const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
+const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
 /// The client's key and the encoded record of an idempotent write.
 type IdempotencyRow = (&'static str, &'static [u8]);
 const IDEMPOTENCY: TableDefinition<'_, u64, IdempotencyRow> =
-    TableDefinition::new(redb_tables::IDEMPOTENCY);
+    TableDefinition::new(tables::IDEMPOTENCY);
 const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
-    TableDefinition::new(redb_tables::IDEMPOTENCY_KEYS);
+    TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
 /// Memory for cached pages; redb's default is 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
@@ -258,12 +257,7 @@ fn open(
     }
     // A repair can lose all tables of a damaged file. That must not count as an empty state
     // machine.
-    let missing = contained(|| {
-        missing_table(
-            &database.begin_read()?,
-            [redb_tables::KV, redb_tables::META],
-        )
-    });
+    let missing = contained(|| missing_table(&database.begin_read()?, [tables::KV, tables::META]));
     match missing.map_err(failed)? {
         Some(table) => Err(StorageError::NoTable {
             path: path.to_owned(),

@@ -17,7 +17,7 @@ use super::scan::{metadata_records, send_rows};
 use super::write::apply_rows;
 use super::{DatabaseState, RedbEngine, open, read_applied};
 use crate::format::raft_metadata::LogId;
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::statefile::progress_and_cancel::CopyControl;
@@ -195,7 +195,7 @@ impl RedbEngine {
 fn bytes_in_use(read: &ReadTransaction) -> Result<u64, redb::Error> {
     let mut bytes = 0;
     for table in read.list_tables()? {
-        if table.name() != redb_tables::SNAPSHOTS {
+        if table.name() != tables::SNAPSHOTS {
             let stats = read.open_untyped_table(table)?.stats()?;
             bytes += stats.stored_bytes() + stats.metadata_bytes() + stats.fragmented_bytes();
         }

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::format::entry::Request;
-use crate::format::redb_header::Header;
+use crate::format::redb::header::Header;
 use crate::statefile::writer;
 
 /// The offset of the flags in the file's header.
@@ -117,7 +117,7 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let failed = store.with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
     let failed = failed.unwrap_err();
     assert!(!failed.is_full());
-    assert_eq!(failed.exit(), crate::exit::Exit::Io);
+    assert_eq!(failed.exit(), crate::os::exit::Exit::Io);
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
     let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
@@ -170,7 +170,7 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let before = digest();
-    for name in [redb_tables::KV, redb_tables::META] {
+    for name in [tables::KV, tables::META] {
         let [table, away] = [name, "away"].map(TableDefinition::<u8, u8>::new);
         // A table of other types cannot be opened; one that is missing would be made.
         let replaced = store.with("write", |database| {

@@ -20,10 +20,10 @@ use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
+use crate::os::system_resources::memory;
 use crate::statefile::writer;
 use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
-use crate::system_resources::memory;
 
 /// SQLite instructions between two checks for a stop request: about 50 rows, however large.
 const INSTRUCTIONS_PER_CHECK: std::ffi::c_int = 256;

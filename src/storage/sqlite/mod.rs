@@ -47,15 +47,15 @@ use super::pagination::{self, Collector};
 use super::{
     Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
 };
-use crate::blocking_pool::{assert_may_wait, in_background};
-use crate::exit::Exit;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite;
 use crate::fs::{durable, names};
+use crate::os::blocking_pool::{assert_may_wait, in_background};
+use crate::os::exit::Exit;
+use crate::os::threads;
 use crate::statefile::reader::Metadata;
 use crate::telemetry::{self, Chain, events};
-use crate::threads;
 
 const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
 
-use crate::blocking_pool::assert_may_wait;
 use crate::format::sqlite::{self, Access, OpenError};
+use crate::os::blocking_pool::assert_may_wait;
 use crate::storage::StorageError;
 
 /// Page cache of one reader, for the upper levels of the trees. The lower levels are in the

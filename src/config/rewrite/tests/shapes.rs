@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::super::edit::{check, edit};
 use super::*;
-use crate::config::fragments::ConfigSource;
+use crate::config::sources::fragments::ConfigSource;
 
 fn edited(text: &str) -> String {
     let new = edit(text, &migrated()).unwrap();

@@ -8,15 +8,15 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::config::is_address;
-use crate::format::peer::{Process, Verdict};
+use crate::format::wire::peer::{Process, Verdict};
 use crate::raft::network::LocalNode;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::raft) struct Introduction {
+pub(crate) struct Introduction {
     /// Where the node's API listens. The host may be a wildcard.
     http: Option<String>,
     /// Why the node is barred.
-    pub(in crate::raft) barred: Option<String>,
+    pub(crate) barred: Option<String>,
 }
 
 /// A message with an introduction among its fields.
@@ -38,7 +38,7 @@ impl<T> Introduced<T> {
     pub(super) fn by(local: &LocalNode, message: T) -> Self {
         let introduction = Introduction {
             http: local.http.told(local.id()),
-            barred: local.barred().map(|why| super::sanitize(&why)),
+            barred: local.cluster.barred().map(|why| super::sanitize(&why)),
         };
         Self {
             message,
@@ -48,7 +48,7 @@ impl<T> Introduced<T> {
 }
 
 /// A verdict as it is sent. Any other than `Accepted` has no place for an introduction.
-pub(in crate::raft) fn introduced<'a>(
+pub(crate) fn introduced<'a>(
     local: &LocalNode,
     verdict: &'a Verdict,
 ) -> impl Serialize + Sync + use<'a> {
@@ -89,11 +89,11 @@ pub(in crate::raft) fn introduced<'a>(
 
 impl Introduction {
     /// Remembers the address in the introduction of node `id`, whose process was accepted.
-    pub(in crate::raft) fn record(&self, local: &LocalNode, id: u64) {
+    pub(crate) fn record(&self, local: &LocalNode, id: u64) {
         let is_valid = |http: &String| is_address(http) || http.parse::<SocketAddr>().is_ok();
         local.http.set(id, self.http.clone().filter(is_valid));
         local
             .http
-            .limit_to(|id| id == local.id() || local.is_member(id));
+            .limit_to(|id| id == local.id() || local.cluster.is_member(id));
     }
 }

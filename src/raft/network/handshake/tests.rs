@@ -8,15 +8,15 @@ use futures_util::future::BoxFuture;
 use super::*;
 use crate::config::settings::{Protection, Secret};
 use crate::raft::network::Peers;
+use crate::raft::network::tcp_transport::{Listener, Transport};
 use crate::raft::server::accept_handshake::answer;
-use crate::raft::tcp_transport::{Listener, Transport};
 use crate::telemetry::Chain;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 
 fn local(id: u64, cluster: &str) -> LocalNode {
     let local = LocalNode::new(id);
-    local.set_cluster(cluster, false);
+    local.cluster.set_id(cluster, false);
     local
 }
 
@@ -42,11 +42,15 @@ async fn meet(
 ) -> (Result<(), String>, Result<u64, String>) {
     let (here, there) = tokio::io::duplex(4096);
     let asking = async {
-        let (mut here, _) = client.local().connect_tls(Box::new(here), to).await?;
+        let (mut here, _) = client
+            .local()
+            .connector
+            .connect_tls(Box::new(here), to)
+            .await?;
         ask(&mut here, client.local(), to, Purpose::Requests).await
     };
     let answering = async {
-        let (mut there, certificates) = server.local().accept(Box::new(there)).await?;
+        let (mut there, certificates) = server.local().connector.accept(Box::new(there)).await?;
         answer(&mut there, server, certificates.as_ref()).await
     };
     let (asked, answered) = tokio::join!(asking, answering);
@@ -105,7 +109,7 @@ async fn a_failed_connect_is_not_reported_as_a_broken_handshake() {
         }
     }
     let mut local = local(1, "c");
-    local.set_transport(Arc::new(Silent));
+    local.connector.set_transport(Arc::new(Silent));
     let time_limit = Duration::from_secs(60);
     let linked = peers(local).link(2, "127.0.0.1:7000", time_limit).await;
     let why = Chain(&linked.map(drop).unwrap_err()).to_string();
@@ -145,9 +149,11 @@ async fn another_cluster_another_node_and_oneself_are_refused_by_name() {
 /// A node that made its cluster's id from legacy data, whose membership is at `at`.
 fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> LocalNode {
     let local = LocalNode::new(id);
-    local.set_cluster(cluster, true);
+    local.cluster.set_id(cluster, true);
     let addresses = hosts.map(|host| format!("{host}:7000"));
-    local.set_members(Some(at), (1..).zip(addresses).collect());
+    local
+        .cluster
+        .set_members(Some(at), (1..).zip(addresses).collect());
     local
 }
 
@@ -164,16 +170,16 @@ async fn a_legacy_node_that_was_behind_adopts_the_cluster_id_of_a_newer_peer() {
         let (client, server) = (peers(client), peers(server));
         assert_eq!(meet(&client, 2, &server).await, (Ok(()), Ok(1)));
         for node in [client.local(), server.local()] {
-            assert_eq!(node.cluster().as_deref(), Some("newer"));
-            assert!(node.is_provisional());
+            assert_eq!(node.cluster.id().as_deref(), Some("newer"));
+            assert!(node.cluster.is_provisional());
         }
     }
     // What was confirmed counts more than what is later.
     let (client, server) = (legacy(1, "c", 3, hosts), legacy(2, "d", 8, hosts));
-    client.record_cluster("c", true).await.unwrap();
+    client.cluster.record_id("c", true).await.unwrap();
     let (client, server) = (peers(client), peers(server));
     assert_eq!(meet(&client, 2, &server).await, (Ok(()), Ok(1)));
-    assert_eq!(server.local().cluster().as_deref(), Some("c"));
+    assert_eq!(server.local().cluster.id().as_deref(), Some("c"));
 }
 
 #[tokio::test]
@@ -188,18 +194,18 @@ async fn legacy_nodes_of_two_clusters_are_not_made_one() {
         let (asked, answered) = meet(&client, 2, &there).await;
         assert!(asked.unwrap_err().contains("cluster d, not c"));
         assert!(answered.is_err());
-        assert_eq!(client.local().cluster().as_deref(), Some("c"));
-        assert_eq!(there.local().cluster().as_deref(), Some("d"));
+        assert_eq!(client.local().cluster.id().as_deref(), Some("c"));
+        assert_eq!(there.local().cluster.id().as_deref(), Some("d"));
     }
 }
 
 #[tokio::test]
 async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later() {
     let new = LocalNode::new(2);
-    new.set_joining();
+    new.cluster.set_joining();
     let new = peers(new);
     assert_eq!(meet(&peers(local(1, "c")), 2, &new).await, (Ok(()), Ok(1)));
-    assert_eq!(new.local().cluster().as_deref(), Some("c"));
+    assert_eq!(new.local().cluster.id().as_deref(), Some("c"));
     let (asked, _) = meet(&peers(local(3, "d")), 2, &new).await;
     assert!(asked.unwrap_err().contains("cluster c, not d"));
 }
@@ -207,14 +213,16 @@ async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later(
 #[tokio::test]
 async fn a_member_that_comes_back_with_other_data_is_barred() {
     let server = local(2, "c");
-    server.set_members(Some(1), BTreeMap::from([(1, String::new())]));
+    server
+        .cluster
+        .set_members(Some(1), BTreeMap::from([(1, String::new())]));
     let server = peers(server);
     assert!(meet(&peers(local(1, "c")), 2, &server).await.0.is_ok());
     let lost = peers(local(1, "c"));
     let (asked, answered) = meet(&lost, 2, &server).await;
     assert!(asked.unwrap_err().contains("with other data"));
     assert!(answered.is_err());
-    assert!(lost.local().barred().is_some());
+    assert!(lost.local().cluster.barred().is_some());
     // Nor is it talked to from the other side, nor by somebody else.
     assert!(meet(&server, 1, &lost).await.0.is_err());
     assert!(meet(&lost, 3, &peers(local(3, "c"))).await.0.is_err());
@@ -240,10 +248,10 @@ async fn a_restart_is_let_in_and_two_processes_at_once_are_both_barred() {
     assert!(meet(&second, 2, &server).await.0.is_ok());
     let (asked, _) = meet(&first, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
-    assert!(first.local().barred().is_some());
+    assert!(first.local().cluster.barred().is_some());
     let (asked, _) = meet(&second, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
-    assert!(second.local().barred().is_some());
+    assert!(second.local().cluster.barred().is_some());
     assert!(meet(&process(3), 2, &server).await.0.is_ok());
 }
 
@@ -298,7 +306,7 @@ async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_ei
         levels,
         BTreeMap::from([(1, Some(1)), (2, Some(0)), (3, None)])
     );
-    new.local().set_feature_level(1);
+    new.local().cluster.set_feature_level(1);
     for (asked, _) in [meet(&new, 2, &old).await, meet(&old, 1, &new).await] {
         let why = asked.unwrap_err();
         assert!(why.contains("the release of node 2 reads up to 0"), "{why}");

@@ -13,12 +13,12 @@ use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::STALL_TIME;
-use crate::blocking_pool::{DropInBackground, blocking};
 use crate::format::entry::Vote;
-use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode};
+use crate::format::wire::peer::{SnapshotAnswer, SnapshotHead, decode};
+use crate::os::blocking_pool::{DropInBackground, blocking};
 use crate::raft::network::peer_error::encode_for;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
-use crate::raft::outgoing_snapshots::SnapshotFile;
+use crate::raft::store::outgoing_snapshots::SnapshotFile;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// The maximum number of bytes of the snapshot in one message.
@@ -86,7 +86,7 @@ impl TransferProgress {
 
 /// Sends the snapshot `copy` to node `id`, and resumes after failures. Gives up after
 /// [`STALL_TIME`] without progress. Returns the receiver's current vote.
-pub(in crate::raft) async fn send(
+pub(crate) async fn send(
     peers: &Peers,
     id: u64,
     address: &str,
@@ -153,7 +153,7 @@ pub(in crate::raft) async fn send(
 
 /// Sends `copy` to node `id` with the given `head`, which need not match it.
 #[cfg(test)]
-pub(in crate::raft) async fn send_as(
+pub(crate) async fn send_as(
     peers: &Peers,
     id: u64,
     head: &SnapshotHead,

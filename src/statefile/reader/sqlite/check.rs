@@ -25,9 +25,9 @@ use rusqlite::OptionalExtension as _;
 use super::{SqliteError, SqliteReader};
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
 use crate::fs::sqlite_vfs::with_large_reads;
+use crate::os::system_resources::memory;
+use crate::os::threads;
 use crate::statefile::reader::StopScan;
-use crate::system_resources::memory;
-use crate::threads;
 
 const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";

@@ -9,12 +9,12 @@ use std::io;
 use std::path::Path;
 
 use super::{SqliteError, SqliteReader};
-use crate::format::redb_leaves::{LONGEST_LEAF_BYTES, OrderHash};
+use crate::format::redb::leaves::{LONGEST_LEAF_BYTES, OrderHash};
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::with_large_reads;
+use crate::os::system_resources::memory;
 use crate::statefile::reader::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
 use crate::statefile::reader::{RowSink, StopScan, Unsortable};
-use crate::system_resources::memory;
 
 /// How many rows are sampled to estimate whether a table is in key order.
 const SAMPLED_ROWS: u32 = 200;

@@ -11,11 +11,11 @@ use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::{self, Access};
 use crate::fs::sqlite_vfs::with_large_reads;
+use crate::os::threads;
 use crate::statefile::copy_rows::SampledRow;
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::SourceError;
 use crate::statefile::writer::{Expected, TargetError, compare_records, compare_sample};
-use crate::threads;
 
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.

@@ -16,8 +16,8 @@ use rusqlite::{Connection, ffi};
 
 use super::DIRTY_TAIL_BYTES;
 use crate::fs::durable::{self, WriteBehind};
+use crate::os::system_resources::memory;
 use crate::statefile::copy_rows::Feed;
-use crate::system_resources::memory;
 
 /// Makes the table. `written` is the file that the table's rows are written to. The returned
 /// closure gives the feed back, so that the caller can read the idempotent writes that follow the

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use redb2::TableDefinition;
 
 use super::{Found, WrittenCopy, control, found, metadata};
-use crate::format::redb_tables;
+use crate::format::redb::tables;
 use crate::statefile::writer::redb_v2::{build, verify};
 
 type Pairs<'a> = redb2::Table<'a, &'static str, &'static str>;
@@ -19,11 +19,9 @@ fn verified(change: Change) -> Found {
     let database = redb2::Database::open(&copy.path).unwrap();
     let write = database.begin_write().unwrap();
     change(
+        &mut write.open_table(TableDefinition::new(tables::KV)).unwrap(),
         &mut write
-            .open_table(TableDefinition::new(redb_tables::KV))
-            .unwrap(),
-        &mut write
-            .open_table(TableDefinition::new(redb_tables::META))
+            .open_table(TableDefinition::new(tables::META))
             .unwrap(),
     );
     write.commit().unwrap();

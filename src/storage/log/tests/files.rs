@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use redb::{Database, TableDefinition};
 
 use super::*;
-use crate::exit::Exit;
-use crate::format::redb_tables;
+use crate::format::redb::tables;
+use crate::os::exit::Exit;
 
-const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(redb_tables::RAFT_LOG);
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(redb_tables::RAFT_META);
+const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(tables::RAFT_LOG);
+const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);
 
 /// Writes entries and records as they are given, whatever they say.
 fn written(path: &Path, entries: &[(u64, &[u8])], meta: &[(&str, &[u8])]) {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::disk::{Faults, copy_of};
 use super::*;
-use crate::exit::Exit;
 use crate::format::entry::Vote;
-use crate::format::redb_header::{HEADER_BYTES, Header};
+use crate::format::redb::header::{HEADER_BYTES, Header};
 use crate::fs::names;
+use crate::os::exit::Exit;
 
 /// More entries than the WAL has room for, at one page each.
 const MANY: u64 = 10_000;

@@ -1,0 +1,126 @@
+//! Finds, reads and parses the configuration file.
+
+use std::ffi::OsString;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::command_line::Overrides;
+use super::foreign_variables::{CONFIG_VARIABLE, is_config_variable, is_ours};
+use super::fragments::{ConfigProblem, ConfigSource, Origin};
+use super::near_toml;
+use crate::config::ConfigError;
+use crate::fs::durable;
+use crate::typed::encoding::{self, Encoding};
+use crate::typed::{path, standard_stream, words};
+
+/// The configuration file that is read when none is named. It need not exist.
+pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
+
+/// The maximum size of the configuration file, in bytes. It is enough for thousands of members. The
+/// limit protects the memory if the operator names a device or a data file by mistake.
+pub(crate) const MAX_FILE: u64 = 1 << 20;
+
+/// Chooses the configuration file and reads it. `None` if no file is named and the default file
+/// does not exist.
+pub(crate) fn read_file(
+    overrides: &Overrides,
+    variables: &[(OsString, OsString)],
+    default_file: &Path,
+) -> Result<Option<(PathBuf, Vec<u8>)>, ConfigError> {
+    let variable = variables.iter().find(|(name, value)| {
+        // A value that is not Unicode is refused later, when the environment is checked.
+        is_config_variable(name) && is_ours(name, value) && value.to_str().is_some()
+    });
+    let (path, named_by) = match (&overrides.config, variable) {
+        (Some(path), _) => (path.as_path(), Some("--config")),
+        (None, Some((_, value))) => (Path::new(value), Some(CONFIG_VARIABLE)),
+        (None, None) => (default_file, None),
+    };
+    let path = path::of_option(path.into()).map_err(|message| {
+        ConfigError::Invalid(vec![ConfigProblem {
+            place: named_by.unwrap_or_default().into(),
+            key: None,
+            message,
+        }])
+    })?;
+    let path = standard_stream::or_standard_input(&path).to_owned();
+    match (durable::read_file_or_pipe(&path, MAX_FILE + 1), named_by) {
+        (Ok(bytes), _) => Ok(Some((path, bytes))),
+        (Err(source), _) if source.kind() != io::ErrorKind::NotFound => {
+            Err(ConfigError::Read { path, source })
+        }
+        _ if durable::exists(&path) => Err(ConfigError::Dangling { path }),
+        (_, Some(named_by)) => Err(ConfigError::Missing { path, named_by }),
+        (_, None) => Ok(None),
+    }
+}
+
+impl ConfigSource {
+    /// Parses the configuration file.
+    pub(crate) fn file(path: &Path, bytes: &[u8]) -> Self {
+        let mut source = Self::default();
+        if bytes.len() as u64 > MAX_FILE {
+            let message = format!("found a file of more than {MAX_FILE} bytes, expected less");
+            source.refuse(&locate(path, "", 0), None, message);
+            return source;
+        }
+        let (text, encoding) = encoding::decode(bytes);
+        if let Some(at) = uncertain_character(&text).filter(|_| encoding == Encoding::CodePage) {
+            let message = "found a byte that is not UTF-8, expected a file that is saved as UTF-8";
+            source.refuse(&locate(path, &text, at), None, message.into());
+            return source;
+        }
+        let text = &near_toml::repaired(&text);
+        match toml_edit::Document::parse(text.as_str()) {
+            Ok(document) => {
+                let place = |span: Option<Range<usize>>| {
+                    locate(path, text, span.map_or(0, |span| span.start))
+                };
+                source.walk(&[], document.as_table(), text, &place);
+            }
+            Err(error) => {
+                let start = error.span().map_or(text.len(), |span| span.start);
+                let mut message = format!("not valid TOML: {}", one_line(error.message()));
+                if let Some(key) = error.span().and_then(|span| text.get(span))
+                    && message.ends_with("duplicate key")
+                {
+                    message.push_str(&format!(" {}", one_line(key)));
+                }
+                source.refuse(&locate(path, text, start), None, message);
+            }
+        }
+        source
+    }
+}
+
+/// The offset of the first character outside the comments that is not ASCII. Only ASCII is the
+/// same in all code pages.
+fn uncertain_character(text: &str) -> Option<usize> {
+    let mut start = 0;
+    text.split_inclusive('\n').find_map(|line| {
+        let setting = words::without_comment(line);
+        let is_certain = setting.starts_with('#') || setting.is_ascii();
+        let found = line.find(|c: char| !c.is_ascii()).filter(|_| !is_certain);
+        let found = found.map(|at| start + at);
+        start += line.len();
+        found
+    })
+}
+
+/// The line and column of a byte offset in `text`. The offset may be the end of `text`.
+fn locate(path: &Path, text: &str, offset: usize) -> Origin {
+    let before = text.get(..offset).unwrap_or(text);
+    let before = before.strip_prefix('\u{feff}').unwrap_or(before);
+    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+    Origin::File {
+        path: path.to_owned(),
+        line: before.matches('\n').count() + 1,
+        column: before.get(line_start..).unwrap_or_default().chars().count() + 1,
+    }
+}
+
+/// The parser's messages may hold line breaks; a problem is one line.
+fn one_line(message: &str) -> String {
+    message.split_whitespace().collect::<Vec<_>>().join(" ")
+}

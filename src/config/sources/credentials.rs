@@ -1,0 +1,83 @@
+//! Reads secrets from systemd's credentials (`LoadCredential=`).
+
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::fragments::{ConfigSource, Origin};
+use crate::config::keys::keys_and_defaults::KEYS;
+use crate::config::keys::value_types::Raw;
+use crate::fs::durable;
+use crate::fs::names::with_suffix;
+use crate::typed::secret;
+
+/// The directories from which systemd loads the units' credentials. Only root can read them there.
+pub(crate) const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
+/// The variable in which systemd names the directory of the service's credentials.
+const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
+
+impl ConfigSource {
+    /// Reads systemd's credentials. The value of a secret key is the content of the file with the
+    /// key's name, without white space around it. Other files are ignored. If systemd passes no
+    /// credentials directory, this function appends the key's name to each of `store_prefixes`, and
+    /// reads the first such file that exists.
+    #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
+    pub(crate) fn credentials(
+        variables: &[(OsString, OsString)],
+        store_prefixes: &[PathBuf],
+    ) -> Self {
+        let mut source = Self::default();
+        let dir = variables
+            .iter()
+            .find(|(name, value)| name == CREDENTIALS_DIRECTORY && !value.is_empty());
+        for key in KEYS.iter().filter(|key| key.secret) {
+            let origin = Origin::Credential(key.path);
+            let paths: Vec<_> = match dir {
+                Some((_, dir)) => vec![Path::new(dir).join(key.path)],
+                None => store_prefixes
+                    .iter()
+                    .map(|prefix| with_suffix(prefix, key.path))
+                    .collect(),
+            };
+            let error_kind = |file: &io::Result<_>| file.as_ref().err().map(io::Error::kind);
+            let mut files = paths.iter().map(std::fs::File::open);
+            let Some(opened) = files.find(|file| error_kind(file) != Some(io::ErrorKind::NotFound))
+            else {
+                continue;
+            };
+            match opened.and_then(secret::read) {
+                Ok(text) => source.add(key, key.path.into(), Raw::Text(&text), origin),
+                Err(error)
+                    if error.kind() == io::ErrorKind::PermissionDenied
+                        && !store_prefixes.is_empty() =>
+                {
+                    source.unreadable_secrets.push(key.path.to_owned());
+                }
+                Err(error) => {
+                    let message = format!("cannot be read: {error}");
+                    source.refuse(&origin, Some(key.path.into()), message);
+                }
+            }
+        }
+        source
+    }
+}
+
+/// The path prefixes of a node's credentials in `stores`, such as `/etc/credstore/aspen-node.`.
+/// Another file `NAME.toml` beside the default file belongs to the unit `aspen-node@NAME`.
+pub(crate) fn credential_prefixes(
+    stores: &[&Path],
+    file: &Path,
+    default_file: &Path,
+) -> Vec<PathBuf> {
+    // The path may be relative, or lead through a link.
+    let is_beside_default =
+        durable::is_same_dir(durable::parent(file), durable::parent(default_file));
+    let unit = match file.file_stem() {
+        Some(name) if is_beside_default && file.file_name() != default_file.file_name() => {
+            format!("aspen-node@{}.", name.display())
+        }
+        _ => "aspen-node.".to_owned(),
+    };
+    stores.iter().map(|store| store.join(&unit)).collect()
+}

@@ -1,0 +1,465 @@
+//! Makes a backup of a running node. The file is downloaded and verified under a temporary name,
+//! and only then gets its final name (`output_file`).
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use serde::de::IgnoredAny;
+use time::OffsetDateTime;
+use time::format_description::BorrowedFormatItem;
+use time::macros::format_description;
+
+use super::verify_backup::{self, VerifiedBackup};
+use crate::config::visible_path;
+use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
+use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::error::CtlError;
+use crate::ctl::files::output_file::{claim, complete, create};
+use crate::ctl::files::spool::Spool;
+use crate::ctl::{output, progress};
+use crate::format::raft_metadata::LogId;
+use crate::format::sqlite;
+use crate::fs::{attributes_and_quota, durable, names, shell_quote};
+use crate::statefile::reader::Source;
+use crate::typed::standard_stream;
+
+/// The prefix of the names of backups in a directory.
+const PREFIX: &str = "aspen-";
+/// The suffix of these names.
+const SUFFIX: &str = ".db";
+/// The timestamp between prefix and suffix, in UTC.
+const STAMP: &[BorrowedFormatItem<'_>] =
+    format_description!("[year][month][day]-[hour][minute][second]");
+/// After this time without a write, a temporary file on a network file system counts as the
+/// leftover of a killed `aspenctl`. Elsewhere its lock tells.
+const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
+
+/// Options of `aspenctl backup`.
+#[derive(Args, Debug)]
+pub(crate) struct BackupOptions {
+    /// The file to make, or a directory in which to make a file with a timestamp in its name; - is
+    /// standard output
+    #[arg(value_parser = visible_path())]
+    pub(crate) path: PathBuf,
+    /// Keep this many backups of this cluster in the directory, and remove older ones
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// Shell command to run after the backup is verified and before older ones are removed; {path}
+    /// is replaced by the backup's path, already quoted
+    #[arg(long, value_name = "COMMAND")]
+    hook: Option<String>,
+}
+
+pub(crate) fn backup(
+    client: &Client,
+    options: &BackupOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let is_streamed = standard_stream::is_output(&options.path);
+    let (path, (endpoint, warnings, verified)) = if is_streamed {
+        (options.path.clone(), stream(client, options)?)
+    } else {
+        let (path, file) = create_temporary(options)?;
+        let made = complete(&path, file, |file, temporary| make(client, file, temporary))?;
+        (path, made)
+    };
+    // The node's metric shows the time of its last good backup. One with a warning does not count.
+    if warnings.is_empty() {
+        let recorded: Result<IgnoredAny, _> =
+            client.ask_one(&endpoint, HttpRequest::post("/admin/backup", None));
+        if let Err(error) = recorded {
+            output::stderr_line(&format!(
+                "aspenctl: the backup is good, but its node could not record it: {error}"
+            ));
+        }
+    }
+    let hook_failure = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
+    let faults: Vec<_> = warnings.into_iter().chain(hook_failure).collect();
+    if !faults.is_empty() {
+        let (path, faults) = (path.display(), faults.join("; and "));
+        return Err(CtlError::Transient(match is_streamed {
+            true => format!("the backup is complete and is written, but {faults}"),
+            false => {
+                format!("{path} is complete and is kept, and no older backup was removed: {faults}")
+            }
+        }));
+    }
+    let removed = match options.keep {
+        Some(keep) => {
+            let keep = usize::try_from(keep).unwrap_or(usize::MAX);
+            let own_cluster = cluster_and_last_entry(&path).map(|(cluster, _)| cluster);
+            let last_entry = |other: &Path| {
+                let (cluster, last) = cluster_and_last_entry(other)?;
+                (Some(cluster) == own_cluster).then_some(last)
+            };
+            prune(&options.path, &path, keep, last_entry)?
+        }
+        None => Vec::new(),
+    };
+    if json {
+        // `json!` would panic on a path that is not UTF-8.
+        let removed: Vec<_> = removed.iter().map(|old| old.to_string_lossy()).collect();
+        output::json(&serde_json::json!({
+            "path": path.to_string_lossy(), "keys": verified.keys, "checksum": verified.checksum,
+            "last_applied": verified.last_applied, "removed": removed,
+        }))?;
+    } else {
+        let path = match is_streamed {
+            true => "standard output".into(),
+            false => path.to_string_lossy(),
+        };
+        let last = verified
+            .last_applied
+            .map(|last| format!("; last applied entry: {}", last.index));
+        let last = last.unwrap_or_default();
+        output::line(&format!("{path}: {} keys, verified{last}", verified.keys))?;
+        for old in &removed {
+            output::line(&format!("removed {}", old.display()))?;
+        }
+    }
+    Ok(true)
+}
+
+/// The endpoint that has sent a backup, the warnings about it, and its contents.
+type MadeBackup = (String, Vec<String>, VerifiedBackup);
+
+/// Downloads a backup into `file`, which has the name `temporary`, and verifies it.
+fn make(client: &Client, file: &mut File, temporary: &Path) -> Result<MadeBackup, CtlError> {
+    let (endpoint, stale_warning) = download(client, file, temporary)?;
+    let mut verified = verify_backup::examine(temporary)?;
+    let status = status_of(client, &endpoint);
+    // The state machine usually has the cluster id. That of a single node or of an older
+    // release may lack it, so the id from the status is saved too. `--keep` never removes a
+    // backup that has neither.
+    if let Ok(status) = &status {
+        verified.contents.cluster_id.clone_from(&status.cluster_id);
+    }
+    let warnings = all_warnings(status.map(|status| status.members_differ), stale_warning);
+    sqlite::backup::write_contents(temporary, &verified.contents)?;
+    Ok((endpoint, warnings, verified))
+}
+
+/// Makes a backup, and writes it to standard output once it is verified.
+fn stream(client: &Client, options: &BackupOptions) -> Result<MadeBackup, CtlError> {
+    if options.keep.is_some() || options.hook.is_some() {
+        let why = "--keep and --hook work on files; leave them out, or name a directory";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    if io::stdout().is_terminal() {
+        let why =
+            "a backup is binary, and standard output is a terminal; redirect it, or name a file";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    let mut spool = Spool::create(&Spool::temporary_place())?;
+    let made = make(client, &mut spool.file, &spool.path)?;
+    spool.send()?;
+    Ok(made)
+}
+
+/// The reasons why a backup must not replace older ones, the gravest first. `members_differ` comes
+/// from the status of the node that sent the backup; it is an error if that request failed.
+fn all_warnings(
+    members_differ: Result<Option<String>, CtlError>,
+    stale_warning: Option<String>,
+) -> Vec<String> {
+    let data_warning = match members_differ {
+        Ok(why) => why.map(|why| format!("its data may be wrong: {why}")),
+        Err(error) => Some(format!(
+            "it is not known whether the members hold the same data, since {}",
+            error.node_message()
+        )),
+    };
+    data_warning.into_iter().chain(stale_warning).collect()
+}
+
+/// Creates the temporary file. Returns it with the final path, to which [`complete`] renames it.
+fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError> {
+    let path = &options.path;
+    if durable::is_dir(path) {
+        remove_leftovers(path);
+        return create_in(path);
+    }
+    if options.keep.is_some() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        let why = format!("{} is not a directory; make it first", path.display());
+        return Err(CtlError::Usage(why));
+    }
+    // If `path` exists, the companions belong to it, and `require_no_companions` would wrongly
+    // advise removing them. `create` refuses that case.
+    if !durable::exists(path) {
+        verify_backup::require_no_companions(path)?;
+    }
+    Ok((path.clone(), create(path)?))
+}
+
+/// Like [`create_temporary`], for a file in `dir` with the time in its name. If two backups start
+/// in the same second, one gets a later time.
+fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
+    let mut at = OffsetDateTime::now_utc();
+    loop {
+        let path = dir.join(backup_name(at));
+        let temporary = names::temporary(&path);
+        match durable::create_new(&temporary) {
+            // Another backup has taken the file for a leftover, before it was locked.
+            Ok(file) if !claim(&file) => {}
+            Ok(file) if !durable::exists(&path) => return Ok((path, file)),
+            // Another backup was made within this second.
+            Ok(_) => {
+                durable::remove(&temporary)?;
+            }
+            Err(error) if error.io().kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error.into()),
+        }
+        at += Duration::from_secs(1);
+    }
+}
+
+/// Removes the unfinished backups that killed programs left in `dir`. A failed removal does not
+/// prevent a new backup.
+fn remove_leftovers(dir: &Path) {
+    for name in durable::list(dir).unwrap_or_default() {
+        let path = dir.join(&name);
+        let final_name = name
+            .to_str()
+            .and_then(|name| name.strip_suffix(names::TEMPORARY));
+        if final_name.is_some_and(is_backup)
+            && let Ok(file) = durable::open_to_write(&path)
+            && let Ok(written) = file.metadata().and_then(|metadata| metadata.modified())
+            && (!attributes_and_quota::is_on_network_fs(&file)
+                || written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE))
+            && fs2::FileExt::try_lock_exclusive(&file).is_ok()
+        {
+            let _ = durable::remove_examined(&path, &file);
+        }
+    }
+}
+
+/// Runs the operator's hook for a backup. Returns the reason if it failed.
+fn run_hook(hook: &str, path: &Path) -> Option<String> {
+    let parts: Vec<&[u8]> = hook.split("{path}").map(str::as_bytes).collect();
+    let command: Vec<u8> = parts.join(shell_quote::path_bytes(path).as_slice());
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(OsStr::from_bytes(&command));
+    // Standard output is reserved for the result of `aspenctl`.
+    match shell.stdout(io::stderr()).status() {
+        Ok(exit_status) if exit_status.success() => None,
+        Ok(exit_status) => Some(format!("the --hook command failed: {exit_status}")),
+        Err(error) => Some(format!("the --hook command cannot be run: {error}")),
+    }
+}
+
+/// Downloads a backup from the first node that sends a complete one. Returns its endpoint, and a
+/// warning if the backup may be stale. A node that is cut off from its cluster is asked last.
+fn download(
+    client: &Client,
+    file: &mut File,
+    path: &Path,
+) -> Result<(String, Option<String>), CtlError> {
+    // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
+    // applied all earlier writes. So a node that passes the test has up-to-date data.
+    let (endpoints, mut failures) = client.answering()?;
+    let reads = ask_in_parallel(&endpoints, |endpoint| {
+        client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
+    });
+    let mut nodes: Vec<_> = endpoints.iter().zip(reads).collect();
+    nodes.sort_by_key(|(_, read)| read.is_err());
+    for (endpoint, read) in nodes {
+        if let Err(CtlError::NoAnswer(why)) = read {
+            failures.push(CtlError::NoAnswer(why));
+            continue;
+        }
+        let mut answer = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
+            Ok(answer) => answer,
+            Err(error) => {
+                failures.push(error);
+                continue;
+            }
+        };
+        let bar = progress::bytes(answer.body().content_length());
+        let body = answer.body_mut().with_config().limit(u64::MAX).reader();
+        let received = receive(&mut bar.wrap_read(body), file);
+        bar.finish_and_clear();
+        let received = received.map_err(CtlError::file("write a backup to", path))?;
+        if let Err(error) = received {
+            let why =
+                format!("the download from {endpoint} failed in the middle of a backup: {error}");
+            failures.push(CtlError::NoAnswer(vec![why]));
+            continue;
+        }
+        let warning = read.err().map(|error| {
+            let why = error.node_message();
+            format!("it may lack the cluster's latest writes, since {why}")
+        });
+        return Ok((endpoint.clone(), warning));
+    }
+    Err(CtlError::most_informative(failures))
+}
+
+/// Replaces the content of `file` with `body`. The outer error means that writing the file failed,
+/// the inner error that the download failed.
+fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
+    // The file may hold a partial download from another node.
+    file.set_len(0)?;
+    file.rewind()?;
+    let mut bytes = vec![0; 256 << 10];
+    loop {
+        match body.read(&mut bytes) {
+            Ok(0) => return Ok(Ok(())),
+            Ok(read) => file.write_all(bytes.get(..read).unwrap_or_default())?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+}
+
+fn backup_name(at: OffsetDateTime) -> String {
+    let stamp = at.format(STAMP);
+    let stamp = stamp.unwrap_or_else(|_| at.unix_timestamp().to_string());
+    format!("{PREFIX}{stamp}{SUFFIX}")
+}
+
+/// Whether a file has the name of a backup that was made in a directory.
+fn is_backup(name: &str) -> bool {
+    let stamp = name
+        .strip_prefix(PREFIX)
+        .and_then(|name| name.strip_suffix(SUFFIX));
+    stamp.is_some_and(|stamp| time::PrimitiveDateTime::parse(stamp, STAMP).is_ok())
+}
+
+/// The cluster id and the last applied entry of a backup. `None` if the file has no cluster id, or
+/// cannot be read as a state machine.
+fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
+    let source = Source::open(path, Arc::default()).ok()?;
+    let metadata = source.metadata().ok()?;
+    Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
+}
+
+/// Removes old backups from `dir`, and returns their paths. Keeps the backup `new`, and the
+/// `keep - 1` others whose last applied entry is highest. `last_entry` reads that entry from a
+/// file. The time in the name only breaks ties, because the clock may have been wrong.
+///
+/// If `last_entry` returns `None`, the file is not known to be a backup of this cluster: it stays
+/// and is not counted. So if a new cluster is created by mistake, its backups never replace those
+/// of the old cluster.
+fn prune<T: Ord>(
+    dir: &Path,
+    new: &Path,
+    keep: usize,
+    last_entry: impl Fn(&Path) -> Option<T>,
+) -> Result<Vec<PathBuf>, CtlError> {
+    let mut backups = Vec::new();
+    for name in durable::list(dir).map_err(CtlError::file("list", dir))? {
+        let path = dir.join(&name);
+        if path != new
+            && name.to_str().is_some_and(is_backup)
+            && let Some(last) = last_entry(&path)
+        {
+            backups.push((last, path));
+        }
+    }
+    backups.sort_unstable_by(|a, b| b.cmp(a));
+    let old = backups.split_off(keep.saturating_sub(1).min(backups.len()));
+    let old: Vec<_> = old.into_iter().map(|(_, path)| path).collect();
+    for path in &old {
+        durable::remove(path)?;
+    }
+    Ok(old)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use std::time::SystemTime;
+    use time::macros::datetime;
+
+    #[test]
+    fn only_files_named_like_backups_are_removed() {
+        let file_name = backup_name(datetime!(2026-12-18 01:02:03 UTC));
+        assert_eq!(file_name, "aspen-20261218-010203.db");
+        assert!(is_backup(&file_name));
+        for other in [
+            "aspen-monday.db",
+            "aspen-20261218-010203.db.gz",
+            "aspen-20261399-000000.db",
+        ] {
+            assert!(!is_backup(other), "{other}");
+        }
+    }
+
+    /// Regression: backups with a date in the future were kept in place of newer ones.
+    #[test]
+    fn the_new_backup_and_those_with_the_last_entries_stay_even_if_the_clock_was_wrong() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |year: u16| dir.path().join(format!("aspen-{year}1210-000000.db"));
+        let years = [2099, 2026, 2027, 2024, 2025, 2030];
+        for (year, last) in years.into_iter().zip(["1", "2", "2", "3", "0", ""]) {
+            std::fs::write(path(year), last).unwrap();
+        }
+        let last = |path: &Path| std::fs::read(path).ok().filter(|last| !last.is_empty());
+        let removed = prune(dir.path(), &path(2025), 3, last).unwrap();
+        assert_eq!(removed, [path(2026), path(2099)]);
+        let left = [2024, 2025, 2027, 2030].map(|year| path(year).exists());
+        assert_eq!(left, [true; 4]);
+    }
+
+    #[test]
+    fn leftovers_of_killed_programs_are_removed_and_files_that_may_be_in_use_are_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let begin = |name: &str, age: Duration| {
+            let file = File::create(dir.path().join(name)).unwrap();
+            file.set_modified(SystemTime::now() - age).unwrap();
+            file
+        };
+        let old = 2 * LEFTOVER_AGE;
+        begin("aspen-20261210-000000.db.aspen-tmp", old);
+        begin("aspen-20261211-000000.db.aspen-tmp", Duration::ZERO);
+        let written = begin("aspen-20261212-000000.db.aspen-tmp", old);
+        fs2::FileExt::try_lock_shared(&written).unwrap();
+        begin("aspen-20261213-000000.db", old);
+        begin("of-another.db.aspen-tmp", old);
+        remove_leftovers(dir.path());
+        let mut left = durable::list(dir.path()).unwrap();
+        left.sort_unstable();
+        let kept = [
+            "aspen-20261212-000000.db.aspen-tmp",
+            "aspen-20261213-000000.db",
+            "of-another.db.aspen-tmp",
+        ];
+        assert_eq!(left, kept);
+    }
+
+    /// Regression: the warning about stale data hid the one about wrong data.
+    #[test]
+    fn a_backup_that_may_be_wrong_and_stale_gets_both_warnings() {
+        let warnings = all_warnings(Ok(Some("node 2 differs".into())), Some("stale".into()));
+        assert_eq!(warnings, ["its data may be wrong: node 2 differs", "stale"]);
+    }
+
+    /// Regression: a failed request counted as "no difference", so older backups were removed.
+    #[test]
+    fn a_backup_gets_a_warning_if_its_node_does_not_report_its_status() {
+        assert!(all_warnings(Ok(None), None).is_empty());
+        let no_answer = CtlError::NoAnswer(vec!["node 1 is silent".into()]);
+        let warnings = all_warnings(Err(no_answer), None);
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].ends_with("since node 1 is silent"));
+    }
+
+    /// Regression: bytes that are not UTF-8 were replaced, so the hook did not find the backup.
+    #[test]
+    fn the_hook_gets_the_exact_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(OsStr::from_bytes(b"it's \xff $HOME.db"));
+        let hook = "test -f {path} && test -r {path}";
+        assert!(run_hook(hook, &path).is_some());
+        std::fs::write(&path, "").unwrap();
+        assert_eq!(run_hook(hook, &path), None);
+    }
+}

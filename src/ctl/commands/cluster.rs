@@ -1,0 +1,353 @@
+//! Commands for the cluster's status, members and leader.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
+use crate::ctl::connection::discover_members::{ReachableNode, Survey};
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
+use crate::format::limits::LARGE_WAL_BYTES;
+use crate::format::wire::api::answers::{Leader, Member, Members};
+use crate::format::wire::api::requests::{Lead, NewMember, Role};
+
+/// Whether a node reports that it is ready; `false` also if it does not answer.
+pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
+    let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, HttpRequest::get("/readyz"));
+    ready.is_ok()
+}
+
+fn or_dash<T: ToString>(value: Option<T>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+fn seconds(milliseconds: u64) -> String {
+    format!("{:.1} s", milliseconds as f64 / 1000.0)
+}
+
+/// Prints one line for each member, and for each other node that answers. Lag, last contact and
+/// address come from the list of members; so does the role of a member that does not answer.
+/// Returns `false` if there is a problem.
+pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
+    let (survey, mut problems) = match Survey::of(client) {
+        // No list of members would be true of both clusters.
+        Err(error @ CtlError::Clusters(_)) => (Survey::default(), vec![error.to_string()]),
+        survey => (survey?, Vec::new()),
+    };
+    let nodes = survey.nodes.values();
+    let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
+    let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
+    let ready = survey.nodes.keys().zip(ready);
+    let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
+    let ready: BTreeSet<_> = ready.map(|(id, _)| *id).collect();
+    problems.extend(problems_of_cluster(client, &survey));
+    let no_members = Members::default();
+    let member_list = survey.members.as_ref().unwrap_or(&no_members);
+    let ids = member_list.members.iter().map(|member| member.id);
+    let ids: BTreeSet<u64> = ids.chain(survey.nodes.keys().copied()).collect();
+    let (mut rows, mut unasked) = (Vec::new(), Vec::new());
+    for id in ids {
+        let node = survey.nodes.get(&id);
+        let node = node.map(|node| (node, ready.contains(&id)));
+        let member = member_list.members.iter().find(|member| member.id == id);
+        let node_problems = match node {
+            Some((node, ready)) => problems_of_node(node, ready, member.is_some()),
+            None => problem_of_silent_node(&survey, member_list.leader, id, member)
+                .into_iter()
+                .collect(),
+        };
+        if node.is_none() && node_problems.is_empty() {
+            // The leader reports no problem with this node. Probably its API is only closed to this
+            // machine, as it is by default.
+            unasked.push(format!(
+                "node {id} could not be asked: {}",
+                survey.why_no_answer(id)
+            ));
+        }
+        problems.extend(
+            node_problems
+                .iter()
+                .map(|problem| format!("node {id} {problem}")),
+        );
+        rows.push(row(id, member_list.leader, member, node));
+    }
+    if json {
+        output::json(&json!({
+            "leader": member_list.leader,
+            "members": rows,
+            "problems": problems,
+            "unasked": unasked,
+        }))?;
+    } else {
+        let cells: Vec<_> = rows.into_iter().map(MemberRow::cells).collect();
+        let headings = [
+            "ID", "ROLE", "READY", "VERSION", "STORAGE", "APPLIED", "LAG", "HEARD", "ADDRESS",
+        ];
+        output::table(headings, &cells)?;
+        for problem in &problems {
+            output::line(&format!("! {problem}"))?;
+        }
+        for node in &unasked {
+            output::line(&format!("({node})"))?;
+        }
+    }
+    Ok(problems.is_empty())
+}
+
+/// What is wrong with the cluster as a whole.
+fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
+    let mut problems: Vec<_> = survey.failed_endpoints(client).collect();
+    for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
+        let (id, why) = (status.node_id, status.barred.as_ref());
+        let why = why.unwrap_or(&status.membership);
+        problems.push(format!("{endpoint} also runs as node {id}: {why}"));
+    }
+    let nodes = survey.nodes.values();
+    if survey
+        .members
+        .as_ref()
+        .is_some_and(|member_list| member_list.leader.is_none())
+    {
+        // If a majority is permanently lost, the operator has to run `new-cluster` on the node with
+        // the most up-to-date log. So name that node.
+        let any_barred = nodes.clone().any(|node| node.status.barred.is_some());
+        let members = nodes.filter(|node| node.is_member());
+        let newest_log = members
+            .map(|node| &node.status)
+            .max_by_key(|status| status.last_log());
+        let newest_log = newest_log.map(|status| {
+            let last = or_dash(status.last_log_index);
+            format!(
+                "; the most up-to-date log among the members that answer is that of node {}, up \
+                 to entry {last}",
+                status.node_id
+            )
+        });
+        let newest_log = newest_log.unwrap_or_default();
+        let exception = match any_barred {
+            true => ", unless a barred node reports that a member has lost confirmed writes",
+            false => "",
+        };
+        problems.push(format!(
+            "no node leads: nothing can be written{newest_log}{exception}"
+        ));
+    }
+    problems
+}
+
+/// One row of `aspenctl status`.
+#[derive(Serialize)]
+struct MemberRow {
+    id: u64,
+    role: String,
+    ready: Option<bool>,
+    version: Option<String>,
+    backend: Option<String>,
+    last_applied: Option<u64>,
+    lag: Option<u64>,
+    last_heard_ms: Option<u64>,
+    address: Option<String>,
+}
+
+fn row(
+    id: u64,
+    leader: Option<u64>,
+    member: Option<&Member>,
+    node: Option<(&ReachableNode, bool)>,
+) -> MemberRow {
+    let status = node.map(|(node, _)| &node.status);
+    let role = match (leader == Some(id), member, status) {
+        (true, _, _) => "leader".to_owned(),
+        (_, None, Some(status)) => status.membership.clone(),
+        (_, _, Some(status)) => status.role.clone(),
+        (_, Some(member), _) => member.membership().to_owned(),
+        _ => "-".to_owned(),
+    };
+    MemberRow {
+        id,
+        role,
+        ready: node.map(|(_, ready)| ready),
+        version: status.map(|status| status.version.clone()),
+        backend: status.map(|status| status.storage.backend.clone()),
+        last_applied: status.and_then(|status| status.last_applied),
+        lag: member.and_then(|member| member.lag),
+        last_heard_ms: member.and_then(|member| member.last_heard_ms),
+        address: member.map(|member| member.address.clone()),
+    }
+}
+
+/// What is wrong with a node that answers.
+fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<String> {
+    let status = &node.status;
+    let id = status.node_id;
+    let mut problems = Vec::new();
+    match status.membership.as_str() {
+        "joining" => problems.push(format!(
+            "waits to be added: aspenctl members add {id} HOST:PORT"
+        )),
+        // `status.barred` is added below.
+        "barred" => {}
+        // The node may not know yet that it was removed.
+        _ if !is_member => {
+            problems.push("was removed: stop it, and leave it out of --endpoint".to_owned());
+        }
+        _ if !ready => problems.push("is not ready; see /readyz?verbose".to_owned()),
+        _ => {}
+    }
+    let reported = [
+        &status.barred,
+        &status.disk_full,
+        &status.disk_stalled,
+        &status.storage_locked,
+        &status.members_differ,
+        &status.failed,
+    ];
+    let reported = reported.into_iter().flatten();
+    problems.extend(reported.map(|problem| format!("reports: {problem}")));
+    if let Some(bytes) = status
+        .storage
+        .wal_bytes
+        .filter(|bytes| *bytes > LARGE_WAL_BYTES)
+    {
+        problems.push(format!(
+            "has a write-ahead log of {} MB: stop the long-running readers of the database, then run aspenctl \
+             checkpoint --endpoint {}",
+            bytes / 1_000_000,
+            node.endpoint
+        ));
+    }
+    problems
+}
+
+/// What is wrong with a node whose status could not be read. `None` if no problem is known: the
+/// node's API may merely be closed to this machine.
+fn problem_of_silent_node(
+    survey: &Survey,
+    leader: Option<u64>,
+    id: u64,
+    member: Option<&Member>,
+) -> Option<String> {
+    if let Some(CtlError::Refused {
+        status: 503,
+        message,
+        ..
+    }) = survey.failure_of(id)
+    {
+        return Some(format!("does not serve: {message}"));
+    }
+    let member = member?;
+    match (member.reachable, member.last_heard_ms) {
+        (Some(false), Some(ms)) => Some(format!("has not answered the leader for {}", seconds(ms))),
+        (Some(false), None) => Some("has never answered the leader".to_owned()),
+        (None, _) if leader.is_none() => Some("does not answer".to_owned()),
+        _ => None,
+    }
+}
+
+impl MemberRow {
+    fn cells(self) -> [String; 9] {
+        [
+            self.id.to_string(),
+            self.role,
+            or_dash(self.ready.map(|ready| if ready { "yes" } else { "no" })),
+            or_dash(self.version),
+            or_dash(self.backend),
+            or_dash(self.last_applied),
+            or_dash(self.lag),
+            or_dash(self.last_heard_ms.map(seconds)),
+            or_dash(self.address),
+        ]
+    }
+}
+
+fn show_members(members: &Members, json: bool) -> Result<bool, CtlError> {
+    if json {
+        output::json(members)?;
+        return Ok(true);
+    }
+    let rows = members.members.iter().map(|member| {
+        let (id, lag) = (member.id.to_string(), or_dash(member.lag));
+        let (membership, address) = (member.membership().to_owned(), member.address.clone());
+        [id, membership, lag, address]
+    });
+    output::table(["ID", "ROLE", "LAG", "ADDRESS"], &rows.collect::<Vec<_>>())?;
+    output::line(&format!("leader: {}", or_dash(members.leader)))?;
+    Ok(true)
+}
+
+pub(crate) fn members(client: &Client, json: bool) -> Result<bool, CtlError> {
+    show_members(Survey::of(client)?.require_members()?, json)
+}
+
+pub(crate) fn add_member(
+    client: &Client,
+    id: u64,
+    peer: &str,
+    learner: bool,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let role = if learner { Role::Learner } else { Role::Voter };
+    let peer = peer.to_owned();
+    let body = json!(NewMember { id, peer, role });
+    // The other nodes cannot forward the request if it is the leader's address that is wrong.
+    match Survey::of(client) {
+        Ok(survey) => {
+            let leader = survey.members.and_then(|members| members.leader);
+            if let Some(leader) = leader.and_then(|id| survey.nodes.get(&id)) {
+                client.prefer(&leader.endpoint);
+            }
+        }
+        // A node that is starting may serve a moment later.
+        Err(CtlError::Refused { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    // Repeating the request continues where the last attempt stopped.
+    let members: Members = client.ask(HttpRequest::post("/admin/members", Some(&body)))?;
+    show_members(&members, json)?;
+    let is_silent = |member: &Member| member.id == id && member.condition.is_none();
+    if !json && members.members.iter().any(is_silent) {
+        output::line(&format!(
+            "(node {id} has not answered yet; a new node must run with cluster.join = true)"
+        ))?;
+    }
+    Ok(true)
+}
+
+pub(crate) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool, CtlError> {
+    let request = HttpRequest {
+        method: "DELETE",
+        target: &format!("/admin/members/{id}"),
+        body: None,
+    };
+    match client.ask(request) {
+        // An earlier attempt may have removed the member, and its answer may have been lost.
+        Err(CtlError::Refused { code, .. }) if code == "no_such_member" => {
+            if json {
+                output::json(&json!({ "id": id, "removed": false }))?;
+            }
+            output::stderr_line(&format!("aspenctl: node {id} is not a member"));
+            Ok(false)
+        }
+        members => show_members(&members?, json),
+    }
+}
+
+pub(crate) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<bool, CtlError> {
+    let leader = match id {
+        None => Survey::of(client)?.require_members()?.leader,
+        Some(_) => {
+            let body = json!(Lead { id });
+            let answer: Leader = client.ask(HttpRequest::post("/admin/leader", Some(&body)))?;
+            Some(answer.leader)
+        }
+    };
+    match (json, leader) {
+        (true, leader) => output::json(&json!({ "leader": leader }))?,
+        (_, Some(leader)) => output::line(&leader.to_string())?,
+        (_, None) => output::line("no node leads")?,
+    }
+    Ok(leader.is_some())
+}

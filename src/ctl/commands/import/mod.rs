@@ -1,0 +1,132 @@
+//! `aspenctl import`: sets the keys of a file, in memory that does not grow with the file.
+//!
+//! - `rows`: finds the rows in JSON of any layout.
+//! - `decode`: turns a row into a key and a value.
+//! - `other_formats`: names a file that is not JSON.
+//! - `writer`: sorts the pairs, and sends them in batches.
+//!
+//! A row whose key or value cannot be written is named and skipped, and the import fails after it
+//! has written the others. What is no row at all ends the import, after the rows before it.
+
+mod decode;
+mod other_formats;
+mod rows;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::fs::File;
+use std::io::{self, Cursor, Read};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::json;
+
+use self::decode::{Decoded, RowDecoder};
+use self::rows::{ImportFormat, RowsError};
+use self::writer::SortingWriter;
+use crate::config::visible_path;
+use crate::ctl::connection::client::Client;
+use crate::ctl::error::CtlError;
+use crate::ctl::files::compressed;
+use crate::ctl::{output, progress};
+use crate::typed::standard_stream;
+
+/// Options of `aspenctl import`.
+#[derive(Args, Debug)]
+pub(crate) struct ImportOptions {
+    /// The file; - is standard input
+    #[arg(value_parser = visible_path())]
+    file: PathBuf,
+    /// What the rows hold [default: told from their fields]
+    #[arg(long, ignore_case = true)]
+    format: Option<ImportFormat>,
+}
+
+#[allow(clippy::disallowed_methods)] // the file may be a pipe, and is only read
+pub(crate) fn import(
+    client: &Client,
+    options: &ImportOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let path = options.file.as_path();
+    let (input, name, length): (Box<dyn Read>, _, _) = match standard_stream::is_input(path) {
+        true => (Box::new(io::stdin()), Path::new("standard input"), None),
+        false => {
+            let file = File::open(path).map_err(CtlError::file("read", path))?;
+            // A pipe has no length.
+            let length = file.metadata().map_or(0, |metadata| metadata.len());
+            (Box::new(file), path, (length > 0).then_some(length))
+        }
+    };
+    // Even an empty file is not imported into two clusters.
+    client.answering()?;
+    let bar = progress::bytes(length);
+    let (mut writer, mut skipped) = (SortingWriter::new(client), 0_u64);
+    let read = read(bar.wrap_read(input), options.format, &mut |decoded| {
+        let text = match decoded {
+            Decoded::Pair(pair) => return writer.add(pair),
+            Decoded::Note(text) => text,
+            Decoded::Skipped(text) => {
+                skipped += 1;
+                text
+            }
+        };
+        bar.suspend(|| output::stderr_line(&format!("aspenctl: {text}")));
+        Ok(())
+    });
+    if let Err(RowsError::Taking(error)) = read {
+        return Err(error);
+    }
+    let imported = writer.flush()?;
+    bar.finish_and_clear();
+    let file = name.display();
+    match read {
+        Err(RowsError::Taking(error)) => Err(error),
+        Err(RowsError::Io(error)) => Err(CtlError::Import {
+            imported,
+            source: Box::new(CtlError::file("read", name)(error)),
+        }),
+        Err(RowsError::OtherFormat(what)) => Err(CtlError::Data(format!(
+            "nothing is imported, because {file} {what}"
+        ))),
+        Err(RowsError::Invalid(place, why)) => Err(CtlError::Data(format!(
+            "{place} of {file} {why}; the {imported} keys before it are imported"
+        ))),
+        Ok(()) if skipped > 0 => Err(CtlError::Data(format!(
+            "{skipped} rows of {file} are not imported, for the reasons above; the other {imported} keys are"
+        ))),
+        Ok(()) if json => output::json(&json!({ "imported": imported })).map(|()| true),
+        Ok(()) => output::line(&format!("{imported} keys imported")).map(|()| true),
+    }
+}
+
+/// Hands the rows of `input` to `take`, in their order.
+fn read(
+    mut input: impl Read,
+    format: Option<ImportFormat>,
+    take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
+) -> Result<(), RowsError> {
+    let mut start = Vec::new();
+    let mut first_bytes = input.by_ref().take(other_formats::START_BYTES);
+    first_bytes.read_to_end(&mut start).map_err(RowsError::Io)?;
+    let (mut decoder, mut has_rows) = (RowDecoder::new(format, take), false);
+    let read = rows::read(Cursor::new(&start).chain(input), &mut |row| {
+        has_rows = true;
+        decoder.add(row)
+    });
+    match read {
+        Err(error @ RowsError::Taking(_)) => Err(error),
+        Err(error @ RowsError::Invalid(..)) if !has_rows => {
+            let what = other_formats::describe(&start).map(str::to_owned);
+            Err(compressed::describe(&start)
+                .or(what)
+                .map_or(error, RowsError::OtherFormat))
+        }
+        read => {
+            let is_partial = matches!(read, Ok(true));
+            decoder.finish(is_partial).map_err(RowsError::Taking)?;
+            read.map(drop)
+        }
+    }
+}

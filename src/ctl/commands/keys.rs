@@ -1,0 +1,332 @@
+//! Commands for keys and their values. `get` and `delete` return `false`, which means exit code 1,
+//! if there is no such key.
+
+use std::io::{self, BufWriter, IsTerminal as _, Read as _, Write};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::json;
+
+use crate::config::visible_path;
+use crate::ctl::connection::client::{Client, HttpRequest, encoded};
+use crate::ctl::error::CtlError;
+use crate::ctl::files::output_file;
+use crate::ctl::{output, progress};
+use crate::format::limits::MAX_VALUE_BYTES;
+use crate::format::wire::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
+use crate::format::wire::api::requests::{Batch, Pair, Set};
+use crate::telemetry::{self, Chain};
+use crate::typed::standard_stream;
+
+/// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
+/// an import use it, too; the API's limit for a batch is a little higher.
+pub(super) const KEYS_PER_REQUEST: usize = 1000;
+
+/// Options of `aspenctl get`.
+#[derive(Args, Debug)]
+pub(crate) struct GetOptions {
+    /// The key
+    #[arg(value_parser = crate::ctl::parse_key)]
+    key: String,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
+    /// Add no line break, so that a file comes back as `put KEY -` has read it
+    #[arg(long)]
+    raw: bool,
+}
+
+/// Options of `aspenctl delete`.
+#[derive(Args, Debug)]
+pub(crate) struct DeleteOptions {
+    /// The key
+    #[arg(value_parser = crate::ctl::parse_key, required_unless_present = "prefix")]
+    key: Option<String>,
+    /// Delete all keys that begin with this, which `list PREFIX` shows; asks first on a terminal
+    #[arg(long, conflicts_with = "key", value_parser = parse_prefix_to_delete)]
+    prefix: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+fn parse_prefix_to_delete(text: &str) -> Result<String, &'static str> {
+    match text {
+        "" => Err("an empty prefix would delete all keys; is a variable not set?"),
+        prefix => Ok(prefix.to_owned()),
+    }
+}
+
+/// Options of `aspenctl export`.
+#[derive(Args, Debug)]
+pub(crate) struct ExportOptions {
+    /// The file to make; - is standard output
+    #[arg(value_parser = visible_path())]
+    pub(crate) file: PathBuf,
+    /// Only the keys that begin with this
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
+}
+
+/// Options of `aspenctl list`.
+#[derive(Args, Debug)]
+pub(crate) struct ListOptions {
+    /// What the keys begin with
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Print only the keys
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with = "keys_only")]
+    count: bool,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
+}
+
+fn key_path(key: &str) -> String {
+    format!("/api/kv/{}", encoded(key))
+}
+
+pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<bool, CtlError> {
+    if options.raw && json {
+        let why = "--raw prints the value alone; leave out --raw or --json";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    let key = &options.key;
+    let mut target = key_path(key);
+    if options.stale {
+        target += "?consistency=stale";
+    }
+    let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
+        Err(error) if is_missing(&error) => return report_missing(key, json),
+        answered => answered?,
+    };
+    match json {
+        true => output::json(&pair)?,
+        // A stored value must not control the terminal. A file or pipe gets it unchanged.
+        false if io::stdout().is_terminal() => output::line(&pair.value)?,
+        false if options.raw => output::raw(&pair.value),
+        false => output::raw_line(&pair.value)?,
+    }
+    output::require_reader()?;
+    Ok(true)
+}
+
+fn is_missing(error: &CtlError) -> bool {
+    matches!(error, CtlError::Refused { code, .. } if code == "key_not_found")
+}
+
+fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
+    if json {
+        output::json(&json!({ "key": key, "value": null }))?;
+    }
+    output::stderr_line(&format!("aspenctl: there is no key {key:?}"));
+    Ok(false)
+}
+
+pub(crate) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result<bool, CtlError> {
+    let value = match value {
+        "-" => value_from_input()?,
+        given => given.to_owned(),
+    };
+    let expect = None;
+    let body = json!(Set { value, expect });
+    let written: Written = client.write(HttpRequest::post(&key_path(key), Some(&body)))?;
+    match json {
+        true => output::json(&json!(written))?,
+        false => output::line(&format!("written at index {}", written.index))?,
+    }
+    Ok(true)
+}
+
+/// All of standard input, byte for byte.
+fn value_from_input() -> Result<String, CtlError> {
+    let mut bytes = Vec::new();
+    let mut input = io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1);
+    let read = input.read_to_end(&mut bytes);
+    read.map_err(CtlError::file("read", Path::new("standard input")))?;
+    if bytes.len() > MAX_VALUE_BYTES {
+        return Err(CtlError::Data(format!(
+            "standard input is too long: a value has at most {MAX_VALUE_BYTES} bytes"
+        )));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        CtlError::Data(format!(
+            "a value is text, and byte {} of standard input is not UTF-8; pass binary data through \
+             base64, and UTF-16 or Windows-1252 through iconv",
+            error.utf8_error().valid_up_to() + 1
+        ))
+    })
+}
+
+/// Sets and deletes keys, all or none. A batch that has to be sent again is not applied again.
+pub(super) fn write_batch(
+    client: &Client,
+    set: Vec<Pair>,
+    delete: Vec<String>,
+) -> Result<BatchDone, CtlError> {
+    let body = json!(Batch { set, delete });
+    client.write(HttpRequest::post("/api/kv", Some(&body)))
+}
+
+pub(crate) fn delete(
+    client: &Client,
+    options: &DeleteOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    if let Some(prefix) = &options.prefix {
+        return delete_prefix(client, prefix, options.yes, json);
+    }
+    let key = options.key.as_deref().unwrap_or_default();
+    let request = HttpRequest {
+        method: "DELETE",
+        target: &key_path(key),
+        body: None,
+    };
+    let removed: Removed = match client.write(request) {
+        Err(error) if is_missing(&error) => return report_missing(key, json),
+        answered => answered?,
+    };
+    match json {
+        true => output::json(&json!(removed))?,
+        false => output::line(&format!("deleted at index {}", removed.index))?,
+    }
+    Ok(true)
+}
+
+/// Deletes the keys that begin with `prefix`, a page at a time.
+fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
+    // `--prefix "$APP/"` is `/` if the variable is not set, and all keys may begin with that.
+    let is_suspect = !prefix.contains(char::is_alphanumeric);
+    if !yes && (is_suspect || io::stdin().is_terminal()) {
+        let count = for_each_page(client, prefix, false, |_| Ok(()))?;
+        let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
+        if count > 0 && !output::ask_yes_or_no(&question)? {
+            let why =
+                "nothing was deleted: the question was not answered with yes (--yes answers it)";
+            return Err(CtlError::Transient(why.to_owned()));
+        }
+    }
+    let (mut deleted, bar) = (0, progress::keys());
+    let done = for_each_page(client, prefix, false, |pairs| {
+        let keys: Vec<_> = pairs.into_iter().map(|it| it.key.into_owned()).collect();
+        if !keys.is_empty() {
+            deleted += write_batch(client, Vec::new(), keys)?.deleted;
+            bar.set_position(deleted);
+        }
+        Ok(())
+    });
+    bar.finish_and_clear();
+    done.map_err(|error| CtlError::Partial {
+        message: format!(
+            "deleting stopped after {deleted} keys; the same command may be run again: {}",
+            Chain(&error)
+        ),
+        exit: error.exit(),
+    })?;
+    match (json, deleted) {
+        (true, _) => output::json(&json!({ "prefix": prefix, "deleted": deleted }))?,
+        (false, 0) => output::stderr_line(&format!("aspenctl: no key begins with {prefix:?}")),
+        (false, _) => output::line(&format!("{deleted} keys deleted"))?,
+    }
+    Ok(deleted > 0)
+}
+
+/// Calls `take` for every page of the pairs whose key begins with `prefix`. A `stale` read needs
+/// only one node, not a majority. Returns the number of pairs.
+fn for_each_page(
+    client: &Client,
+    prefix: &str,
+    stale: bool,
+    mut take: impl FnMut(Vec<KeyValue<'_>>) -> Result<(), CtlError>,
+) -> Result<u64, CtlError> {
+    let (mut after, mut count) = (None::<String>, 0);
+    loop {
+        let mut page = format!(
+            "/api/kv?limit={KEYS_PER_REQUEST}&prefix={}",
+            encoded(prefix)
+        );
+        if stale {
+            page += "&consistency=stale";
+        }
+        if let Some(after) = &after {
+            page += &format!("&after={}", encoded(after));
+        }
+        let page: Page<'_> = client.ask(HttpRequest::get(&page))?;
+        count += page.pairs.len() as u64;
+        take(page.pairs)?;
+        match page.next {
+            Some(next) => after = Some(next.into_owned()),
+            None => return Ok(count),
+        }
+    }
+}
+
+/// Escapes `text`, so that a line break in it cannot be mistaken for the end of a line of the list.
+fn on_one_line(text: &str) -> String {
+    telemetry::visible(&text.replace('\\', "\\\\"))
+}
+
+pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result<bool, CtlError> {
+    let print = |pair: KeyValue<'_>| match (options.keys_only, json) {
+        _ if options.count => Ok(()),
+        (true, true) => output::json(&json!({ "key": pair.key })),
+        (true, false) => output::raw_line(&on_one_line(&pair.key)),
+        (false, true) => output::json(&pair),
+        (false, false) => {
+            let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
+            output::raw_line(&format!("{key}\t{value}"))
+        }
+    };
+    let count = for_each_page(client, &options.prefix, options.stale, |pairs| {
+        pairs.into_iter().try_for_each(print)?;
+        output::require_reader()
+    })?;
+    match (options.count, json) {
+        (true, true) => output::json(&json!({ "count": count }))?,
+        (true, false) => output::line(&count.to_string())?,
+        (false, _) => {}
+    }
+    Ok(true)
+}
+
+/// Writes pairs as JSON lines. A file appears whole or not at all.
+pub(crate) fn export(
+    client: &Client,
+    options: &ExportOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let (path, prefix) = (&options.file, options.prefix.as_deref().unwrap_or_default());
+    let write = |out: &mut dyn Write, path: &Path| {
+        let mut out = BufWriter::new(out);
+        let failed = CtlError::file("write to", path);
+        let bar = progress::keys();
+        let count = for_each_page(client, prefix, options.stale, |pairs| {
+            bar.inc(pairs.len() as u64);
+            let written = pairs.iter().try_for_each(|pair| {
+                serde_json::to_writer(&mut out, pair)?;
+                out.write_all(b"\n")
+            });
+            written.map_err(failed)
+        })?;
+        out.flush().map_err(failed)?;
+        bar.finish_and_clear();
+        Ok::<_, CtlError>(count)
+    };
+    let count = if standard_stream::is_output(path) {
+        write(&mut io::stdout().lock(), Path::new("standard output"))?
+    } else {
+        let file = output_file::create(path)?;
+        output_file::complete(path, file, |file, temporary| write(file, temporary))?
+    };
+    match json {
+        true => output::json(&json!({ "exported": count }))?,
+        false => output::stderr_line(&format!("{count} keys exported")),
+    }
+    Ok(true)
+}

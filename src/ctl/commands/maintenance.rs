@@ -1,0 +1,120 @@
+//! Commands that each node carries out on its own files. They go to one endpoint after another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use indicatif::HumanBytes;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::ctl::connection::client::{Client, HttpRequest};
+use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::error::CtlError;
+use crate::ctl::{output, progress};
+use crate::format::wire::api::answers::{Compacted, Status};
+use crate::os::threads;
+
+/// How often a node is asked how far its compaction is.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Posts to `target` on every endpoint, and prints the fields of the answers.
+pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
+    on_every_endpoint(client, json, |endpoint| {
+        let done: BTreeMap<String, Value> =
+            client.ask_long(endpoint, HttpRequest::post(target, None))?;
+        if !json {
+            output::line(&format!("{:<24}{endpoint}", "node"))?;
+            for (name, value) in done.iter().filter(|(_, value)| !value.is_null()) {
+                output::line(&format!("{:<24}{value}", name.replace('_', " ")))?;
+            }
+        }
+        Ok(done)
+    })
+}
+
+/// Compacts the state machine of every endpoint, and names the members that this leaves out.
+pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
+    let (mut members, mut asked) = (BTreeSet::new(), BTreeSet::new());
+    on_every_endpoint(client, json, |endpoint| {
+        let status = status_of(client, endpoint)?;
+        members.extend(status.members.iter().map(|member| member.id));
+        asked.insert(status.node_id);
+        let done = compact_with_progress(client, endpoint)?;
+        let (before, after) = (done.database_bytes_before, done.database_bytes_after);
+        let result = match done.compacted {
+            true => format!("from {} to {}", HumanBytes(before), HumanBytes(after)),
+            false => "nothing to compact: its state machine is in memory".to_owned(),
+        };
+        if !json {
+            output::line(&format!("node {}: {result}", status.node_id))?;
+        }
+        Ok(done)
+    })?;
+    let left = Vec::from_iter(&members - &asked);
+    if !json && !left.is_empty() {
+        let left = output::nodes(&left);
+        output::line(&format!(
+            "Not compacted, because no --endpoint names them: {left}"
+        ))?;
+    }
+    Ok(true)
+}
+
+fn compact_with_progress(client: &Client, endpoint: &str) -> Result<Compacted, CtlError> {
+    let bar = progress::bytes(None);
+    let (running, ended) = channel::<()>();
+    let done = std::thread::scope(|scope| {
+        let bar = &bar;
+        // Without this thread, the bar only stands still.
+        let _ = threads::start_in(scope, "progress", move || {
+            let waits = || ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout);
+            while !bar.is_hidden() && waits() {
+                let status = client.ask_briefly(endpoint, HttpRequest::get("/status"));
+                if let Ok(Status { storage, .. }) = status {
+                    let unused = storage.reclaimable_bytes.unwrap_or(0);
+                    bar.set_length(storage.database_bytes.saturating_sub(unused));
+                    bar.set_position(bar.position().max(storage.compaction_bytes.unwrap_or(0)));
+                }
+            }
+        });
+        let _running = running;
+        client.ask_long(endpoint, HttpRequest::post("/admin/compact", None))
+    });
+    bar.finish_and_clear();
+    done
+}
+
+/// Does `work` on each endpoint, and fails at the end unless it was done on all. With `json`,
+/// prints the first result, and all of them under `nodes`.
+fn on_every_endpoint<T: Serialize>(
+    client: &Client,
+    json: bool,
+    mut work: impl FnMut(&str) -> Result<T, CtlError>,
+) -> Result<bool, CtlError> {
+    let (endpoints, mut failures) = client.answering()?;
+    let mut nodes = Vec::new();
+    for endpoint in endpoints {
+        match work(&endpoint) {
+            Ok(done) => nodes.push((endpoint, done)),
+            Err(error) => failures.push(error),
+        }
+    }
+    let Some((_, first)) = nodes.first() else {
+        return Err(CtlError::most_informative(failures));
+    };
+    if !failures.is_empty() {
+        let why: Vec<_> = failures.iter().map(CtlError::node_message).collect();
+        let (done, all, why) = (nodes.len(), client.endpoints().len(), why.join("; "));
+        return Err(CtlError::Partial {
+            message: format!("done on {done} of {all} nodes only: {why}"),
+            exit: CtlError::most_informative(failures).exit(),
+        });
+    }
+    if json {
+        let mut report = json!(first);
+        report["nodes"] = json!(BTreeMap::from_iter(nodes));
+        output::json(&report)?;
+    }
+    Ok(true)
+}

@@ -1,0 +1,12 @@
+//! The commands, one file for each kind. `verify_backup` and `restore` work on files that no node
+//! is using; the others ask a running cluster. It uses `connection` and `files`.
+
+pub(crate) mod backup;
+pub(crate) mod cluster;
+pub(crate) mod compare_members;
+pub(crate) mod import;
+pub(crate) mod keys;
+pub(crate) mod maintenance;
+pub(crate) mod restore;
+pub(crate) mod rolling_restart;
+pub(crate) mod verify_backup;

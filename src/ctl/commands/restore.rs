@@ -1,0 +1,346 @@
+//! Recovery of a lost cluster: from a backup, or from one surviving node.
+//!
+//! Both create a cluster of one node with a new cluster id. Other nodes join it as they join any
+//! cluster: they start empty, with `cluster.join = true`, and are then added.
+//!
+//! `restore` creates the Raft log first, and publishes the state machine last: that is the commit
+//! point. If `restore` is killed earlier, it leaves a log with nothing but the first entries of a
+//! new cluster. The next `restore` recognises such a log and replaces it.
+//!
+//! A marker file exists during the whole restore, so that no node starts meanwhile without data.
+//! The marker also explains a write-ahead log that has no Raft log beside it. With the marker, a
+//! killed `restore` left that file, and it is removed. Without the marker, it holds a node's data.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use clap::builder::TypedValueParser as _;
+use serde_json::json;
+
+use super::verify_backup;
+use crate::config::visible_path;
+use crate::ctl::error::CtlError;
+use crate::ctl::files::spool::InputStream;
+use crate::ctl::output;
+use crate::ctl::progress::Steps;
+use crate::format::raft_metadata::LogId;
+use crate::format::{Kind, rfc3339};
+use crate::fs::durable;
+use crate::fs::lock::LockedDir;
+use crate::fs::names::{self, DataDir};
+use crate::migration::convert::{Conversion, Converted, convert};
+use crate::migration::history::{RunInfo, Verified};
+use crate::migration::progress::Control;
+use crate::raft::{self, NewCluster, RecoveryRecord};
+use crate::statefile::reader::Source;
+use crate::typed::standard_stream;
+
+/// The default of `cluster.peer_listen`.
+const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
+/// The program's name and version, as they are written into the record of a recovery.
+const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
+
+/// Where in the data directory a backup from a stream rests. The name is fixed, so that the next
+/// restore replaces what a killed one has left.
+const RECEIVED: &str = "received-backup";
+
+/// Options of `aspenctl restore`.
+#[derive(Args, Debug)]
+pub(crate) struct RestoreOptions {
+    /// The backup: a state machine in SQLite or redb; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = visible_path())]
+    from: PathBuf,
+    /// The data directory; it must hold no data of a node, and is created if it is missing
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
+    data_dir: PathBuf,
+    /// The id of the node that begins the cluster
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
+    node_id: u64,
+    /// Where its peers will reach it
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
+    peer: String,
+}
+
+/// Options of `aspenctl new-cluster`.
+#[derive(Args, Debug)]
+pub(crate) struct NewClusterOptions {
+    /// The data directory of the surviving node
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
+    data_dir: PathBuf,
+    /// Where its peers will reach it
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
+    peer: String,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
+    let stream = InputStream::open(&options.from)?;
+    durable::create_dir(&options.data_dir)?;
+    let dir = DataDir::new(&options.data_dir);
+    let locked = LockedDir::take(dir.clone(), "aspenctl")?;
+    let has_leftover_log = require_empty(&dir)?;
+    let marker = RestoreMarker::begin(&dir)?;
+    let (target, log) = (dir.sqlite(), dir.raft_log());
+    if has_leftover_log {
+        remove_log(&log)?;
+    }
+    let run_info = RunInfo::now(PROGRAM);
+    let steps = Steps::new();
+    let control = Control {
+        observer: &steps,
+        stop: Arc::default(),
+    };
+    // The path goes into the record of the restore. Make it absolute, because a later reader does
+    // not know the current working directory.
+    let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
+    let copy = |source: &Path| copy_backup(source, &target, &run_info, &control);
+    let (converted, from) = match &stream {
+        Some(stream) => (
+            stream.as_file(&dir.path().join(RECEIVED), copy)?,
+            stream.name.clone(),
+        ),
+        None => (
+            copy(&from)?,
+            verify_backup::resolve_path(&from)?.display().to_string(),
+        ),
+    };
+    let applied = converted.record.last_applied;
+    let last = applied.map_or("the first entry".to_owned(), |id| {
+        format!("entry {}", id.index)
+    });
+    let missing = format!("all that was written after {last}, the last one in the backup");
+    let recovery = new_recovery_record("restore", &run_info, from, &missing);
+    let published = (|| {
+        let founded =
+            raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
+        append_to_history(&dir, &recovery)?;
+        let (_, record, _) = converted.publish(&target, false, &control)?;
+        Ok::<_, CtlError>((founded, record))
+    })();
+    // `publish` can fail after its rename and leave the state machine, which then needs its log.
+    if published.is_err() && !durable::exists(&target) {
+        remove_log(&log)?;
+    }
+    let (founded, record) = published?;
+    drop((marker, locked, steps));
+    if json {
+        output::json(&json!({
+            "cluster_id": founded.cluster_id, "node_id": founded.node_id, "keys": record.keys,
+            "checksum": record.checksum, "last_applied": applied.map(|id| id.index),
+        }))?;
+        return Ok(true);
+    }
+    let applied = applied.map_or("none".to_owned(), |id| id.to_string());
+    output::line(&format!(
+        "Restored and verified {} keys from {}. Last applied entry: {applied}.\n\
+         What was written after the backup is lost.",
+        record.keys,
+        stream.map_or_else(|| options.from.display().to_string(), |stream| stream.name)
+    ))?;
+    print_next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
+}
+
+/// Copies the backup at `source` under a temporary name, and verifies the copy.
+fn copy_backup(
+    source: &Path,
+    target: &Path,
+    run_info: &RunInfo,
+    control: &Control<'_>,
+) -> Result<Converted, CtlError> {
+    let request = Conversion {
+        source: &verify_backup::resolve_path(source)?,
+        target,
+        target_kind: Kind::Sqlite,
+        for_legacy: false,
+        backup: None,
+        files_to_retire: &[],
+        verify: Verified::Full,
+        extra_bytes: 0,
+        run_info,
+    };
+    Ok(convert(&request, control)?)
+}
+
+/// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes
+/// that the new cluster may lack.
+fn new_recovery_record(
+    command: &str,
+    run_info: &RunInfo,
+    from: String,
+    missing: &str,
+) -> RecoveryRecord {
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    RecoveryRecord {
+        command: command.to_owned(),
+        program: PROGRAM.to_owned(),
+        uid: nix::unistd::geteuid().as_raw(),
+        host: host.to_string_lossy().into_owned(),
+        at: rfc3339(run_info.at),
+        from,
+        cluster_id: raft::new_cluster_id(),
+        missing: missing.to_owned(),
+    }
+}
+
+/// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
+/// has a line. If the command is killed between the two, the line names a cluster that was never
+/// created.
+fn append_to_history(dir: &DataDir, recovery: &RecoveryRecord) -> Result<(), CtlError> {
+    let history = dir.recoveries();
+    let line = serde_json::to_vec(recovery).map_err(std::io::Error::from);
+    let mut line = line.map_err(CtlError::file("write", &history))?;
+    line.push(b'\n');
+    Ok(durable::append(&history, &line)?)
+}
+
+/// The extra setting that a restored node needs: a restore always creates SQLite, whatever the
+/// format of the backup.
+const SQLITE_SETTING: &str = ", storage_backend = \"sqlite\"";
+
+fn print_next_steps(
+    founded: &NewCluster,
+    dir: &Path,
+    peer: &str,
+    settings: &str,
+) -> Result<bool, CtlError> {
+    let id = founded.node_id;
+    let is_local = peer
+        .parse()
+        .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
+    let change_address_first = match is_local {
+        true => format!(
+            "Other machines cannot reach its address {peer}, so give it\n     \
+             one that they can: aspenctl members add {id} HOST:PORT\n     "
+        ),
+        false => String::new(),
+    };
+    output::line(&format!(
+        "Node {id} is the only member of the new cluster {}.\n\n\
+         Next steps:\n  \
+         1. Start it with node.id = {id}{settings} on {}\n  \
+         2. A single node needs nothing more. Only if other nodes are to join:\n     \
+            {change_address_first}Empty the data directories of the other nodes, start them\n     \
+            with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
+         Do not run this command for any other node: that would begin another cluster.",
+        founded.cluster_id,
+        dir.display()
+    ))?;
+    Ok(true)
+}
+
+/// Prevents the node from starting until the restore has succeeded or failed: see
+/// [`names::RESTORING`].
+struct RestoreMarker(PathBuf);
+
+impl RestoreMarker {
+    fn begin(dir: &DataDir) -> Result<Self, CtlError> {
+        let marker = dir.restoring();
+        // An existing marker is from a restore that was killed.
+        if !durable::exists(&marker) {
+            let file = durable::create_new(&marker)?;
+            durable::fsync(&file, &marker)?;
+            durable::fsync_parent(&marker)?;
+        }
+        Ok(Self(marker))
+    }
+}
+
+impl Drop for RestoreMarker {
+    fn drop(&mut self) {
+        // A marker that remains beside a state machine does no harm.
+        let _ = durable::remove(&self.0).and_then(|_| durable::fsync_parent(&self.0));
+    }
+}
+
+/// Fails if the directory holds a node's data. Returns whether a killed `restore` left a log, or a
+/// part of one.
+fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
+    let not_empty = |path: PathBuf| CtlError::Exists {
+        path,
+        reason: "holds data of a node; restore into an empty directory",
+    };
+    for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
+        if durable::exists(&path) {
+            return Err(not_empty(path));
+        }
+    }
+    let log = dir.raft_log();
+    if durable::exists(&log) {
+        if !raft::owner(&log)?.only_founded {
+            return Err(not_empty(log));
+        }
+        return Ok(true);
+    }
+    let wal = names::raft_log_wal(&log);
+    match durable::exists(&wal) {
+        // There is no marker, so no `restore` left this write-ahead log. It belongs to a Raft log
+        // that was moved away, and holds the newest entries of that log.
+        true if !durable::exists(&dir.restoring()) => Err(not_empty(wal)),
+        is_left => Ok(is_left),
+    }
+}
+
+fn remove_log(log: &Path) -> Result<(), CtlError> {
+    durable::remove(log)?;
+    durable::remove(&names::raft_log_wal(log))?;
+    Ok(durable::fsync_parent(log)?)
+}
+
+pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<bool, CtlError> {
+    let dir = DataDir::new(&options.data_dir);
+    let log = dir.raft_log();
+    durable::require_dir(&options.data_dir).map_err(CtlError::file("find", &options.data_dir))?;
+    durable::metadata(&log).map_err(CtlError::file("find the Raft log", &log))?;
+    let locked = LockedDir::take(dir.clone(), "aspenctl")?;
+    let owner = raft::owner(&log)?;
+    let Some((node_id, cluster_id)) = owner.node else {
+        let log = log.display();
+        return Err(CtlError::Data(format!(
+            "{log} does not say which node it belongs to; start the node once, so that its id \
+             is recorded"
+        )));
+    };
+    let applied = match owner.installing {
+        Some(snapshot) if is_installed(&dir, snapshot)? => Some(snapshot),
+        _ => None,
+    };
+    let missing = "writes that were answered and had not reached this node";
+    let question = format!(
+        "Node {node_id} of cluster {cluster_id} is going to be the only member of a new cluster.\n\
+         What may be missing: {missing}.\n\
+         The other nodes of the old cluster must never be started on their data again."
+    );
+    if !options.yes && !output::ask_yes_or_no(&question)? {
+        let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
+        return Err(CtlError::Transient(why.to_owned()));
+    }
+    let from = format!("cluster {cluster_id}");
+    let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
+    append_to_history(&dir, &recovery)?;
+    let founded = raft::found_cluster(&log, applied, node_id, &options.peer, &recovery)?;
+    drop(locked);
+    if json {
+        let (id, at) = (&founded.cluster_id, founded.at.index);
+        output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at }))?;
+        return Ok(true);
+    }
+    print_next_steps(&founded, &options.data_dir, &options.peer, "")
+}
+
+/// Whether the state machine in `dir` is the snapshot whose last entry is `snapshot`. This command
+/// does not know the node's engine, so it reads the file of each engine.
+fn is_installed(dir: &DataDir, snapshot: LogId) -> Result<bool, CtlError> {
+    for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
+        if durable::exists(&path) {
+            let metadata = Source::open(&path, Arc::default())?.metadata()?;
+            if metadata.last_applied == Some(snapshot) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,190 @@
+//! Describes a state machine or a backup, and verifies its integrity.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::ctl::error::CtlError;
+use crate::ctl::files::compressed;
+use crate::ctl::files::spool::{InputStream, Spool};
+use crate::ctl::{output, progress};
+use crate::format::digest::{Digester, RowsDigest};
+use crate::format::sqlite::backup::{self, Contents};
+use crate::format::wire::api::answers::Position;
+use crate::format::{Kind, idempotency};
+use crate::fs::{durable, names, shell_quote};
+use crate::statefile::reader::{FileRole, Source, SourceError};
+
+/// A state machine that was read from end to end.
+#[derive(Serialize)]
+pub(crate) struct VerifiedBackup {
+    pub(crate) path: String,
+    /// `sqlite`, or `redb` with its format version.
+    pub(crate) format: String,
+    pub(crate) keys: u64,
+    /// The xxh3-128 digest of all pairs, the same that `/admin/digest` reports.
+    pub(super) checksum: String,
+    /// The number of records of idempotent writes.
+    pub(super) idempotency_keys: u64,
+    pub(super) idempotency_checksum: String,
+    pub(super) last_applied: Option<Position>,
+    /// The id of the cluster that wrote the file; `None` if the file records no id, as in the
+    /// legacy release.
+    pub(super) cluster_id: Option<String>,
+    /// The ids of that cluster's members, learners included.
+    pub(crate) members: Vec<u64>,
+    /// When the file was made, if it is a backup.
+    pub(super) backed_up_at: Option<String>,
+    /// The program and the time of the latest migration or restore that the file records. Only a
+    /// SQLite file has such records.
+    pub(super) migrated_by: Option<String>,
+    /// The summary of the data as it was just read. `aspenctl backup` saves it in a new backup.
+    #[serde(skip)]
+    pub(super) contents: Contents,
+}
+
+/// Resolves the symbolic links of a path from the command line. Fails if the file is compressed, or
+/// is a backup and has companions beside it: see [`require_no_companions`].
+pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
+    let path = durable::follow(path).map_err(CtlError::file("read", path))?;
+    let mut start = [0; 8];
+    let marked = durable::open(&path).and_then(|file| {
+        file.read_exact_at(&mut start, 0)?;
+        backup::is_marked(&file)
+    });
+    if let Some(what) = compressed::describe(&start) {
+        return Err(CtlError::Data(format!("{} {what}", path.display())));
+    }
+    if marked.unwrap_or(false) {
+        require_no_companions(&path)?;
+    }
+    Ok(path)
+}
+
+/// Fails if there are companions beside `path`, which SQLite would replay into a backup at that
+/// path. A backup has no companions of its own.
+pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
+    let mut companions = names::sqlite_companions(path).to_vec();
+    companions.retain(|path| durable::exists(path));
+    let Some(first) = companions.first() else {
+        return Ok(());
+    };
+    Err(CtlError::Data(format!(
+        "{} belongs to another database, and SQLite would replay it into the backup {}; if that database \
+         is no longer needed, run: {}",
+        first.display(),
+        path.display(),
+        shell_quote::remove(&companions)
+    )))
+}
+
+/// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
+/// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
+pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
+    crate::fs::sqlite_vfs::install();
+    let path = &resolve_path(path)?;
+    let mut source = Source::open(path, Arc::default())?;
+    source.sort_in(durable::parent(path));
+    source.check_integrity(FileRole::StateMachine)?;
+    let metadata = source.metadata()?;
+    let pairs = digest_of_pairs(&source).or_else(|error| {
+        source.fall_back_to_engine(error)?;
+        digest_of_pairs(&source)
+    })?;
+    let mut idempotency_digest = Digester::default();
+    source.scan_idempotency(&mut |index, key, record| {
+        idempotency::digest(&mut idempotency_digest, index, key, record);
+        Ok(())
+    })?;
+    let idempotency_digest = idempotency_digest.finish();
+    let rows = source.rows()?;
+    if rows != pairs.rows {
+        let (path, found) = (path.display(), pairs.rows);
+        return Err(CtlError::Data(format!(
+            "{path} is damaged: it reports {rows} keys, but {found} were read"
+        )));
+    }
+    let contents = metadata.contents(pairs, idempotency_digest);
+    metadata.require_intact_backup(path, &contents)?;
+    let identity = source.identity();
+    let record = source.newest_record()?;
+    let record = record.and_then(|text| serde_json::from_str::<serde_json::Value>(&text).ok());
+    let cluster_id = metadata.cluster_id().map(str::to_owned);
+    let members = metadata.membership.map(|stored| stored.membership.nodes);
+    Ok(VerifiedBackup {
+        path: path.display().to_string(),
+        format: match (identity.kind, identity.version) {
+            (Kind::Sqlite, _) => "sqlite".to_owned(),
+            (_, version) => format!("redb v{}", version.unwrap_or_default()),
+        },
+        keys: pairs.rows,
+        checksum: pairs.to_string(),
+        idempotency_keys: idempotency_digest.rows,
+        idempotency_checksum: idempotency_digest.to_string(),
+        last_applied: metadata.last_applied.map(Position::from),
+        cluster_id,
+        members: members.map_or(Vec::new(), |nodes| nodes.into_keys().collect()),
+        contents,
+        backed_up_at: metadata.backup.map(|backup_info| backup_info.made_at),
+        migrated_by: record.and_then(|record| {
+            let (program, at) = (
+                record["program"].as_str()?,
+                record["completed_at"].as_str()?,
+            );
+            Some(format!("{program} at {at}"))
+        }),
+    })
+}
+
+fn digest_of_pairs(source: &Source) -> Result<RowsDigest, SourceError> {
+    let (mut pairs, bar) = (Digester::default(), progress::keys());
+    source.scan(&mut |key, value| {
+        pairs.row(key.as_bytes(), value.as_bytes());
+        bar.inc(1);
+        Ok(())
+    })?;
+    bar.finish_and_clear();
+    Ok(pairs.finish())
+}
+
+/// Examines `path` and prints the result. Never returns false: a damaged file is an error.
+pub(crate) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
+    let verified = match InputStream::open(path)? {
+        Some(stream) => VerifiedBackup {
+            path: stream.name.clone(),
+            ..stream.as_file(&Spool::temporary_place(), examine)?
+        },
+        None => examine(path)?,
+    };
+    if json {
+        output::json(&verified)?;
+        return Ok(true);
+    }
+    let applied = verified.last_applied.as_ref();
+    let applied = applied.map_or("nothing".to_owned(), |id| {
+        format!("term={}, index={}", id.term, id.index)
+    });
+    let members: Vec<_> = verified.members.iter().map(u64::to_string).collect();
+    let verdict = match verified.format == "sqlite" && verified.backed_up_at.is_none() {
+        true => "Structure and indexes are valid. The file has no checksums to verify its values.",
+        false => "Every checksum and index was verified: the file is intact.",
+    };
+    let rows = [
+        ("File", verified.path),
+        ("Format", verified.format),
+        ("Keys", verified.keys.to_string()),
+        ("Checksum", verified.checksum),
+        ("Last applied", applied),
+        ("Cluster", verified.cluster_id.unwrap_or_default()),
+        ("Members", members.join(", ")),
+        ("Backed up at", verified.backed_up_at.unwrap_or_default()),
+        ("Migrated by", verified.migrated_by.unwrap_or_default()),
+    ];
+    for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) {
+        output::line(&format!("{name:<14}{value}"))?;
+    }
+    output::line(verdict)?;
+    Ok(true)
+}

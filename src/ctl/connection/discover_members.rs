@@ -1,0 +1,197 @@
+//! Who the members are and who leads, as the nodes report it.
+//!
+//! The data comes from `/status`, which needs only the ordinary token. `/status` also has the
+//! addresses of the other members, so one endpoint leads to all of them. The survey trusts
+//! the best informed node that answers: the leader, else one that knows a leader, else any member.
+//! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
+//! node that is not a member, because such a node's list of members is out of date.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
+use crate::ctl::error::CtlError;
+use crate::format::wire::api::answers::{Member, Members, Status};
+
+/// The state of a node.
+pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
+    client.ask_one(endpoint, STATUS)
+}
+
+/// A node that answers.
+pub(crate) struct ReachableNode {
+    pub(crate) endpoint: String,
+    pub(crate) status: Status,
+}
+
+/// All that the nodes report.
+#[derive(Default)]
+pub(crate) struct Survey {
+    /// The nodes that answer, by id.
+    pub(crate) nodes: BTreeMap<u64, ReachableNode>,
+    /// The nodes that answer with the id of one in `nodes`: the same node under another URL, or a
+    /// copy of it.
+    pub(crate) doubles: Vec<ReachableNode>,
+    /// The errors of the nodes that do not answer, by URL.
+    pub(crate) failures: BTreeMap<String, CtlError>,
+    /// The members and their leader; `None` if no member answers.
+    pub(crate) members: Option<Members>,
+}
+
+impl ReachableNode {
+    pub(crate) fn is_member(&self) -> bool {
+        matches!(self.status.membership.as_str(), "voter" | "learner")
+    }
+
+    /// The URL of another member's API, if this node knows it.
+    fn url_of(&self, member: &Member) -> Option<String> {
+        let (scheme, _) = self.endpoint.split_once("://")?;
+        Some(format!("{scheme}://{}", member.http.as_ref()?))
+    }
+
+    /// The members, as this node reports them. Only the leader knows their lag, so a follower is
+    /// asked to forward the question to the leader. If that fails, for example because the token
+    /// does not permit it, the follower's own list is used.
+    fn members(&self, client: &Client) -> Members {
+        let status = &self.status;
+        let leads = status.leader == Some(status.node_id);
+        if !leads && status.leader.is_some() {
+            let asked = client.ask_briefly(&self.endpoint, HttpRequest::get("/admin/members"));
+            if let Ok(members) = asked {
+                return members;
+            }
+        }
+        Members {
+            leader: status.leader,
+            members: status.members.clone(),
+        }
+    }
+}
+
+impl Survey {
+    /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
+    /// node answers, or if the endpoints are of different clusters.
+    pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {
+        let mut survey = Self::default();
+        let (mut urls, mut answers) = (client.endpoints().to_vec(), client.roll_call()?);
+        let mut asked = BTreeSet::new();
+        // A node that is behind, or of an older release, knows only some of the addresses.
+        while !urls.is_empty() {
+            for (url, answer) in urls.into_iter().zip(answers) {
+                asked.insert(url.clone());
+                survey.add(url, answer);
+            }
+            urls = Vec::from_iter(&survey.missing_urls(client) - &asked);
+            answers = ask_in_parallel(&urls, |url| client.ask_briefly(url, STATUS));
+        }
+        if survey.nodes.is_empty() {
+            let named = client.endpoints().iter();
+            let failures = named.filter_map(|endpoint| survey.failures.remove(endpoint));
+            return Err(CtlError::most_informative(failures.collect()));
+        }
+        let members = survey.nodes.values().filter(|node| node.is_member());
+        let best = members.max_by_key(|ReachableNode { status, .. }| {
+            let leads = status.leader == Some(status.node_id);
+            let last = status.last_log();
+            (leads, status.leader.is_some(), status.term, last)
+        });
+        survey.members = best.map(|node| node.members(client));
+        Ok(survey)
+    }
+
+    fn add(&mut self, endpoint: String, answer: Result<Status, CtlError>) {
+        let known = self.nodes.values();
+        let known = known
+            .filter_map(|node| node.status.serving_cluster())
+            .next();
+        let answer = answer.and_then(|status| match (known, status.serving_cluster()) {
+            (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
+                endpoint: endpoint.clone(),
+                why: format!("is node {} of another cluster, {id}", status.node_id),
+            }),
+            _ => Ok(status),
+        });
+        let node = match answer {
+            Ok(status) => ReachableNode { endpoint, status },
+            Err(error) => return drop(self.failures.insert(endpoint, error)),
+        };
+        match self.nodes.get(&node.status.node_id) {
+            Some(first) if first.is_member() || !node.is_member() => self.doubles.push(node),
+            _ => self
+                .doubles
+                .extend(self.nodes.insert(node.status.node_id, node)),
+        }
+    }
+
+    /// The possible URLs of the members that have not answered.
+    fn missing_urls(&self, client: &Client) -> BTreeSet<String> {
+        let reported = self.nodes.values().flat_map(|node| {
+            let members = node.status.members.iter();
+            let missing = members.filter(|member| !self.nodes.contains_key(&member.id));
+            missing.filter_map(|member| node.url_of(member))
+        });
+        // The configuration on this machine counts only if no node answers.
+        let configured = client.others().iter().filter(|_| self.nodes.is_empty());
+        reported.chain(configured.cloned()).collect()
+    }
+
+    /// The members and their leader. Fails if no member answers.
+    pub(crate) fn require_members(&self) -> Result<&Members, CtlError> {
+        self.members.as_ref().ok_or_else(|| {
+            let why =
+                "none of the nodes that answer is a member of a cluster; name one with --endpoint";
+            CtlError::Precondition(why.to_owned())
+        })
+    }
+
+    /// The endpoint of each member. Fails unless all members take part and answer, and all
+    /// endpoints answer.
+    pub(crate) fn all_members(&self, client: &Client) -> Result<Vec<String>, CtlError> {
+        let mut endpoints = Vec::new();
+        for member in &self.require_members()?.members {
+            let id = &member.id;
+            let Some(node) = self.nodes.get(id) else {
+                let mut why = self.why_no_answer(*id);
+                if let (Some(false), Some(ms)) = (member.reachable, member.last_heard_ms) {
+                    why += &format!("; node {id} was last heard of {} s ago", ms / 1000);
+                }
+                let why = format!("all members have to answer, and node {id} does not: {why}");
+                return Err(CtlError::Precondition(why));
+            };
+            if let Some(why) = &node.status.barred {
+                let why = format!("all members have to take part, and node {id} is barred: {why}");
+                return Err(CtlError::Precondition(why));
+            }
+            endpoints.push(node.endpoint.clone());
+        }
+        match self.failed_endpoints(client).next() {
+            None => Ok(endpoints),
+            Some(why) => Err(CtlError::Precondition(format!(
+                "all endpoints have to answer, and one does not: {why}"
+            ))),
+        }
+    }
+
+    /// Why each endpoint that did not answer failed.
+    pub(crate) fn failed_endpoints(&self, client: &Client) -> impl Iterator<Item = String> {
+        let named = client.endpoints().iter();
+        let failures = named.filter_map(|endpoint| self.failures.get(endpoint));
+        failures.map(CtlError::node_message)
+    }
+
+    pub(crate) fn why_no_answer(&self, id: u64) -> String {
+        match self.failure_of(id) {
+            Some(error) => error.node_message(),
+            None => "no endpoint leads to it; name it with --endpoint".to_owned(),
+        }
+    }
+
+    /// Why a member did not answer. `None` unless a request failed at a URL that another node
+    /// reports for this member.
+    pub(crate) fn failure_of(&self, id: u64) -> Option<&CtlError> {
+        let mut urls = self.nodes.values().filter_map(|node| {
+            let member = node.status.members.iter().find(|member| member.id == id)?;
+            node.url_of(member)
+        });
+        urls.find_map(|url| self.failures.get(&url))
+    }
+}

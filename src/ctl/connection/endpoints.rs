@@ -1,0 +1,155 @@
+//! Which nodes are asked, and with which token: from the command line, the environment, or the
+//! configuration of the node on this machine.
+
+use std::path::Path;
+
+use super::tls::LocalCertificate;
+use crate::config::{self, Invisible};
+use crate::ctl::ConnectionOptions;
+use crate::ctl::error::CtlError;
+use crate::typed::standard_stream::or_standard_input;
+use crate::typed::words::{self, Misread};
+use crate::typed::{address, secret};
+
+/// The nodes to ask, and what is needed for that.
+#[derive(Default)]
+pub(crate) struct Endpoints {
+    /// Never empty.
+    pub(super) urls: Vec<String>,
+    /// The other initial members in the local configuration; empty if the user named endpoints.
+    /// Their API may be closed to this machine.
+    pub(crate) others: Vec<String>,
+    pub(crate) token: Option<String>,
+    /// The certificate of the local node, if its API uses TLS and the user named no endpoint.
+    pub(super) tls_pin: Option<LocalCertificate>,
+}
+
+impl Endpoints {
+    pub(crate) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
+        let mut lists = with_those_before_the_command(&connection.endpoints);
+        if lists.is_empty() {
+            let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
+            let named = named.to_string_lossy().into_owned();
+            lists.extend(Some(named).filter(|list| !address::split_list(list).is_empty()));
+        }
+        let token = connection.token_file.as_deref().map(read_token);
+        let token = token.transpose()?;
+        let mut found = match lists.is_empty() {
+            true => local_node()?,
+            false => Self::default(),
+        };
+        for list in &lists {
+            let mut named = address::split_list(list);
+            // An empty option is an error: it must not select the node on this machine.
+            named.resize(named.len().max(1), "");
+            for endpoint in named {
+                let url = url_of(endpoint, connection).map_err(|misread| {
+                    let expected = "the URL of a node, such as http://10.0.0.1:8080";
+                    CtlError::Usage(misread.message(&format!("{endpoint:?}"), expected))
+                })?;
+                found.urls.push(url);
+            }
+        }
+        found.token = token.or(found.token);
+        Ok(found)
+    }
+}
+
+/// Completes an endpoint without a scheme. A token does not leave the machine unencrypted unless
+/// the URL says so.
+fn url_of(endpoint: &str, connection: &ConnectionOptions) -> Result<String, Misread> {
+    let endpoint = words::visible(endpoint)?;
+    let url = match endpoint.split_once("://") {
+        Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+        None => {
+            let (address, is_loopback) = address::of_api(endpoint)?;
+            let sends_token = connection.token_file.is_some() && !is_loopback;
+            match connection.cacert.is_some() || sends_token {
+                true => format!("https://{address}"),
+                false => format!("http://{address}"),
+            }
+        }
+    };
+    let url = url.trim_end_matches('/');
+    is_url(url).then(|| url.to_owned()).ok_or(Misread::Invalid)
+}
+
+/// All `--endpoint` options of the command line. If there are some on both sides of the command,
+/// the parser keeps only those after it.
+fn with_those_before_the_command(parsed: &[String]) -> Vec<String> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let mut words = words.take_while(|word| word != "--");
+    let mut all = Vec::new();
+    while let Some(word) = words.next() {
+        all.extend(match word.as_str() {
+            "--endpoint" => words.next(),
+            word => word.strip_prefix("--endpoint=").map(str::to_owned),
+        });
+    }
+    match all.ends_with(parsed) && !parsed.is_empty() {
+        true => all,
+        false => parsed.to_vec(),
+    }
+}
+
+/// The HTTP client would use the default port in place of one that is out of range.
+fn is_url(text: &str) -> bool {
+    let Ok(url) = text.parse::<ureq::http::Uri>() else {
+        return false;
+    };
+    let authority = url.authority().map_or("", |authority| authority.as_str());
+    let has_port = url.host().is_none_or(|host| !authority.ends_with(host));
+    matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
+}
+
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
+fn read_token(path: &Path) -> Result<String, CtlError> {
+    let text = std::fs::File::open(or_standard_input(path)).and_then(secret::read);
+    let text = text.map_err(CtlError::file("read the token in", path))?;
+    let token = words::bare(&text);
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let invisible =
+            Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
+        let why = format!(
+            "{} holds no token: expected one line of visible ASCII characters{}",
+            path.display(),
+            invisible.unwrap_or_default()
+        );
+        return Err(CtlError::Usage(why));
+    }
+    Ok(token.to_owned())
+}
+
+/// The node that the configuration on this machine describes.
+fn local_node() -> Result<Endpoints, CtlError> {
+    let file = Path::new(config::DEFAULT_FILE);
+    let settings = config::of_local_node(std::env::vars_os(), file)?;
+    let http = settings.http;
+    let mut address = http.listen;
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            std::net::SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
+            std::net::SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    let tls_pin = http.tls().map(|(certificate, _)| LocalCertificate {
+        address: address.to_string(),
+        certificate: certificate.to_owned(),
+    });
+    let scheme = match tls_pin {
+        Some(_) => "https",
+        None => "http",
+    };
+    let token = http.admin_token.or(http.token);
+    let token = token.map(|token| token.reveal().to_owned());
+    let members = settings.cluster.initial_members.into_iter();
+    let others = members.filter(|(id, _)| *id != settings.node.id);
+    Ok(Endpoints {
+        urls: vec![format!("{scheme}://{address}")],
+        tls_pin,
+        others: others
+            .map(|(_, member)| format!("{scheme}://{}", member.http))
+            .collect(),
+        token,
+    })
+}

@@ -1,0 +1,9 @@
+//! How `aspenctl` finds nodes and asks them: endpoints, trust, timeouts and repeats.
+//! It prints no result, and uses no command.
+
+pub(crate) mod client;
+pub(crate) mod discover_members;
+pub(crate) mod endpoints;
+pub(crate) mod liveness;
+pub(crate) mod request;
+pub(crate) mod tls;

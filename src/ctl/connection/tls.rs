@@ -1,0 +1,274 @@
+//! TLS for `aspenctl`, and which certificates it trusts.
+//!
+//! If the user names no endpoint, `aspenctl` reads the address and the certificate of the local
+//! node from that node's configuration. The node must present exactly that certificate. Its expiry
+//! date is not checked. Nor are its host names, because they seldom include `127.0.0.1`. Every
+//! other node needs a certificate that a trusted certificate authority (CA) has signed, and that
+//! has the node's host name.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, ConfigBuilder, DigitallySignedStruct,
+    RootCertStore, SignatureScheme, StreamOwned, WantsVerifier,
+};
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
+    TransportAdapter,
+};
+
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
+use crate::net::certificate;
+use crate::typed::encoding;
+use crate::typed::standard_stream::or_standard_input;
+
+/// Adds TLS to the connections whose URL begins with `https`.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientTls {
+    /// For all nodes but the local one.
+    remote_config: Arc<ClientConfig>,
+    local: Option<LocalCertificate>,
+}
+
+/// The address of the node on this machine, and the certificate that this node must present.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalCertificate {
+    /// Host and port, as in the node's URL.
+    pub(crate) address: String,
+    /// The file of the certificate.
+    pub(crate) certificate: PathBuf,
+}
+
+impl ClientTls {
+    /// Trusts the CAs in the PEM file `authorities`, or the system's CAs if it is `None`. Malformed
+    /// certificates are skipped.
+    pub(crate) fn new(
+        authorities: Option<&Path>,
+        local: Option<LocalCertificate>,
+    ) -> Result<Self, CtlError> {
+        let mut roots = RootCertStore::empty();
+        match authorities {
+            Some(path) => read_authorities(path, &mut roots)?,
+            // Unreadable certificates are skipped: a connection that needs one fails with an error.
+            None => {
+                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            }
+        }
+        let builder = builder().map_err(|error| CtlError::Transient(error.to_string()))?;
+        let remote_config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+        Ok(Self {
+            remote_config,
+            local,
+        })
+    }
+
+    fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
+        let Some(local) = self.local.as_ref().filter(|local| local.address == address) else {
+            return Ok(Arc::clone(&self.remote_config));
+        };
+        // Read the certificate each time: it may be renewed while a command runs.
+        let names_for_errors = ("certificate", "http.tls_certificate");
+        let chain: Result<Vec<CertificateDer<'static>>, _> =
+            certificate::read_all(&local.certificate, names_for_errors);
+        let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
+        let verifier = Arc::new(PinnedCertificate {
+            certificate: chain.swap_remove(0),
+            algorithms: certificate::crypto_provider().signature_verification_algorithms,
+        });
+        let builder = builder().map_err(to_ureq_error)?.dangerous();
+        let builder = builder.with_custom_certificate_verifier(verifier);
+        Ok(Arc::new(builder.with_no_client_auth()))
+    }
+}
+
+fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
+    let provider = certificate::crypto_provider();
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+}
+
+/// How much of a file of authorities is read; the rest is ignored. This is many times the size of a
+/// machine's trust store.
+const MAX_CA_FILE_BYTES: u64 = 16 << 20;
+
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
+fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlError> {
+    let failed = CtlError::file("read the authorities in", path);
+    let mut bytes = Vec::new();
+    let file = File::open(or_standard_input(path)).map_err(failed)?;
+    let read = file.take(MAX_CA_FILE_BYTES).read_to_end(&mut bytes);
+    read.map_err(failed)?;
+    let pem = encoding::pem(&bytes);
+    let added = CertificateDer::pem_slice_iter(&pem).map(|der| roots.add(der.ok()?).ok());
+    let damaged = added.filter(Option::is_none).count();
+    // Windows exports a certificate as DER, unless told otherwise.
+    if roots.is_empty() && roots.add(bytes.into()).is_err() {
+        return Err(failed(io::Error::other(match damaged {
+            0 => "there is no certificate in it",
+            _ => "its certificate is damaged or cut short; copy the file again",
+        })));
+    }
+    if damaged > 0 {
+        let path = path.display();
+        output::stderr_line(&format!(
+            "aspenctl: {damaged} of the certificates in {path} are damaged, and are not used"
+        ));
+    }
+    Ok(())
+}
+
+fn to_ureq_error(error: rustls::Error) -> ureq::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error).into()
+}
+
+/// Accepts one certificate only. As always, the server must prove that it has the private key.
+#[derive(Debug)]
+struct PinnedCertificate {
+    certificate: CertificateDer<'static>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for PinnedCertificate {
+    fn verify_server_cert(
+        &self,
+        presented: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        match *presented == self.certificate {
+            true => Ok(ServerCertVerified::assertion()),
+            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl<T: Transport> Connector<T> for ClientTls {
+    type Out = Either<T, Encrypted<T>>;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        connected: Option<T>,
+    ) -> Result<Option<Self::Out>, ureq::Error> {
+        let Some(transport) = connected else {
+            return Ok(None);
+        };
+        if !details.needs_tls() {
+            return Ok(Some(Either::A(transport)));
+        }
+        let address = details
+            .uri
+            .authority()
+            .map_or("", |address| address.as_str());
+        let config = self.config_for(address)?;
+        let host = details.uri.host().unwrap_or_default();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(|error| ureq::Error::Other(error.into()))?;
+        let mut connection = ClientConnection::new(config, name).map_err(to_ureq_error)?;
+        let mut transport = TransportAdapter::new(transport, Arc::clone(&details.current_time));
+        transport.set_timeout(details.timeout);
+        connection.complete_io(&mut transport)?;
+        let (input, output) = (
+            details.config.input_buffer_size(),
+            details.config.output_buffer_size(),
+        );
+        Ok(Some(Either::B(Encrypted {
+            buffers: LazyBuffers::new(input, output),
+            stream: StreamOwned::new(connection, transport),
+        })))
+    }
+}
+
+/// A connection with TLS.
+pub(crate) struct Encrypted<T: Transport> {
+    buffers: LazyBuffers,
+    stream: StreamOwned<ClientConnection, TransportAdapter<T>>,
+}
+
+impl<T: Transport> Transport for Encrypted<T> {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        let output = self.buffers.output().get(..amount).unwrap_or_default();
+        Ok(self.stream.write_all(output)?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        let read = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(read);
+        Ok(read > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        true
+    }
+}
+
+impl<T: Transport> fmt::Debug for Encrypted<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Encrypted").finish_non_exhaustive()
+    }
+}
+
+/// Explains a failed connection to a node, and what to do; `None` if TLS is not the reason.
+pub(super) fn explain_error(error: &io::Error) -> Option<String> {
+    let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
+    Some(match error {
+        rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
+            "presents a certificate that differs from http.tls_certificate on this machine; if that \
+             file is newer, run systemctl reload aspen-node"
+                .to_owned()
+        }
+        rustls::Error::InvalidCertificate(why) if why.to_string().contains("CaUsedAsEndEntity") => {
+            "presents a CA certificate as its own; give the node a certificate with \
+             basicConstraints = CA:false"
+                .to_owned()
+        }
+        rustls::Error::InvalidCertificate(why) => format!(
+            "has a certificate that is not accepted ({why}); --cacert names the authority to trust, \
+             and the URL's host must match the certificate"
+        ),
+        rustls::Error::InvalidMessage(_) => "does not use TLS; start its URL with http://".to_owned(),
+        error => format!("cannot be reached by TLS: {error}"),
+    })
+}

@@ -1,0 +1,114 @@
+//! A backup on its way from or to a stream. SQLite reads only files, and a backup is verified
+//! before it is passed on, so it rests in a temporary file.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Seek as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::libc;
+
+use super::output_file;
+use crate::ctl::error::CtlError;
+use crate::ctl::progress;
+use crate::fs::{durable, names};
+use crate::telemetry::Chain;
+use crate::typed::standard_stream;
+
+/// Standard input, a named pipe, or a descriptor such as the shell's `<(...)`.
+pub(crate) struct InputStream {
+    file: File,
+    /// For messages.
+    pub(crate) name: String,
+}
+
+impl InputStream {
+    /// Returns `None` if `path` names no stream.
+    #[allow(clippy::disallowed_methods)] // `durable` opens only regular files
+    pub(crate) fn open(path: &Path) -> Result<Option<Self>, CtlError> {
+        let failed = CtlError::file("read", path);
+        if standard_stream::is_input(path) {
+            if io::stdin().is_terminal() {
+                let why = "standard input is a terminal; pipe the backup in, or name its file";
+                return Err(CtlError::Usage(why.to_owned()));
+            }
+            let file = io::stdin().as_fd().try_clone_to_owned().map_err(failed)?;
+            let (file, name) = (file.into(), "standard input".to_owned());
+            return Ok(Some(Self { file, name }));
+        }
+        let followed = durable::follow(path).map_err(failed)?;
+        let flags = match durable::metadata(&followed).map(|it| it.file_type()) {
+            // The only links that `follow` leaves are descriptors.
+            Ok(kind) if kind.is_symlink() && followed.starts_with("/dev/fd") => 0,
+            Ok(kind) if kind.is_symlink() && followed.starts_with("/proc/self/fd") => 0,
+            Ok(kind) if kind.is_fifo() => libc::O_NOFOLLOW,
+            _ => return Ok(None),
+        };
+        let mut options = File::options();
+        let options = options.read(true).custom_flags(flags | libc::O_NOCTTY);
+        let file = options.open(&followed).map_err(failed)?;
+        let name = path.display().to_string();
+        Ok(Some(Self { file, name }))
+    }
+
+    /// Saves the stream for `place` (see [`Spool::create`]), and calls `work` with the file. Its
+    /// errors name the stream, because the file is gone when they are read.
+    pub(crate) fn as_file<T>(
+        &self,
+        place: &Path,
+        work: impl FnOnce(&Path) -> Result<T, CtlError>,
+    ) -> Result<T, CtlError> {
+        let mut spool = Spool::create(place)?;
+        let bar = progress::bytes(None);
+        let copied = io::copy(&mut bar.wrap_read(&self.file), &mut spool.file);
+        bar.finish_and_clear();
+        copied.map_err(CtlError::file("save the input as", &spool.path))?;
+        work(&spool.path).map_err(|error| CtlError::Partial {
+            message: (Chain(&error).to_string())
+                .replace(&*spool.path.to_string_lossy(), &self.name),
+            exit: error.exit(),
+        })
+    }
+}
+
+/// A temporary file, which is removed when it is dropped, or by a signal to stop.
+pub(crate) struct Spool {
+    pub(crate) file: File,
+    pub(crate) path: PathBuf,
+}
+
+impl Spool {
+    /// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory.
+    pub(crate) fn temporary_place() -> PathBuf {
+        let dir = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
+        let name = format!("aspenctl-{:016x}", rand::random::<u64>());
+        Path::new(&dir.unwrap_or_else(|| "/var/tmp".into())).join(name)
+    }
+
+    /// Creates the file, under the temporary name of `place`.
+    pub(crate) fn create(place: &Path) -> Result<Self, CtlError> {
+        let (file, path) = (output_file::create(place)?, names::temporary(place));
+        output_file::remove_on_signal(&path);
+        Ok(Self { file, path })
+    }
+
+    /// Copies the file to standard output. A reader that closes the pipe early is an error.
+    pub(crate) fn send(mut self) -> Result<(), CtlError> {
+        // The reader may take long, and from here on not even a kill leaves anything behind.
+        durable::remove(&self.path)?;
+        let mut out = io::stdout().lock();
+        let sent = self.file.rewind().and_then(|()| {
+            io::copy(&mut self.file, &mut out)?;
+            out.flush()
+        });
+        let name = Path::new("standard output");
+        sent.map_err(CtlError::file("write the backup to", name))
+    }
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        let _ = durable::remove(&self.path);
+    }
+}

@@ -1,0 +1,6 @@
+//! What travels over a network: the messages between nodes, and the bodies of the HTTP API.
+//! It uses the records at the top of `format`, and no file format.
+
+pub(crate) mod api;
+pub mod peer;
+pub mod write_result;

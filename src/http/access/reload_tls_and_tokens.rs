@@ -1,0 +1,85 @@
+//! The protection of the API, which can change while the node serves: TLS, tokens, limits.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::authorization::Auth;
+use super::tls::{ListenerTls, TlsError};
+use crate::config::settings::HttpSettings;
+
+/// TLS, tokens and the connection limit of one listener. Clones share them.
+#[derive(Clone)]
+pub struct ListenerAccess(Arc<AccessRules>);
+
+struct AccessRules {
+    tls: Option<ListenerTls>,
+    auth: Auth,
+    max_connections: AtomicUsize,
+}
+
+impl ListenerAccess {
+    /// Applies the settings of `[http]`. Returns warnings about the certificate and its key, too,
+    /// one sentence each.
+    ///
+    /// # Errors
+    /// When the certificate or its key cannot be used.
+    pub fn new(settings: &HttpSettings) -> Result<(Self, Vec<String>), TlsError> {
+        let (tls, warnings) = match settings.tls() {
+            Some((certificate, key)) => {
+                let (tls, warnings) = ListenerTls::load(certificate, key)?;
+                (Some(tls), warnings)
+            }
+            None => (None, Vec::new()),
+        };
+        let access = Self(Arc::new(AccessRules {
+            tls,
+            auth: Auth::default(),
+            max_connections: AtomicUsize::default(),
+        }));
+        access.set_tokens_and_limit(settings);
+        Ok((access, warnings))
+    }
+
+    /// Applies the tokens and the connection limit of newer settings, and reads the certificate
+    /// again. Returns warnings as [`Self::new`] does. Other settings must equal those in use: see
+    /// [`Settings::changes_that_need_a_restart`](crate::config::Settings::changes_that_need_a_restart).
+    ///
+    /// # Errors
+    /// When the certificate or its key cannot be used; the current certificate then stays in use,
+    /// and the other settings are applied.
+    pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
+        self.set_tokens_and_limit(settings);
+        match (&self.0.tls, settings.tls()) {
+            (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    fn set_tokens_and_limit(&self, settings: &HttpSettings) {
+        self.0.auth.set(settings);
+        // A limit that does not fit into `usize` is the same as no limit.
+        let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
+        self.0.max_connections.store(limit, Ordering::Relaxed);
+    }
+
+    /// `http` or `https`.
+    #[must_use]
+    pub fn scheme(&self) -> &'static str {
+        match self.0.tls {
+            Some(_) => "https",
+            None => "http",
+        }
+    }
+
+    pub(crate) fn tls(&self) -> Option<&ListenerTls> {
+        self.0.tls.as_ref()
+    }
+
+    pub(crate) fn auth(&self) -> &Auth {
+        &self.0.auth
+    }
+
+    pub(crate) fn max_connections(&self) -> usize {
+        self.0.max_connections.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,7 @@
+//! Requests and answers: what a client may send, how large, and how answers and errors are built.
+//! It uses no other room of `http`.
+
+pub(crate) mod build_answer;
+pub(crate) mod error;
+pub mod input;
+pub mod limits;

@@ -1,0 +1,55 @@
+//! A layer before every route: it counts requests, refuses them when there are too many, and counts
+//! the answers. The server has already checked whether the client may send the request
+//! (`request_guard`).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::MethodRouter;
+
+use crate::http::AppState;
+use crate::http::messages::error::ApiError;
+use crate::http::request_metrics::{Series, method_index};
+
+/// Admission control for one route.
+struct Admission {
+    app: AppState,
+    series: Series,
+    /// Whether the route is served even under overload: monitoring matters most when the node is
+    /// busy.
+    overload_exempt: bool,
+}
+
+/// Adds admission control to all methods of a route, including those that the route answers with
+/// 405.
+pub(crate) fn wrap(
+    methods: MethodRouter<AppState>,
+    app: &AppState,
+    template: &str,
+    overload_exempt: bool,
+) -> MethodRouter<AppState> {
+    let admission = Arc::new(Admission {
+        app: app.clone(),
+        series: app.metrics().route(template),
+        overload_exempt,
+    });
+    methods.layer(middleware::from_fn_with_state(admission, admit))
+}
+
+async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
+    let began = Instant::now();
+    let method = method_index(request.method());
+    // `_in_flight` also ends the count if this future is dropped because the client disconnected.
+    let (_in_flight, too_many) = admission.app.limits().enter();
+    let response = match too_many && !admission.overload_exempt {
+        false => next.run(request).await,
+        true => ApiError::overloaded().into_response(),
+    };
+    admission
+        .series
+        .record_answer(method, response.status(), began.elapsed());
+    response
+}

@@ -1,0 +1,6 @@
+//! What every request passes before its route: the guard, the prefix `/v1`, the limit on load.
+//! It uses `messages`, `access`, `request_metrics` and `app_state`.
+
+pub(crate) mod load_shedding;
+pub(crate) mod request_guard;
+pub(crate) mod version_prefix;

@@ -1,0 +1,216 @@
+//! The checks that every request must pass before any route, and the headers of every answer.
+
+use std::net::{IpAddr, SocketAddr};
+
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
+
+use super::version_prefix;
+use crate::http::access::reload_tls_and_tokens::ListenerAccess;
+use crate::http::messages::error::{ApiError, Code};
+
+/// Checks each request. The server calls it before the router. It is not a layer of the router, so
+/// that no route can be added without it.
+pub(crate) struct RequestGuard {
+    access: ListenerAccess,
+    /// Whether the request's host must be `localhost` or a loopback address. This stops DNS
+    /// rebinding, where a web page makes its own host name resolve to loopback. A listener with TLS
+    /// needs no such check, because its certificate is not valid for the page's host name.
+    local_only: bool,
+    /// The connection exceeds the connection limit.
+    over_the_limit: bool,
+}
+
+/// Monitoring paths: they are answered even above the connection limit.
+pub(crate) const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
+
+impl RequestGuard {
+    pub(crate) fn new(listening: SocketAddr, access: ListenerAccess) -> Self {
+        let loopback = listening.ip().to_canonical().is_loopback();
+        Self {
+            local_only: loopback && access.tls().is_none(),
+            over_the_limit: false,
+            access,
+        }
+    }
+
+    /// A guard for connections over the limit: each gets one request, and only a probe passes.
+    pub(crate) fn over_the_limit(listening: SocketAddr, access: ListenerAccess) -> Self {
+        Self {
+            over_the_limit: true,
+            ..Self::new(listening, access)
+        }
+    }
+
+    /// Checks whether a request may pass. Strips the prefix `/v1` from its path.
+    pub(crate) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
+        version_prefix::strip(request.uri_mut());
+        let hosts = hosts(request.uri(), request.headers());
+        let is_local = |host: &Option<String>| host.as_deref().is_some_and(is_loopback);
+        if self.local_only && !hosts.iter().all(is_local) {
+            let message =
+                "the Host header names neither this machine's loopback address nor localhost";
+            return Err(ApiError::new(Code::HostNotAllowed, message));
+        }
+        if is_cross_site(&hosts, request.headers()) {
+            let message = "the Origin and Host headers name different sites; a proxy that changes \
+                           Host must send the original value in X-Forwarded-Host";
+            return Err(ApiError::new(Code::HostNotAllowed, message));
+        }
+        let path = request.uri().path();
+        if self.over_the_limit && !PROBES.contains(&path) {
+            let message = "the node has reached its connection limit; try again";
+            return Err(ApiError::new(Code::TooManyConnections, message));
+        }
+        // A page of another site can send a GET without an `Origin`, for example as the address of
+        // an image. The page does not see the answer, but a request under `/admin` can make the
+        // node read all its data. `Sec-Fetch-Site` reveals such a request. Browsers send that
+        // header only to loopback or over TLS, so other listeners are not protected. Such a
+        // listener needs `http.insecure`, and an operator who sets it accepts this risk.
+        let fetch_site = request.headers().get("sec-fetch-site");
+        if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
+            let message =
+                "this request comes from a web page of another site; open the address directly";
+            return Err(ApiError::new(Code::HostNotAllowed, message));
+        }
+        self.access.auth().admit(path, request.headers())
+    }
+
+    /// Sets the headers of every answer. They forbid caching, and guessing the content type. On a
+    /// connection over the limit, they also close the connection.
+    pub(crate) fn add_response_headers(&self, headers: &mut HeaderMap) {
+        if self.over_the_limit {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        let nosniff = HeaderValue::from_static("nosniff");
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+}
+
+/// The host that a proxy's client asked for. A web page of another site cannot set this header:
+/// the browser would first ask the node for permission (CORS), and the node does not give it.
+const FORWARDED_HOST: &str = "x-forwarded-host";
+
+/// The hosts that a request names, `None` for an invalid one. HTTP/1.0 may name no host at all.
+fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {
+    // The request target may name a host, too (RFC 9112, 3.2.2). The list then has both hosts.
+    let target = target.authority().map(|host| Some(host_name(host)));
+    target
+        .into_iter()
+        .chain(hosts_in_header(headers, header::HOST.as_str()))
+        .collect()
+}
+
+/// The names of the hosts in all headers of one kind.
+fn hosts_in_header<'a>(
+    headers: &'a HeaderMap,
+    header: &str,
+) -> impl Iterator<Item = Option<String>> + use<'a> {
+    headers.get_all(header).iter().map(|host| {
+        let text = host.to_str().ok()?;
+        text.parse::<Authority>().ok().map(|host| host_name(&host))
+    })
+}
+
+/// Whether a browser sent this request for a web page of another site. Such a page can post a form
+/// to any address that the browser can reach. The browser then names the page's site in `Origin`.
+/// Only host names are compared, and all loopback names count as one. An `Origin` without a host,
+/// such as `null`, counts as another site.
+fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
+    let mut origins = headers.get_all(header::ORIGIN).iter().map(|origin| {
+        let text = origin.to_str().ok()?;
+        let origin = text.parse::<Uri>().ok()?.into_parts().authority?;
+        Some(host_name(&origin))
+    });
+    origins.any(|origin| {
+        let Some(origin) = origin else { return true };
+        let is_own = |host: String| host == origin || is_loopback(&host) && is_loopback(&origin);
+        let forwarded = hosts_in_header(headers, FORWARDED_HOST);
+        !hosts.iter().cloned().chain(forwarded).flatten().any(is_own)
+    })
+}
+
+/// The host without a port and without brackets.
+fn host_name(host: &Authority) -> String {
+    let name = host.host().trim_start_matches('[').trim_end_matches(']');
+    name.to_ascii_lowercase()
+}
+
+fn is_loopback(name: &str) -> bool {
+    let address = name.parse::<IpAddr>();
+    name == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn is_local(value: &str) -> bool {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::HOST, value.parse().unwrap());
+        let hosts = hosts(&Uri::from_static("/"), &headers);
+        hosts
+            .iter()
+            .all(|host| host.as_deref().is_some_and(is_loopback))
+    }
+
+    #[test]
+    fn loopback_hosts_pass_and_others_do_not() {
+        for good in [
+            "localhost",
+            "LOCALHOST:8080",
+            "127.0.0.1:8080",
+            "127.8.8.8",
+            "[::1]:8080",
+        ] {
+            assert!(is_local(good), "{good}");
+        }
+        for bad in [
+            "evil.example",
+            "localhost.evil.example:8080",
+            "10.0.0.1",
+            "",
+            "@",
+            "[::2]",
+        ] {
+            assert!(!is_local(bad), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_form_of_a_foreign_web_page_does_not_pass_at_any_address() {
+        let is_foreign = |own: &'static str, origin: &'static str, forwarded: &'static str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::HOST, HeaderValue::from_static(own));
+            headers.insert(header::ORIGIN, HeaderValue::from_static(origin));
+            if !forwarded.is_empty() {
+                headers.insert(FORWARDED_HOST, HeaderValue::from_static(forwarded));
+            }
+            is_cross_site(&hosts(&Uri::from_static("/"), &headers), &headers)
+        };
+        for (own, origin, forwarded) in [
+            ("localhost:8080", "http://localhost:8080", ""),
+            ("localhost:8080", "https://127.0.0.1", ""),
+            ("127.0.0.1:8080", "http://[::1]:3000", ""),
+            ("10.0.0.1:8080", "http://10.0.0.1:8080", ""),
+            ("Node-1:8080", "http://node-1:8080", ""),
+            ("localhost", "https://kv.example.org", "kv.example.org"),
+        ] {
+            assert!(!is_foreign(own, origin, forwarded), "{own} {origin}");
+        }
+        for own in ["localhost:8080", "10.0.0.1:8080", "kv.example.org"] {
+            for origin in [
+                "https://evil.example",
+                "null",
+                "",
+                "localhost:8080/x",
+                "file://",
+            ] {
+                assert!(is_foreign(own, origin, ""), "{own} {origin}");
+            }
+        }
+        assert!(!is_cross_site(&[], &HeaderMap::new()));
+    }
+}

@@ -1,0 +1,36 @@
+//! `GET /admin/migration`: a dry run while the node serves.
+
+use axum::extract::State;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+
+use crate::format::wire::api::answers::MigrationCheck;
+use crate::http::AppState;
+use crate::http::messages::build_answer;
+use crate::http::messages::error::ApiError;
+use crate::http::routes::openapi::StorageErrors;
+
+/// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
+/// writes nothing, and reports all problems. If the engine is not redb, there is nothing to
+/// migrate: the answer then has 0 keys and no problems.
+#[utoipa::path(get, path = "/admin/migration", tag = "storage",
+    responses((status = 200, description = "The result of the dry run", body = MigrationCheck), StorageErrors))]
+pub(crate) async fn check(
+    State(app): State<AppState>,
+    method: Method,
+) -> Result<Response, ApiError> {
+    let node = app.node()?;
+    if method == Method::HEAD {
+        return Ok(build_answer::without_body(build_answer::JSON));
+    }
+    let _slot = app.limits().digest_slot()?;
+    let backend = node.status().backend.to_owned();
+    let dry_run = node.dry_run_migration(app.backup_kind()).await?;
+    let (keys, problems) = dry_run.map_or((0, Vec::new()), |run| (run.rows, run.problems));
+    let check = MigrationCheck {
+        backend,
+        keys,
+        problems: problems.iter().map(ToString::to_string).collect(),
+    };
+    Ok(build_answer::json(StatusCode::OK, &check))
+}

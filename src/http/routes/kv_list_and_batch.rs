@@ -1,0 +1,94 @@
+//! `/api/kv`: many keys, a page at a time or in one batch.
+
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use tokio::time::timeout;
+
+use super::kv::{
+    budgeted_answer, build_write, idempotency_key, json_body, mark_if_replayed, offload, submit,
+};
+use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
+use crate::format::entry::{Outcome, Plain};
+use crate::format::wire::api::answers::{BatchDone, KeyValue, Page};
+use crate::format::wire::api::requests;
+use crate::http::AppState;
+use crate::http::messages::error::ApiError;
+use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
+use crate::http::messages::{build_answer, input};
+use crate::raft::RequestError;
+
+/// A page of keys and values.
+#[utoipa::path(get, path = "/api/kv", tag = "keys",
+    params(
+        ("prefix" = Option<String>, Query, description = "Only keys that begin with this prefix", example = "user/"),
+        ("after" = Option<String>, Query, description = "The key after which the page begins; it need not exist", example = "user/17"),
+        ("limit" = Option<u16>, Query, description = "The maximum number of pairs, 100 by default; a page also ends at 1 MiB", minimum = 1, maximum = 1000, example = 100),
+        ConsistencyParams,
+    ),
+    responses(
+        (status = 200, description = "The page; all its pairs are read at the same moment", body = Page,
+            example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
+        ListErrors,
+    ))]
+pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let node = app.node()?;
+    let (range, consistency) = input::range(uri.query())?;
+    let read = timeout(NODE_TIMEOUT, node.scan(range, consistency)).await;
+    let page = read.unwrap_or(Err(RequestError::Timeout))?;
+    let last = page.pairs.last().filter(|_| page.more);
+    let next = last.map(|(key, _)| key.clone().into());
+    let pairs = page.pairs.into_iter().map(|(key, value)| KeyValue {
+        key: key.into(),
+        value: value.into(),
+    });
+    let pairs: Vec<_> = pairs.collect();
+    let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
+    let bytes = bytes.sum();
+    budgeted_answer(&app, StatusCode::OK, bytes, Page { pairs, next }).await
+}
+
+/// Sets and deletes keys, all or none.
+#[utoipa::path(post, path = "/api/kv", tag = "keys",
+    params(IdempotencyKeyHeader),
+    request_body(content = requests::Batch,
+        example = json!({"set": [{"key": "greeting", "value": "hello"}], "delete": ["user/17"]})),
+    responses(
+        (status = 200, description = "The batch is durable on a majority", body = BatchDone,
+            headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
+            example = json!({"index": 1237, "set": 1, "deleted": 1})),
+        BatchErrors,
+    ))]
+pub(crate) async fn batch(
+    State(app): State<AppState>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let node = app.node()?;
+    let idempotency = idempotency_key(request.headers())?;
+    let ReceivedBody { bytes, share } = json_body(&app, request).await?;
+    let parsed = offload(bytes.len(), move || {
+        let write = input::batch(&bytes)?;
+        drop(bytes);
+        let set_count = match &write {
+            Plain::Batch { set, .. } => set.len(),
+            _ => 0,
+        };
+        Ok((build_write(write, idempotency)?, set_count))
+    });
+    let (write, set_count) = parsed.await?;
+    let written = submit(&app, &node, write).await?;
+    // The write is done, so its body no longer needs a share of the memory budget.
+    drop(share);
+    let deleted = match written.outcome {
+        Outcome::Done { deleted } => deleted,
+        // A batch has no conditions, so it cannot conflict.
+        _ => 0,
+    };
+    let done = BatchDone {
+        index: written.index,
+        set: set_count,
+        deleted,
+    };
+    let result = Ok(build_answer::json(StatusCode::OK, &done));
+    Ok(mark_if_replayed(result, written.replayed))
+}

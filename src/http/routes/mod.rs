@@ -1,0 +1,93 @@
+//! The routes, one file per resource. Each function carries its own description, from which
+//! `openapi` makes `/openapi.json`. A route without a description does not compile.
+//! It uses every room of `http` but `listener`.
+
+pub(crate) mod admin;
+pub(crate) mod backup;
+pub(crate) mod health;
+pub(crate) mod kv;
+pub(crate) mod kv_list_and_batch;
+pub(crate) mod metrics;
+pub(crate) mod openapi;
+pub(crate) mod status;
+pub(crate) mod status_page;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::any;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa_axum::routes;
+
+use super::app_state::AppState;
+use super::messages::error::{ApiError, Code};
+use super::middleware::load_shedding;
+
+/// The value of the metrics' label `route` for requests that match no route.
+const NO_ROUTE: &str = "none";
+
+/// All routes, including `/openapi.json`, which describes them. The router checks no token:
+/// the listener calls `request_guard` before it.
+pub(super) fn router(app: AppState) -> Router {
+    let route = |methods, overload_exempt| with_admission(methods, &app, overload_exempt);
+    let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
+        .routes(route(routes!(status_page::page), true))
+        .routes(route(routes!(health::health), true))
+        .routes(route(routes!(health::livez), true))
+        .routes(route(routes!(health::readyz), true))
+        .routes(route(routes!(metrics::metrics), true))
+        .routes(route(routes!(status::status), true))
+        .routes(route(routes!(openapi::document), false))
+        .routes(route(
+            routes!(kv::get, kv::post, kv::put, kv::delete),
+            false,
+        ))
+        .routes(route(
+            routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
+            false,
+        ))
+        .routes(route(routes!(admin::shutdown), true))
+        .routes(route(routes!(admin::checkpoint), false))
+        .routes(route(routes!(admin::checkpoint_wal), false))
+        .routes(route(routes!(admin::compact::compact), false))
+        .routes(route(routes!(admin::snapshot), false))
+        .routes(route(routes!(admin::transfer_leadership::transfer), false))
+        .routes(route(
+            routes!(admin::members::list, admin::members::set),
+            false,
+        ))
+        .routes(route(routes!(admin::members::remove), false))
+        .routes(route(routes!(backup::backup, backup::kept), false))
+        .routes(route(routes!(admin::digest), false))
+        .routes(route(routes!(admin::migration::check), false))
+        .split_for_parts();
+    app.set_description(openapi::finish(description));
+    let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, false);
+    routes
+        .fallback_service(fallback.with_state(app.clone()))
+        .with_state(app)
+}
+
+/// Adds the [`load_shedding`] layer to the methods of one path, and the API's error answer for all
+/// other methods.
+fn with_admission(
+    (schemas, paths, methods): UtoipaMethodRouter<AppState>,
+    app: &AppState,
+    overload_exempt: bool,
+) -> UtoipaMethodRouter<AppState> {
+    let path = paths.paths.keys().next();
+    let path = path.map_or(NO_ROUTE.to_owned(), |path| openapi::template(path));
+    let methods = methods.fallback(|| async {
+        let message = "this path does not take this method; the Allow header says which";
+        ApiError::new(Code::MethodNotAllowed, message)
+    });
+    let methods = load_shedding::wrap(methods, app, &path, overload_exempt);
+    (schemas, paths, methods)
+}
+
+async fn no_such_route(State(app): State<AppState>) -> Result<Response, ApiError> {
+    // While the node does not serve, an unknown path gets 503, too.
+    app.node()?;
+    let message = "there is nothing at this path";
+    Err(ApiError::new(Code::NoSuchRoute, message))
+}

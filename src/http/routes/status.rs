@@ -1,0 +1,158 @@
+//! `/status`: the state of this node and of its cluster.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use super::openapi::CommonErrors;
+use crate::format::rfc3339;
+use crate::format::wire::api::answers;
+use crate::http::AppState;
+use crate::http::app_state::VERSION;
+use crate::http::messages::build_answer;
+use crate::http::messages::error::ApiError;
+use crate::migration::history::Record;
+use crate::raft::{RaftStatus, RecoveryRecord};
+use crate::telemetry::recent_events::{RecentEvent, recent};
+
+/// The state of this node, and what it knows of the others.
+#[utoipa::path(get, path = "/status", tag = "node",
+    responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
+pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let status = app.status().await?;
+    let seconds = app.uptime().as_secs_f64();
+    let mut body = body(status, VERSION, seconds, app.migration());
+    let node = app.node()?;
+    for member in &mut body.members {
+        member.http = app.address(&node, member);
+    }
+    body.events = recent().into_iter().map(event).collect();
+    body.requests = app.metrics().recent();
+    Ok(build_answer::json(StatusCode::OK, &body))
+}
+
+/// The answer, without the members' HTTP addresses, the events and the recent requests.
+fn body(
+    status: RaftStatus,
+    version: &str,
+    uptime_seconds: f64,
+    migration: Option<&Record>,
+) -> answers::Status {
+    let last_applied = status.last_applied.map(|id| id.index);
+    let committed = status.committed.unwrap_or_default();
+    answers::Status {
+        version: version.to_owned(),
+        uptime_seconds,
+        node_id: status.node_id,
+        cluster_id: Some(status.cluster_id).filter(|id| !id.is_empty()),
+        feature_level: status.feature_level,
+        feature_level_waits_for: status.feature_level_waits_for,
+        membership: status.membership.to_owned(),
+        barred: status.barred,
+        role: status.role.to_owned(),
+        term: status.term,
+        leader: status.leader,
+        members: status.members,
+        last_log_index: status.last_log_index,
+        last_log_term: status.last_log_term_and_leader.map(|(term, _)| term),
+        last_log_leader: status.last_log_term_and_leader.map(|(_, leader)| leader),
+        committed: status.committed,
+        last_applied,
+        lag: committed.saturating_sub(last_applied.unwrap_or_default()),
+        last_purged: status.last_purged,
+        snapshot: status.snapshot,
+        quorum_age_ms: status.quorum_age_ms,
+        storage: answers::Storage {
+            backend: status.backend.to_owned(),
+            database_bytes: status.sizes.database,
+            wal_bytes: status.sizes.wal,
+            log_bytes: status.log_bytes,
+            reclaimable_bytes: status.reclaimable_bytes,
+            compaction_bytes: status.compaction_bytes,
+        },
+        disk_full: status.full,
+        storage_locked: status.locked,
+        disk_stalled: status.stalled,
+        behind: status.behind,
+        members_differ: status.difference,
+        failed: status.failed,
+        migration: migration.cloned().map(self::migration),
+        recovery: status.recovery.map(recovery),
+        events: Vec::new(),
+        requests: answers::RecentRequests::default(),
+    }
+}
+
+fn event(event: RecentEvent) -> answers::Event {
+    answers::Event {
+        at: rfc3339(event.at.into()),
+        level: event.level.as_str().to_lowercase(),
+        message: event.message,
+    }
+}
+
+fn recovery(recovery: RecoveryRecord) -> answers::Recovery {
+    answers::Recovery {
+        command: recovery.command,
+        program: recovery.program,
+        uid: recovery.uid,
+        host: recovery.host,
+        at: recovery.at,
+        from: recovery.from,
+        missing: recovery.missing,
+    }
+}
+
+fn migration(record: Record) -> answers::Migration {
+    answers::Migration {
+        id: record.id,
+        program: record.program,
+        started_at: record.started_at,
+        completed_at: record.completed_at,
+        from: record.from,
+        to: record.to,
+        source: record.source.display().to_string(),
+        target: record.target.display().to_string(),
+        backup: record.backup.map(|path| path.display().to_string()),
+        keys: record.keys,
+        checksum: record.checksum,
+        last_applied: record.last_applied.map(|id| id.index),
+        seconds: record.seconds.total,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::http::tests::status;
+
+    #[test]
+    fn the_status_answer_has_every_field() {
+        let bytes = build_answer::encode(&body(status(), "1.2.3", 4.5, None));
+        let rendered: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+        let expected = serde_json::json!({
+            "version": "1.2.3", "uptime_seconds": 4.5, "node_id": 1, "cluster_id": "c",
+            "feature_level": 0, "feature_level_waits_for": [2],
+            "membership": "voter", "barred": null,
+            "role": "leader", "term": 5, "leader": 1,
+            "members": [
+                {"id": 1, "address": "127.0.0.1:7000", "http": null, "voter": true, "lag": null,
+                    "last_heard_ms": 0, "reachable": true},
+                {"id": 2, "address": "127.0.0.1:7001", "http": null, "voter": false, "lag": 3,
+                    "last_heard_ms": 11000, "reachable": false, "protocol": 2},
+            ],
+            "last_log_index": 1236, "last_log_term": 5, "last_log_leader": 1, "committed": 1235, "last_applied": 1234, "lag": 1,
+            "last_purged": null, "snapshot": null, "quorum_age_ms": 7,
+            "storage": {
+                "backend": "sqlite", "database_bytes": 4096, "wal_bytes": 8192, "log_bytes": 65536,
+                "reclaimable_bytes": 1024, "compaction_bytes": null,
+            },
+            "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
+            "behind": null, "failed": null,
+            "migration": null, "recovery": null, "events": [],
+            "requests": {"seconds": 0, "total": 0, "failed": 0},
+        });
+        assert_eq!(rendered, expected);
+    }
+}

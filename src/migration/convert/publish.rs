@@ -1,0 +1,101 @@
+//! The commit point: a copy gets its name, and the backup of its source becomes permanent.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::temporary_file::Temporary;
+use crate::fs::durable;
+use crate::migration::MigrationError;
+use crate::migration::backup::Backup;
+use crate::migration::original_file::Original;
+use crate::migration::progress::{Control, MigrationEvent};
+
+/// A complete, durable copy that still has its temporary name, together with its source and the
+/// source's backup.
+pub(crate) struct Unpublished {
+    pub(crate) original: Arc<Original>,
+    pub(crate) backup: Option<NewBackup>,
+    pub(crate) temporary: Temporary,
+}
+
+impl Unpublished {
+    /// See [`super::Converted::publish`].
+    pub(crate) fn publish(
+        mut self,
+        target: &Path,
+        replace: bool,
+        control: &Control<'_>,
+    ) -> Result<Option<Backup>, MigrationError> {
+        if control.stopped() {
+            return Err(MigrationError::Stopped);
+        }
+        self.check()?;
+        let replaced = replace.then_some(&*self.original);
+        self.temporary.publish(target, replaced)?;
+        if let Err(error) = durable::fsync_parent(target) {
+            if !replace && self.original.is_at_its_path()? {
+                // The source is still there, so the copy can be removed.
+                let _ = durable::remove(target);
+            }
+            return Err(error.into());
+        }
+        let backup = self.backup.take().map(NewBackup::keep);
+        if let Some(Backup { path: backup, .. }) = &backup {
+            let source = self.original.path();
+            control
+                .observer
+                .event(&MigrationEvent::BackedUp { source, backup });
+        }
+        control.observer.event(&MigrationEvent::Published(target));
+        Ok(backup)
+    }
+
+    /// Fails if the source has changed. A source with a backup is about to be retired, so the
+    /// source and its backup must then also still have their names.
+    fn check(&self) -> Result<(), MigrationError> {
+        match &self.backup {
+            None => self.original.check_content(),
+            Some(NewBackup { backup, .. }) if !backup.is_present() => {
+                Err(MigrationError::Replaced(backup.path.clone()))
+            }
+            Some(_) => self.original.check(),
+        }
+    }
+}
+
+/// A guard that removes the backup if the migration fails, because a full disk may have caused the
+/// failure. The backup stays if this run did not make it, or if the source has changed or lost its
+/// name.
+pub(crate) struct NewBackup {
+    pub(super) backup: Backup,
+    original: Arc<Original>,
+    kept: bool,
+}
+
+impl NewBackup {
+    pub(crate) fn new(backup: Backup, original: &Arc<Original>, control: &Control<'_>) -> Self {
+        control.observer.event(&MigrationEvent::BackupMade {
+            source: original.path(),
+            backup: &backup.path,
+        });
+        let (original, kept) = (Arc::clone(original), !backup.new);
+        Self {
+            backup,
+            original,
+            kept,
+        }
+    }
+
+    fn keep(mut self) -> Backup {
+        self.kept = true;
+        self.backup.clone()
+    }
+}
+
+impl Drop for NewBackup {
+    fn drop(&mut self) {
+        if !self.kept && self.backup.is_redundant(&self.original) {
+            let _ = self.backup.discard();
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Reports progress while redb opens or checks a file. That takes seconds or minutes, and redb
+//! reports nothing itself. So this module counts the bytes that redb has read.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::migration::backup;
+use crate::migration::progress::{Control, MigrationEvent, Phase};
+use crate::os::threads::{self, SetOnDrop};
+use crate::statefile::read_only_overlay::Overlay;
+use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceError};
+
+/// How often bytes read by the integrity check are reported.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Locks and opens the source. A file that was not closed cleanly is recovered in memory, which
+/// takes as long as the integrity check.
+pub(crate) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
+    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
+    let probe = ProgressProbe {
+        overlay: locked.overlay(),
+        interrupter: None,
+        total: bytes_to_read(locked.identity(), locked.file()),
+    };
+    with_progress(probe, control, || locked.open())
+}
+
+/// Verifies the source's own checksums, and that its content fits the role `role`.
+pub(crate) fn check(
+    source: &mut Source,
+    role: FileRole,
+    control: &Control<'_>,
+) -> Result<(), SourceError> {
+    let probe = ProgressProbe {
+        overlay: source.overlay(),
+        interrupter: source.interrupter(),
+        total: bytes_to_read(source.identity(), source.file()),
+    };
+    with_progress(probe, control, || source.check_integrity(role))?;
+    control
+        .observer
+        .event(&MigrationEvent::Finished(Phase::Check));
+    if source.rebuilt_bookkeeping() {
+        control
+            .observer
+            .event(&MigrationEvent::BookkeepingRebuilt(source.path()));
+    }
+    Ok(())
+}
+
+/// Estimates the bytes that are read until the integrity check is done. Aspen's own walk of the
+/// trees is one pass over the pages in use. redb adds two passes if it recovers the file (it was
+/// not closed cleanly), and two if it checks the file (format 3 only). Typically, the pages in use
+/// are half of a legacy file's size on disk.
+fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
+    let on_disk = file.metadata().map_or(identity.length, |metadata| {
+        backup::allocated_bytes(&metadata)
+    });
+    let passes = match (identity.version, identity.closed_cleanly) {
+        (Some(2), true) => 1,
+        (Some(2), false) | (_, true) => 3,
+        (_, false) => 5,
+    };
+    on_disk / 2 * passes
+}
+
+/// The handles that measure the progress of a long step and interrupt it.
+struct ProgressProbe {
+    overlay: Option<Overlay>,
+    interrupter: Option<rusqlite::InterruptHandle>,
+    /// The estimate of [`bytes_to_read`].
+    total: u64,
+}
+
+/// Does `work` while another thread reports the bytes that redb has read, and a third thread asks
+/// the kernel to read the file ahead. For a SQLite source nothing is reported: the other thread
+/// only interrupts SQLite when a stop is requested.
+fn with_progress<T: Send>(
+    probe: ProgressProbe,
+    control: &Control<'_>,
+    work: impl FnOnce() -> Result<T, SourceError>,
+) -> Result<T, SourceError> {
+    let finished = AtomicBool::new(false);
+    let result = std::thread::scope(|scope| {
+        let finish_guard = SetOnDrop(&finished);
+        let reporter = threads::start_in(scope, "progress", || {
+            while !finished.load(Ordering::Acquire) {
+                if let Some(overlay) = &probe.overlay {
+                    let done = overlay.bytes_read();
+                    // Reads beyond the estimate still count as progress.
+                    let total = probe.total.max(done);
+                    control.observer.work(Phase::Check, done, total);
+                }
+                if let Some(interrupter) = probe.interrupter.as_ref().filter(|_| control.stopped())
+                {
+                    interrupter.interrupt();
+                }
+                std::thread::park_timeout(REPORT_INTERVAL);
+            }
+        })?;
+        if let Some(overlay) = &probe.overlay {
+            // Read-ahead is optional: without it the work only takes longer.
+            let _ = threads::start_in(scope, "read-ahead", || overlay.read_ahead(&finished));
+        }
+        let result = work();
+        drop(finish_guard);
+        reporter.thread().unpark();
+        result
+    });
+    match result {
+        Err(_) if control.stopped() => Err(SourceError::Stopped),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::mpsc::{Sender, channel};
+
+    use super::*;
+    use crate::migration::progress::Observer;
+
+    /// Passes on how much is reported as done.
+    struct Done(Sender<u64>);
+
+    impl Observer for Done {
+        fn event(&self, _: &MigrationEvent<'_>) {}
+
+        fn work(&self, _: Phase, done: u64, _: u64) {
+            self.0.send(done).unwrap();
+        }
+    }
+
+    /// A start that makes no progress aborts. Progress used to end at the expected number of bytes,
+    /// so a large file that needed more reads was never migrated.
+    #[test]
+    fn reading_more_bytes_than_expected_counts_as_progress() {
+        let (sender, reports) = channel();
+        let (observer, file) = (Done(sender), tempfile::tempfile().unwrap());
+        file.set_len(4096).unwrap();
+        let control = Control {
+            observer: &observer,
+            stop: Arc::default(),
+        };
+        let overlay = Overlay::new(file, Arc::default()).unwrap();
+        let probe = ProgressProbe {
+            overlay: Some(overlay.clone()),
+            interrupter: None,
+            total: 100,
+        };
+        let work = || {
+            overlay.read_at(0, &mut [0; 4096]).unwrap();
+            reports.try_iter().for_each(drop);
+            // The next report may hold a count from before the read. The one after it cannot.
+            let next = || reports.recv_timeout(Duration::from_secs(60)).unwrap();
+            next();
+            Ok(next())
+        };
+        assert_eq!(with_progress(probe, &control, work).unwrap(), 4096);
+    }
+}

@@ -1,0 +1,5 @@
+//! What is done for the legacy release's Raft log, and for going back to that release.
+//! It uses `convert` and `backup`.
+
+pub mod rollback_to_legacy;
+pub mod take_over_raft_log;

@@ -1,0 +1,206 @@
+//! Rollback to the legacy release: makes a state machine and a Raft log that the legacy release can
+//! open. They include every write since the migration.
+//!
+//! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
+//!    the state machine lacks. Those writes would be lost.
+//! 2. [`convert`](crate::migration::convert::convert) makes the state machine in redb's
+//!    format v2, under a temporary name, and reads it back.
+//! 3. [`publish`] makes the log, which has no entries: it begins after the last
+//!    applied one. The log is published before the state machine. So if the state machine exists,
+//!    both files are complete.
+//!
+//! The same two files may be put on every node of a cluster. The only node-specific data in them is
+//! the vote, which does no harm on another node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
+use crate::format::raft_metadata::{self, LogId, RecordError};
+use crate::fs::{durable, names};
+use crate::migration::MigrationError;
+use crate::migration::convert::Converted;
+use crate::migration::convert::temporary_file::Temporary;
+use crate::migration::error::step::ForLegacyError;
+use crate::migration::history::Record;
+use crate::migration::progress::Control;
+use crate::statefile::reader::{FileRole, Source, StopScan};
+use crate::statefile::writer::redb_v2;
+
+/// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
+/// It keeps the vote of that log.
+#[derive(Debug, Default)]
+pub struct CheckedLog {
+    vote: Option<Vote>,
+}
+
+impl CheckedLog {
+    /// Reads the log beside `source`, whose last applied entry is `applied`.
+    ///
+    /// # Errors
+    /// When the log is unreadable or damaged, was not closed cleanly, is missing although its
+    /// write-ahead log exists, or holds writes or membership changes after that entry.
+    pub fn beside(
+        source: &Path,
+        applied: Option<LogId>,
+        control: &Control<'_>,
+    ) -> Result<Self, MigrationError> {
+        let log = log_of(source);
+        if !durable::exists(&log) {
+            return match durable::exists(&names::raft_log_wal(&log)) {
+                true => Err(ForLegacyError::Missing(log).into()),
+                false => Ok(Self::default()),
+            };
+        }
+        let damaged = |source| ForLegacyError::Damaged {
+            log: log.clone(),
+            source,
+        };
+        let mut opened = Source::open(&log, control.stop.clone())?;
+        let records = opened.log_records()?;
+        if records.contains_key(WAL_MARK) {
+            return Err(ForLegacyError::NotStopped(log).into());
+        }
+        // A damaged entry could hide a write that the state machine lacks.
+        opened.check_integrity(FileRole::RaftLog)?;
+        let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
+        let vote = vote.transpose().map_err(damaged)?;
+        let (mut writes, mut decode_error) = (0, None);
+        opened.scan_entries(&mut |index, bytes| {
+            if applied.is_some_and(|applied| index <= applied.index) {
+                return Ok(());
+            }
+            match Entry::decode(bytes) {
+                Ok(entry) => writes += u64::from(entry.payload != Payload::Blank),
+                Err(error) => decode_error = Some(error),
+            }
+            StopScan::when(decode_error.is_some())
+        })?;
+        match (decode_error, writes) {
+            (Some(error), _) => Err(damaged(error).into()),
+            (None, 0) => Ok(Self { vote }),
+            (None, writes) => Err(ForLegacyError::Unapplied { log, writes }.into()),
+        }
+    }
+
+    /// The rows of the metadata table of a log that begins after `applied`.
+    fn records(&self, applied: Option<LogId>) -> Result<BTreeMap<String, Vec<u8>>, RecordError> {
+        let mut records = BTreeMap::new();
+        if let Some(applied) = applied {
+            for name in [COMMITTED, LAST_PURGED] {
+                let position = raft_metadata::encode_position(name, applied)?;
+                records.insert(name.to_owned(), position);
+            }
+        }
+        // The vote must not be older than the last applied entry. If the node's own vote is older
+        // or missing, write a committed vote for the leader that made that entry.
+        let leader = applied.map(|applied| Vote {
+            term: applied.term,
+            node_id: applied.node_id,
+            committed: true,
+        });
+        let is_recent = |vote: &Vote| leader.is_none_or(|leader| vote.term >= leader.term);
+        if let Some(vote) = self.vote.filter(is_recent).or(leader) {
+            records.insert(VOTE.to_owned(), vote.encode()?);
+        }
+        Ok(records)
+    }
+}
+
+/// The Raft log that belongs to the state machine `target`.
+#[must_use]
+pub fn log_of(target: &Path) -> PathBuf {
+    durable::parent(target).join(names::RAFT_LOG)
+}
+
+/// Fails if a Raft log, or a part of one, exists where the log of `target` would be. The error has
+/// its own message, because the usual "target exists" could make an operator remove the log and
+/// lose writes.
+///
+/// # Errors
+/// When the Raft log or its write-ahead log exists beside `target`.
+pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
+    let log = log_of(target);
+    let parts = [log.clone(), names::raft_log_wal(&log)];
+    match parts.into_iter().find(|part| durable::exists(part)) {
+        Some(part) => Err(ForLegacyError::LogExists(part)),
+        None => Ok(()),
+    }
+}
+
+/// Makes the Raft log beside `target`, and gives both files their names.
+///
+/// # Errors
+/// When anything fails or `control` says to stop. Neither file is there then, unless the state
+/// machine stays at `target` (see [`Converted::publish`]). In that case its log stays too.
+pub fn publish(
+    converted: Converted,
+    target: &Path,
+    log: &CheckedLog,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
+    let path = log_of(target);
+    let damaged = |source| ForLegacyError::Damaged {
+        log: path.clone(),
+        source,
+    };
+    let records = log
+        .records(converted.record.last_applied)
+        .map_err(damaged)?;
+    let copy = converted.handle_of_copy()?;
+    write_log(&path, &records, &converted.source).map_err(|error| error.normalize(&path, 0))?;
+    let published = converted.publish(target, false, control);
+    let (_, record, _) = published.inspect_err(|_| {
+        // A node needs both files, so the log stays if the copy may still be at `target`. The name
+        // alone proves nothing: another program's file may have it.
+        if matches!(durable::is_name_of(target, &copy), Ok(false)) {
+            let _ = durable::remove(&path);
+        }
+    })?;
+    Ok(record)
+}
+
+fn write_log(
+    path: &Path,
+    records: &BTreeMap<String, Vec<u8>>,
+    source: &Source,
+) -> Result<(), MigrationError> {
+    let mut temporary = Temporary::for_copy_of(source, path)?;
+    redb_v2::build_log(temporary.path(), temporary.file(), records)?;
+    temporary.lock()?;
+    durable::fsync(temporary.file(), temporary.path())?;
+    temporary.publish(path, None)?;
+    // Remove the log on failure: the next attempt would refuse to replace it.
+    Ok(durable::fsync_parent(path).inspect_err(|_| drop(durable::remove(path)))?)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// A node that forgot a vote could vote twice in one term.
+    #[test]
+    fn a_vote_is_kept_unless_it_is_older_than_the_last_applied_entry() {
+        let vote = |term, node_id, committed| Vote {
+            term,
+            node_id,
+            committed,
+        };
+        let applied = LogId {
+            term: 5,
+            node_id: 1,
+            index: 9,
+        };
+        for (own, written) in [
+            (vote(4, 2, false), vote(5, 1, true)),
+            (vote(5, 2, false), vote(5, 2, false)),
+            (vote(6, 2, false), vote(6, 2, false)),
+        ] {
+            let records = CheckedLog { vote: Some(own) }
+                .records(Some(applied))
+                .unwrap();
+            assert_eq!(Vote::decode(&records[VOTE]).unwrap(), written);
+        }
+    }
+}

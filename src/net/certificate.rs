@@ -1,0 +1,355 @@
+//! Reads certificates and keys for TLS from PEM files. Both listeners use this module; each builds
+//! its own TLS configuration from the result, and from `crypto_provider`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls::client::VerifierBuilderError;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
+
+use crate::fs::{durable, shell_quote};
+use crate::os::exit::Exit;
+use crate::typed::encoding;
+
+/// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
+/// expiry, so the warnings appear only if the automatic renewal has failed.
+pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+
+/// The maximum size of a file in bytes. Revocation lists can be long.
+const MAX_BYTES: u64 = 64 << 20;
+
+/// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum algorithms; aws-lc-rs has them, but is a much larger C library"
+)]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Why TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read.
+    #[error("cannot read the {what} {}; correct {setting}, or let the node's user read it", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// What it should hold.
+        what: &'static str,
+        /// The setting that names the file.
+        setting: &'static str,
+        /// The reason.
+        source: io::Error,
+    },
+    /// A file is not valid PEM, or holds no item of the expected type.
+    #[error("{} holds no {what} as PEM; correct {setting}, or put a {what} there", path.display())]
+    Pem {
+        /// The file.
+        path: PathBuf,
+        /// What it should hold.
+        what: &'static str,
+        /// The setting that names the file.
+        setting: &'static str,
+        /// The reason; `None` if the file merely has no item of that type.
+        source: Option<pem::Error>,
+    },
+    /// The certificate cannot be used with the key.
+    #[error(
+        "the certificate in {} cannot be used with the key in {}; use the private key that belongs \
+         to the certificate",
+        certificate.display(),
+        key.display()
+    )]
+    Unusable {
+        /// The certificate's file.
+        certificate: PathBuf,
+        /// The key's file.
+        key: PathBuf,
+        /// The reason.
+        source: rustls::Error,
+    },
+    /// A certificate that cannot serve as a certificate authority.
+    #[error("a certificate in {} cannot be used as a certificate authority; put the cluster's CA certificates there", path.display())]
+    Authority {
+        /// The authorities' file.
+        path: PathBuf,
+        /// The reason.
+        source: rustls::Error,
+    },
+    /// The certificate for TLS between nodes does not name this node, or is not for both servers
+    /// and clients.
+    #[error(
+        "the certificate in {} is not this node's: it has to name {name} (subjectAltName = \
+         DNS:{name}), and to be for both ends of a connection (extendedKeyUsage = serverAuth, \
+         clientAuth); docs/security.md has the commands that make one",
+        path.display()
+    )]
+    NotThisNode {
+        /// The certificate's file.
+        path: PathBuf,
+        /// The DNS name that the certificate must contain.
+        name: String,
+    },
+    /// One authority has two revocation lists. Only the first would count.
+    #[error("{} holds two lists of revoked certificates of one authority; keep only the newest", .0.display())]
+    RevokedTwice(PathBuf),
+    /// A revocation list names this node's authority, but another key signed it. With this list,
+    /// every certificate of that authority would be refused.
+    #[error(
+        "a list of revoked certificates in {} has the name of this node's authority, but is not signed \
+         by it; give each authority a name of its own (-subj), or create the list again",
+        .0.display()
+    )]
+    RevokedByOther(PathBuf),
+    /// A list of revoked certificates that cannot be used.
+    #[error(
+        "the list of revoked certificates in {} cannot be used; create it again (openssl ca -gencrl)",
+        path.display()
+    )]
+    Revoked {
+        /// The list's file.
+        path: PathBuf,
+        /// The reason.
+        source: VerifierBuilderError,
+    },
+    /// A bug: no certificate can be derived from the secret.
+    #[error("no certificate can be derived from cluster.secret")]
+    Derived(#[source] rustls::Error),
+}
+
+impl TlsError {
+    /// The exit code: [`Exit::Config`], unless a file exists but cannot be read.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::Read { source, .. } if source.kind() != io::ErrorKind::NotFound => {
+                Exit::of_io(source)
+            }
+            _ => Exit::Config,
+        }
+    }
+}
+
+/// The settings that name the certificate's file and the private key's file, for error messages.
+#[derive(Clone, Copy)]
+pub(crate) struct SettingNames {
+    pub(crate) certificate: &'static str,
+    pub(crate) key: &'static str,
+}
+
+/// The certificate that a node presents, with its private key.
+pub(crate) struct OwnCertificate {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) key: PrivateKeyDer<'static>,
+    /// When the certificate expires, in seconds since 1970; 0 if unknown.
+    pub(crate) expiry: u64,
+    /// Problems that do not keep the node from using the certificate, one sentence each.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// What a file should hold, and the setting that names the file.
+type ConfiguredFile = (&'static str, &'static str);
+
+/// Reads a certificate (with its chain) and its key.
+pub(crate) fn read_own(
+    certificate: &Path,
+    key: &Path,
+    settings: SettingNames,
+    now: SystemTime,
+) -> Result<OwnCertificate, TlsError> {
+    let chain: Vec<CertificateDer<'static>> =
+        read_all(certificate, ("certificate", settings.certificate))?;
+    let (mut expiry, mut warnings) = (0, Vec::new());
+    // This parser is stricter than rustls, and is used only for the expiry and the warnings. So a
+    // certificate that it rejects is not an error here.
+    if let Some(Ok(own)) = chain.first().map(|der| Certificate::from_der(der)) {
+        let validity = own.tbs_certificate().validity();
+        expiry = validity.not_after.to_unix_duration().as_secs();
+        warnings.extend(validity_warning(certificate, &own, now));
+        warnings.extend(authority_warning(certificate, &own));
+    }
+    let wanted = ("private key", settings.key);
+    let pem = read_file(key, wanted)?;
+    let private = PrivateKeyDer::from_pem_slice(&pem);
+    let private = private.map_err(|source| pem_error(key, wanted, source))?;
+    warnings.extend(permission_warning(key));
+    Ok(OwnCertificate {
+        chain,
+        key: private,
+        expiry,
+        warnings,
+    })
+}
+
+/// Whether a certificate says that it is for servers and for clients.
+pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
+    let Ok(parsed) = Certificate::from_der(der) else {
+        return false;
+    };
+    let Ok(Some((_, usages))) = parsed.tbs_certificate().get_extension::<ExtendedKeyUsage>() else {
+        return false;
+    };
+    usages.0.contains(&ID_KP_SERVER_AUTH) && usages.0.contains(&ID_KP_CLIENT_AUTH)
+}
+
+/// Whether two of these lists name the same authority. Lists that cannot be parsed are ignored.
+pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> bool {
+    let parse = |list| <x509_cert::crl::CertificateList>::from_der(list).ok();
+    let mut lists = lists.iter().filter_map(|list| parse(list));
+    let mut issuers = std::collections::BTreeSet::new();
+    !lists.all(|list| issuers.insert(list.tbs_cert_list.issuer.to_string()))
+}
+
+/// Reads certificates or revocation lists. The file must hold at least one.
+pub(crate) fn read_all<T: PemObject>(
+    path: &Path,
+    wanted: ConfiguredFile,
+) -> Result<Vec<T>, TlsError> {
+    let pem = read_file(path, wanted)?;
+    let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+    let read = read.map_err(|source| pem_error(path, wanted, source))?;
+    match read.is_empty() {
+        true => Err(pem_error(path, wanted, pem::Error::NoItemsFound)),
+        false => Ok(read),
+    }
+}
+
+fn read_file(path: &Path, (what, setting): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
+    let read = durable::read_regular_following_links(path, MAX_BYTES + 1).and_then(|bytes| {
+        // A truncated revocation list could lack a revoked certificate.
+        match bytes.len() as u64 > MAX_BYTES {
+            true => Err(io::Error::other(format!(
+                "it has more than {MAX_BYTES} bytes"
+            ))),
+            false => Ok(encoding::pem(&bytes)),
+        }
+    });
+    read.map_err(|source| TlsError::Read {
+        path: path.to_owned(),
+        what,
+        setting,
+        source,
+    })
+}
+
+fn pem_error(path: &Path, (what, setting): ConfiguredFile, source: pem::Error) -> TlsError {
+    TlsError::Pem {
+        path: path.to_owned(),
+        what,
+        setting,
+        source: Some(source).filter(|source| !matches!(source, pem::Error::NoItemsFound)),
+    }
+}
+
+/// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since
+/// 1970.
+pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
+    let expiry = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
+    let left = expiry.duration_since(now).unwrap_or_default();
+    let path = path.display();
+    match left.as_secs() / (24 * 60 * 60) {
+        _ if left >= EXPIRY_WARNING_TIME => None,
+        0 if left.is_zero() => Some(format!(
+            "The certificate in use has expired: clients refuse it; put a newer one into {path} \
+             and reload the node"
+        )),
+        days => Some(format!(
+            "The certificate in use expires in {days} days; put a newer one into {path} and reload \
+             the node"
+        )),
+    }
+}
+
+/// A warning if the certificate may sign others, like those that `openssl req -x509` makes.
+fn authority_warning(path: &Path, own: &Certificate) -> Option<String> {
+    let extension = own.tbs_certificate().get_extension::<BasicConstraints>();
+    let (_, constraints) = extension.ok()??;
+    constraints.ca.then(|| {
+        let path = path.display();
+        format!(
+            "The certificate in {path} is that of an authority: many clients refuse it; make one \
+             with basicConstraints = CA:false"
+        )
+    })
+}
+
+/// A warning if the certificate has expired, expires soon or is not valid yet. The node still uses
+/// an invalid certificate, although clients refuse it.
+fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<String> {
+    let path = path.display();
+    let validity = own.tbs_certificate().validity();
+    let from = validity.not_before.to_system_time();
+    let to = validity.not_after.to_system_time();
+    if now > to {
+        Some(format!(
+            "The certificate in {path} has expired at {}: clients refuse it; put a newer one there \
+             and reload the node",
+            validity.not_after
+        ))
+    } else if now < from {
+        Some(format!(
+            "The certificate in {path} is not valid before {}: clients refuse it; check this \
+             machine's clock",
+            validity.not_before
+        ))
+    } else if to
+        .duration_since(now)
+        .is_ok_and(|left| left < EXPIRY_WARNING_TIME)
+    {
+        Some(format!(
+            "The certificate in {path} expires at {}; put a newer one there and reload the node",
+            validity.not_after
+        ))
+    } else {
+        None
+    }
+}
+
+/// A warning if the mode of the key's file lets "others" read or write it.
+#[allow(clippy::disallowed_methods)] // must follow symbolic links, as reading the key does
+fn permission_warning(path: &Path) -> Option<String> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mode = std::fs::metadata(path).ok()?.permissions().mode();
+    let access = if mode & 0o004 != 0 {
+        "read"
+    } else if mode & 0o002 != 0 {
+        "changed"
+    } else {
+        return None;
+    };
+    let (shown, quoted) = (path.display(), shell_quote::path(path));
+    Some(format!(
+        "The private key in {shown} can be {access} by every user of this machine; \
+         chmod 640 {quoted}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_begin_two_weeks_before_the_certificate_in_use_expires() {
+        let path = Path::new("/etc/aspen/tls.crt");
+        let expiry = 1_800_000_000;
+        let before = |days: u64| {
+            let now = Duration::from_secs(expiry - days * 24 * 60 * 60);
+            expiry_warning(path, expiry, SystemTime::UNIX_EPOCH + now)
+        };
+        assert_eq!(before(14), None);
+        let message = before(13).unwrap_or_default();
+        assert!(message.contains("expires in 13 days"), "{message}");
+        assert!(message.contains("/etc/aspen/tls.crt"), "{message}");
+        let message = before(0).unwrap_or_default();
+        assert!(message.contains("has expired"), "{message}");
+    }
+}

@@ -1,0 +1,5 @@
+//! What the listeners for clients and for peers share: certificates, and how a connection closes.
+//! It uses `os`, `fs` and `typed`.
+
+pub mod certificate;
+pub mod lingering_close;

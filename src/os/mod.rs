@@ -1,0 +1,9 @@
+//! The process and its operating system: exit codes, panics, threads, limits, systemd.
+//! It knows nothing of Aspen's data, and uses no other module.
+
+pub mod blocking_pool;
+pub mod exit;
+pub mod panics;
+pub mod system_resources;
+pub mod systemd_notify;
+pub mod threads;

@@ -1,0 +1,161 @@
+//! Groups reads: one round of ReadIndex confirms all waiting reads, and one read transaction serves
+//! them. So many clients cost little more than one. A read joins only a round that begins after it
+//! arrived. That makes it linearizable.
+//!
+//! Each kind of read has its own rounds. So a round that waits for a leader, or for an entry to be
+//! applied, does not delay stale reads.
+
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::yield_now;
+
+use super::{Confirmation, LeaderClient};
+use crate::os::blocking_pool::READS;
+use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::error::report_storage_failure;
+use crate::raft::timing::LEADER_WAIT_LIMIT;
+use crate::raft::{Consistency, RequestError};
+use crate::storage::StateMachine;
+
+/// The maximum number of reads in one round. It limits the round's transaction time and memory.
+const MAX_ROUND: usize = 256;
+
+type ReadResult = Result<Option<String>, RequestError>;
+
+struct PendingRead {
+    key: String,
+    answer: oneshot::Sender<ReadResult>,
+}
+
+/// The state machine to read from, and the condition that tracks whether a read hangs.
+#[derive(Clone)]
+struct Store {
+    state_machine: Arc<dyn StateMachine>,
+    condition: Arc<ApplyCondition>,
+}
+
+/// The queues of waiting reads: one for each way to confirm a read, and one for stale reads.
+#[derive(Clone)]
+pub(crate) struct Reads {
+    linearizable: mpsc::UnboundedSender<PendingRead>,
+    lease: mpsc::UnboundedSender<PendingRead>,
+    stale: mpsc::UnboundedSender<PendingRead>,
+    leader: LeaderClient,
+}
+
+impl Reads {
+    /// `rounds` is how many rounds of each kind may be under way at once. The queues are
+    /// bounded by the number of requests that the API lets in.
+    pub(crate) fn start(
+        leader: &LeaderClient,
+        state_machine: &Arc<dyn StateMachine>,
+        condition: &Arc<ApplyCondition>,
+        rounds: usize,
+    ) -> Self {
+        let queue = |confirmation| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            let rounds = Arc::new(Semaphore::new(rounds));
+            let store = Store {
+                state_machine: Arc::clone(state_machine),
+                condition: Arc::clone(condition),
+            };
+            tokio::spawn(serve(receiver, rounds, leader.clone(), store, confirmation));
+            sender
+        };
+        Self {
+            linearizable: queue(Some(Confirmation::Majority)),
+            lease: queue(Some(Confirmation::Lease)),
+            stale: queue(None),
+            leader: leader.clone(),
+        }
+    }
+
+    pub(crate) async fn get(&self, key: String, consistency: Consistency) -> ReadResult {
+        let (answer, answered) = oneshot::channel();
+        let queue = match self.leader.confirmation(consistency) {
+            Some(Confirmation::Majority) => &self.linearizable,
+            Some(Confirmation::Lease) => &self.lease,
+            None => &self.stale,
+        };
+        queue
+            .send(PendingRead { key, answer })
+            .map_err(|_| RequestError::Stopping)?;
+        answered.await.map_err(|_| RequestError::Stopping)?
+    }
+}
+
+async fn serve(
+    mut queue: mpsc::UnboundedReceiver<PendingRead>,
+    rounds: Arc<Semaphore>,
+    leader: LeaderClient,
+    store: Store,
+    confirmation: Option<Confirmation>,
+) {
+    while let Some(first) = queue.recv().await {
+        let mut round = vec![first];
+        let Ok(permit) = Arc::clone(&rounds).acquire_owned().await else {
+            return;
+        };
+        // Yield once, so that tasks that are about to queue a read can do so. All queued reads then
+        // join this round, up to the limit.
+        yield_now().await;
+        while round.len() < MAX_ROUND
+            && let Ok(next) = queue.try_recv()
+        {
+            round.push(next);
+        }
+        let (leader, store) = (leader.clone(), store.clone());
+        tokio::spawn(async move {
+            if let Some(confirmation) = confirmation
+                && let Err(error) = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await
+            {
+                for read in round {
+                    let _ = read.answer.send(Err(error.clone()));
+                }
+                return;
+            }
+            answer(&store, round).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Reads on a blocking thread, and answers from this task: waking many tasks from another thread
+/// costs more than the reads themselves.
+async fn answer(store: &Store, waiting: Vec<PendingRead>) {
+    let (mut keys, mut answers): (Vec<_>, Vec<_>) = waiting
+        .into_iter()
+        .map(|read| (read.key, read.answer))
+        .unzip();
+    // `get` stops after about 1 MiB of values. This loop passes those values on before it reads the
+    // remaining keys.
+    while !answers.is_empty() {
+        let state_machine = Arc::clone(&store.state_machine);
+        let _under_way = store.condition.reading.begin();
+        let reading = READS.run(move || {
+            let read = state_machine.get(&keys);
+            (keys, read)
+        });
+        let Ok((returned_keys, read)) = reading.await else {
+            // The thread ended unexpectedly, which the clients notice by the dropped answers.
+            return;
+        };
+        keys = returned_keys;
+        // `send` fails only if the client has gone away, so its result is ignored.
+        match read {
+            Ok(values) => {
+                keys.drain(..values.len());
+                for (answer, value) in answers.drain(..values.len()).zip(values) {
+                    let _ = answer.send(Ok(value));
+                }
+            }
+            Err(error) => {
+                let error = report_storage_failure(error);
+                for answer in answers.drain(..) {
+                    let _ = answer.send(Err(error.clone()));
+                }
+            }
+        }
+    }
+}

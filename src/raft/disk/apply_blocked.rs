@@ -1,0 +1,171 @@
+//! Conditions that keep entries from being applied: a full disk, or a lock that another process
+//! holds.
+//!
+//! The node waits until the condition ends. An error would stop the node, and waiting loses
+//! nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused
+//! before they enter the log: at once if the disk is full, or when a lock has lasted for
+//! [`LOCK_TIME`].
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::health::{HealthChannel, LOCK_TIME, Lock};
+use super::work_counter::WorkCounter;
+use crate::raft::run_state::RunState;
+use crate::storage::StorageError;
+use crate::storage::enospc_retry::EnospcRetry;
+
+/// State that the state machine shares with the node directly, bypassing openraft.
+pub(crate) struct ApplyCondition {
+    /// Retries an operation until the disk has space for it.
+    space: EnospcRetry,
+    pub(crate) health: HealthChannel,
+    /// Counts the batches of entries that are applied.
+    pub(crate) applying: WorkCounter,
+    /// Counts the read transactions that `reads` runs.
+    pub(crate) reading: WorkCounter,
+    pub(crate) run: RunState,
+}
+
+impl ApplyCondition {
+    pub(crate) fn new(health: HealthChannel) -> Self {
+        Self {
+            space: EnospcRetry::default(),
+            health,
+            applying: WorkCounter::default(),
+            reading: WorkCounter::default(),
+            run: RunState::default(),
+        }
+    }
+
+    /// Why entries cannot be applied at the moment, if the disk is full.
+    pub(crate) fn full(&self) -> Option<String> {
+        self.space.reason()
+    }
+
+    /// Returns once work that needs the disk has stalled, whatever the reason.
+    pub(crate) async fn until_hung(&self) {
+        self.health.until(|it| it.hangs.then_some(())).await;
+    }
+
+    /// Whether writes should no longer wait for `lock`.
+    pub(crate) fn is_long(&self, lock: &Lock) -> bool {
+        Instant::now() >= self.deadline(lock)
+    }
+
+    /// The time at which writes stop waiting for `lock`.
+    fn deadline(&self, lock: &Lock) -> Instant {
+        match self.run.is_about_to_stop() {
+            true => lock.since,
+            false => lock.since + LOCK_TIME,
+        }
+    }
+
+    /// Ends the wait of writes for a lock now, since the node is about to stop.
+    pub(crate) fn prepare_to_stop(&self) {
+        self.run.about_to_stop.store(true, Ordering::Relaxed);
+        self.health.wake();
+    }
+
+    /// Waits until there is no lock. Fails with the lock once writes should no longer wait for it.
+    pub(crate) async fn unlocked(&self) -> Result<(), Lock> {
+        let mut changes = self.health.subscribe();
+        loop {
+            let Some(lock) = changes.borrow_and_update().lock.clone() else {
+                return Ok(());
+            };
+            let deadline = self.deadline(&lock);
+            if Instant::now() >= deadline {
+                return Err(lock);
+            }
+            // Whether the lock changed or the deadline passed, the loop checks the lock again.
+            let _ = timeout_at(deadline, changes.changed()).await;
+        }
+    }
+
+    /// Resolves with a lock once writes no longer wait for it.
+    pub(crate) async fn long_locked(&self) -> Lock {
+        loop {
+            self.health.until(|it| it.lock.as_ref().map(drop)).await;
+            if let Err(lock) = self.unlocked().await {
+                return lock;
+            }
+        }
+    }
+
+    /// Repeats `work` while it fails because of a full disk or a lock. After [`stop`](Self::stop),
+    /// returns these errors too.
+    pub(crate) fn retry_while_blocked<T>(
+        &self,
+        mut work: impl FnMut() -> Result<T, StorageError>,
+    ) -> io::Result<T> {
+        let exhausted_resource = |error: &StorageError| error.is_full().then(|| error.exhausted());
+        // Other threads may wait at the same time, for the same reason or another.
+        let mut locked_since = None;
+        let result = loop {
+            match self.space.retry(&mut work, exhausted_resource) {
+                Err(error) if self.run.stopping.load(Ordering::Relaxed) => break Err(error),
+                Err(error) => {
+                    let Some(database) = error.locked() else {
+                        break Err(error);
+                    };
+                    // The retry needs no pause: `work` itself waits for the lock before it fails.
+                    let lock = Lock {
+                        since: *locked_since.get_or_insert_with(Instant::now),
+                        database: database.to_owned(),
+                        description: error.to_string(),
+                    };
+                    self.health.update(|health| health.lock = Some(lock));
+                }
+                done => break done,
+            }
+        };
+        // After an error the node ends, and the lock may still be there.
+        if locked_since.is_some() && result.is_ok() {
+            self.health.update(|health| health.lock = None);
+        }
+        result.map_err(io::Error::other)
+    }
+
+    /// Ends all retries, because the node stops.
+    pub(crate) fn stop(&self) {
+        self.run.stopping.store(true, Ordering::Relaxed);
+        self.space.end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::raft::LockReport;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_waits_for_a_brief_lock_and_not_for_a_long_one() {
+        let just_brief = LOCK_TIME - Duration::from_millis(1);
+        for (lasts, is_brief) in [(just_brief, true), (LOCK_TIME, false)] {
+            let health = HealthChannel::new(LockReport::default(), "/data".as_ref());
+            let condition = ApplyCondition::new(health);
+            let lock = Lock {
+                since: Instant::now(),
+                database: "/data/state-machine.db".into(),
+                description: String::new(),
+            };
+            condition.health.update(|it| it.lock = Some(lock.clone()));
+            let mut write = std::pin::pin!(condition.unlocked());
+            assert!((&mut write).now_or_never().is_none());
+            tokio::time::advance(lasts).await;
+            assert_eq!(condition.is_long(&lock), !is_brief);
+            if is_brief {
+                assert!((&mut write).now_or_never().is_none());
+                condition.health.update(|it| it.lock = None);
+            }
+            assert_eq!(write.await.is_ok(), is_brief);
+        }
+    }
+}

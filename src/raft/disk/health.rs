@@ -1,0 +1,296 @@
+//! The health of the disk: one value, on one channel, with one logger.
+//!
+//! `write_gate` records the lack of space, `apply_blocked` the locks of other processes, and
+//! `disk_stall` the work that does not advance. Everything else only reads.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::config::settings::ELECTION_MS;
+use crate::storage::disk_reserve::NoSpace;
+use crate::telemetry::rate_limit::RateLimit;
+use crate::telemetry::{events, milliseconds};
+
+/// How long writes wait for another process's lock, counted from when the node noticed the lock. A
+/// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
+pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
+
+/// Shortest time between two messages about the reserve: free space may cross it again and again.
+const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What is wrong with the disk. The default is a healthy one.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct DiskHealth {
+    /// Less than the reserve is free.
+    pub(super) low: Option<NoSpace>,
+    /// An operation waits for space; this names what ran out, and the cure.
+    pub(crate) exhausted: Option<String>,
+    /// The lock that keeps entries from being applied.
+    pub(crate) lock: Option<Lock>,
+    /// A current or recent wait for the disk that neither a lack of space nor a lock explains.
+    pub(crate) stall: Option<Stall>,
+    /// Set if the disk is too slow for votes or reads. No write is refused for this.
+    pub(crate) slow: Option<SlowDisk>,
+    /// The Raft log or the state machine has pending work, and has completed none for half of the
+    /// stall timeout.
+    pub(crate) delayed: bool,
+    /// Like `delayed`, but for the Raft log alone.
+    pub(crate) log_delayed: bool,
+    /// Like `delayed`, but for the whole stall timeout, whatever the reason.
+    pub(crate) hangs: bool,
+}
+
+impl DiskHealth {
+    /// Why writes that add data are refused for lack of space, if they are.
+    pub(crate) fn full(&self) -> Option<String> {
+        let low = || self.low.as_ref().map(NoSpace::to_string);
+        self.exhausted.clone().or_else(low)
+    }
+
+    /// Describes the stall, or else a disk that is too slow for votes or reads.
+    pub(crate) fn unresponsive(&self) -> Option<String> {
+        let slow = || self.slow.as_ref().map(SlowDisk::to_string);
+        self.stall.as_ref().map(Stall::to_string).or_else(slow)
+    }
+
+    /// The current stall, if it has lasted long enough that requests no longer wait for the disk.
+    pub(super) fn long_stall(&self) -> Option<&Stall> {
+        let is_long = |stall: &&Stall| stall.hangs && stall.waited >= LOCK_TIME;
+        self.stall.as_ref().filter(is_long)
+    }
+}
+
+/// Where a node reports the lock of another process that it waits for. Clones share the report, so
+/// the caller of [`Node::start`](crate::raft::Node::start) can read it while the start waits.
+#[derive(Clone, Debug, Default)]
+pub struct LockReport(watch::Sender<DiskHealth>);
+
+impl LockReport {
+    /// Describes the lock, its holder and its age, if the node waits for one.
+    #[must_use]
+    pub fn current(&self) -> Option<String> {
+        self.0.borrow().lock.as_ref().map(Lock::to_string)
+    }
+}
+
+/// Holds the [`DiskHealth`], and logs when a fault begins and ends.
+pub(crate) struct HealthChannel {
+    health: watch::Sender<DiskHealth>,
+    dir: PathBuf,
+    /// Limits the messages about the reserve, and has whether the last one said that it is used.
+    reserve_messages: Mutex<(RateLimit, bool)>,
+}
+
+impl HealthChannel {
+    /// For the disk of the directory `dir`. `report` sees the same value.
+    pub(crate) fn new(report: LockReport, dir: &Path) -> Self {
+        report.0.send_replace(DiskHealth::default());
+        Self {
+            health: report.0,
+            dir: dir.to_owned(),
+            reserve_messages: Mutex::new((RateLimit::new(RESERVE_LOG_INTERVAL), false)),
+        }
+    }
+
+    pub(crate) fn now(&self) -> DiskHealth {
+        self.health.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<DiskHealth> {
+        self.health.subscribe()
+    }
+
+    /// Returns what `find` finds, once it finds something.
+    pub(crate) async fn until<T>(&self, find: impl Fn(&DiskHealth) -> Option<T>) -> T {
+        let mut changes = self.subscribe();
+        loop {
+            if let Some(found) = find(&changes.borrow_and_update()) {
+                return found;
+            }
+            // This cannot fail, because `self` holds the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Wakes the tasks that wait for a change, so that they check again.
+    pub(super) fn wake(&self) {
+        self.health.send_modify(|_| {});
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut DiskHealth)) {
+        self.health.send_if_modified(|health| {
+            let before = health.clone();
+            change(health);
+            self.log_space(&before, health);
+            self.log_waits(&before, health);
+            *health != before
+        });
+    }
+
+    fn log_space(&self, before: &DiskHealth, now: &DiskHealth) {
+        let (limit, reported_low) = &mut *self.reserve_messages.lock();
+        if *reported_low != now.low.is_some() && limit.allow().is_some() {
+            *reported_low = now.low.is_some();
+            match &now.low {
+                Some(low) => tracing::error!(
+                    target: "aspen::storage",
+                    MESSAGE_ID = events::DISK_FULL,
+                    "No write is taken, except deletes: {low}"
+                ),
+                None => tracing::info!(
+                    target: "aspen::storage",
+                    MESSAGE_ID = events::DISK_RECOVERED,
+                    "There is space again in {}: writes are taken",
+                    self.dir.display()
+                ),
+            }
+        }
+        match (&before.exhausted, &now.exhausted) {
+            (None, Some(why)) => tracing::error!(
+                target: "aspen::storage::enospc_retry",
+                MESSAGE_ID = events::DISK_FULL,
+                "No write is confirmed: {why}"
+            ),
+            (Some(_), None) => tracing::info!(
+                target: "aspen::storage::enospc_retry",
+                MESSAGE_ID = events::DISK_RECOVERED,
+                "There is space again: the writes that waited go on"
+            ),
+            _ => {}
+        }
+    }
+
+    fn log_waits(&self, before: &DiskHealth, now: &DiskHealth) {
+        let dir = self.dir.display();
+        match (&before.lock, &now.lock) {
+            (None, Some(lock)) => tracing::warn!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DATABASE_BUSY,
+                ASPEN_PATH = %lock.database.display(),
+                "Nothing is applied for the moment: {}",
+                lock.description
+            ),
+            (Some(lock), None) => tracing::info!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DATABASE_FREE,
+                ASPEN_DURATION_MS = milliseconds(lock.since.elapsed()),
+                "The lock is gone after {} ms, entries are applied again",
+                milliseconds(lock.since.elapsed())
+            ),
+            _ => {}
+        }
+        match (&before.stall, &now.stall) {
+            (None, Some(stall)) => tracing::warn!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_STALLED,
+                ASPEN_DATA_DIR = %dir,
+                "Writes to {dir} are blocked, and another node leads if one can: {stall}"
+            ),
+            (Some(stall), None) => tracing::info!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_ANSWERS,
+                ASPEN_DATA_DIR = %dir,
+                "The disk answers again; {} had to wait for up to {:.1} s",
+                stall.part,
+                stall.waited.as_secs_f64()
+            ),
+            _ => {}
+        }
+        match (before.slow, now.slow) {
+            (None, Some(slow)) => tracing::warn!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_STALLED,
+                ASPEN_DATA_DIR = %dir,
+                "In {dir}, {slow}"
+            ),
+            (Some(_), None) => tracing::info!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_ANSWERS,
+                ASPEN_DATA_DIR = %dir,
+                "The disk no longer delays elections or reads"
+            ),
+            _ => {}
+        }
+    }
+}
+
+/// A lock that another process holds.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Lock {
+    pub(crate) since: Instant,
+    pub(crate) database: PathBuf,
+    /// Describes the lock and its holder.
+    pub(super) description: String,
+}
+
+impl fmt::Display for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seconds = self.since.elapsed().as_secs();
+        write!(f, "{} ({seconds} s so far)", self.description)
+    }
+}
+
+/// The operation for which the disk is too slow.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum SlowDisk {
+    /// No leader is known, and a vote takes this long to become durable. A candidate does not wait
+    /// that long, so elections fail.
+    Votes(Duration),
+    /// No read has ended for this long.
+    Reads(Duration),
+}
+
+impl fmt::Display for SlowDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Votes(took) => write!(
+                f,
+                "the disk is too slow for an election: a vote takes {} ms to sync. Repair the \
+                 disk, or set raft.election_timeout_ms = {} on all nodes and restart them",
+                milliseconds(took),
+                // A candidate waits for 30% of the timeout (`VOTE_TIME`). With the factor 5, it
+                // waits 1.5 times as long as the sync takes.
+                (5 * milliseconds(took))
+                    .next_multiple_of(1000)
+                    .min(*ELECTION_MS.end())
+            ),
+            Self::Reads(waited) => write!(
+                f,
+                "the disk does not answer: a read has waited for it for {:.1} s",
+                waited.as_secs_f64()
+            ),
+        }
+    }
+}
+
+/// A disk that keeps this node waiting.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Stall {
+    /// The component that waits.
+    pub(crate) part: &'static str,
+    /// The longest wait since the stall began.
+    pub(crate) waited: Duration,
+    /// Whether the disk hangs at the moment. A stall ends only some time after the last hang.
+    pub(crate) hangs: bool,
+}
+
+impl fmt::Display for Stall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (part, seconds) = (self.part, self.waited.as_secs_f64());
+        match self.hangs {
+            true => write!(
+                f,
+                "the disk does not answer: {part} has waited for it for {seconds:.1} s"
+            ),
+            false => write!(
+                f,
+                "the disk is slow: {part} had to wait for it for {seconds:.1} s"
+            ),
+        }
+    }
+}

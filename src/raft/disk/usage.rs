@@ -1,0 +1,77 @@
+//! The sizes of the node's files and the free space, for `/status` and `/health`. While the disk
+//! hangs, both endpoints show the last known values.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::write_gate::WriteGate;
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::os::blocking_pool::SIZES;
+use crate::storage::Sizes;
+use crate::storage::disk_reserve::Free;
+
+/// How long to wait for the disk. It normally answers in microseconds, and health checks time out
+/// after one second.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+
+/// The sizes of the node's files, and the free space.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskUsage {
+    pub(crate) state_machine: Sizes,
+    pub(crate) reclaimable: Option<u64>,
+    /// The copy of the state machine that is being made.
+    pub(crate) copy: u64,
+    pub(crate) log: u64,
+    pub(crate) free: Option<Free>,
+}
+
+/// Reads the disk usage, and keeps the last result.
+pub(crate) struct DiskUsageReader {
+    gate: Arc<WriteGate>,
+    last: Arc<Mutex<DiskUsage>>,
+}
+
+impl DiskUsageReader {
+    pub(crate) fn of(gate: &Arc<WriteGate>) -> Self {
+        Self {
+            gate: Arc::clone(gate),
+            last: Arc::default(),
+        }
+    }
+
+    /// The engine of the state machine.
+    pub(crate) fn backend(&self) -> &'static str {
+        self.gate.state_machine.backend()
+    }
+
+    /// The last known values.
+    pub(crate) fn last(&self) -> DiskUsage {
+        *self.last.lock()
+    }
+
+    /// Asks the disk, and waits for [`ANSWER_TIME`] at most.
+    pub(crate) async fn refresh(&self) {
+        let (gate, last) = (Arc::clone(&self.gate), Arc::clone(&self.last));
+        let asked = SIZES.run(move || {
+            let copy = durable::metadata(&DataDir::new(gate.space.dir()).copy_path());
+            let usage = DiskUsage {
+                state_machine: gate.state_machine.sizes(),
+                copy: copy.map_or(0, |copy| copy.blocks() * 512),
+                log: gate.log.file_bytes(),
+                free: gate.space.free(),
+                ..*last.lock()
+            };
+            *last.lock() = usage;
+            // On redb this may take longer than the caller waits.
+            let reclaimable = gate.state_machine.reclaimable();
+            last.lock().reclaimable = reclaimable;
+        });
+        // A late answer is stored for the next caller.
+        let _ = timeout(ANSWER_TIME, asked).await;
+    }
+}

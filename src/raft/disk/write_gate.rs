@@ -1,0 +1,133 @@
+//! Decides from the disk's health and space whether a write may enter the log, and whether this
+//! node can lead or follow.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::apply_blocked::ApplyCondition;
+use super::health::DiskHealth;
+use crate::format::wire::write_result::WriteResult;
+use crate::os::blocking_pool::OPERATORS;
+use crate::os::system_resources::sigbus;
+use crate::raft::RequestError;
+use crate::storage::StateMachine;
+use crate::storage::disk_reserve::{Claim, Demand, Lack, POLL_INTERVAL, Space};
+use crate::storage::log::Log;
+
+/// How long a write waits for space that the node is about to have. A client's write may take
+/// twice as long.
+pub(crate) const SPACE_TIME: Duration = Duration::from_secs(5);
+
+/// Decides whether a write may enter the log.
+pub(crate) struct WriteGate {
+    /// This node.
+    pub(crate) id: u64,
+    pub(crate) log: Log,
+    pub(crate) state_machine: Arc<dyn StateMachine>,
+    pub(crate) condition: Arc<ApplyCondition>,
+    pub(crate) space: Arc<Space>,
+}
+
+impl WriteGate {
+    /// Adds this node's id to a message, because other nodes pass the message on to their clients.
+    pub(crate) fn with_node_id(&self, what: impl fmt::Display) -> String {
+        format!("on node {}, {what}", self.id)
+    }
+
+    /// The health of the disk. The threads that wait for space cannot report it themselves: one of
+    /// them is in a signal handler. So each call collects their reasons first.
+    pub(crate) fn health(&self) -> DiskHealth {
+        self.condition.health.update(|health| {
+            health.low = self.space.check().err();
+            let waits = self.log.stalled().or_else(|| self.condition.full());
+            health.exhausted = waits.or_else(sigbus::waiting_for_space);
+        });
+        self.condition.health.now()
+    }
+
+    /// Resolves with the reason once an operation waits for space.
+    pub(crate) async fn until_exhausted(&self) -> String {
+        loop {
+            match self.health().exhausted {
+                Some(why) => return why,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Resolves with the reason when applying has been blocked for so long that requests give up.
+    pub(crate) async fn long_blocked(&self) -> RequestError {
+        let long_stalled = self.condition.health.until(|it| it.long_stall().cloned());
+        tokio::select! {
+            lock = self.condition.long_locked() => RequestError::Locked(self.with_node_id(lock)),
+            stall = long_stalled => RequestError::Stalled(self.with_node_id(stall)),
+        }
+    }
+
+    /// Why no write at all may enter the log now, if so.
+    pub(crate) fn refusal(&self) -> Option<WriteResult> {
+        let health = self.health();
+        if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {
+            return Some(WriteResult::Locked(self.with_node_id(lock)));
+        }
+        if let Some(why) = &health.exhausted {
+            return Some(WriteResult::DiskFull(self.with_node_id(why)));
+        }
+        let stall = health.long_stall()?;
+        Some(WriteResult::Stalled(self.with_node_id(stall)))
+    }
+
+    /// Claims disk space for as many of the writes as fit, or refuses the first one. Waits until
+    /// `deadline` for space that the node is about to have.
+    pub(crate) async fn claim(
+        &self,
+        demands: &[Demand],
+        deadline: Instant,
+    ) -> Result<Claim<'_>, WriteResult> {
+        loop {
+            let is_late = Instant::now() >= deadline;
+            match self.space.claim(demands) {
+                Ok(claim) => return Ok(claim),
+                Err(Lack::Claimed(_)) if !is_late => {}
+                Err(Lack::InWal(_)) if !is_late => {
+                    let machine = Arc::clone(&self.state_machine);
+                    // After a failure, the write is refused at the deadline.
+                    let _ = OPERATORS.run(move || machine.checkpoint()).await;
+                }
+                Err(Lack::Full(full) | Lack::Claimed(full) | Lack::InWal(full)) => {
+                    return Err(WriteResult::DiskFull(self.with_node_id(full)));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes. Without room
+    /// it falls behind, but keeps the space that it needs to stop and to start.
+    pub(crate) async fn admit_replicated(&self, demands: &[Demand]) -> bool {
+        let deadline = Instant::now() + SPACE_TIME;
+        while !self.space.admit_replicated(demands) {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Whether this node could lead, as far as its disk is concerned.
+    pub(crate) fn can_lead(&self) -> bool {
+        let health = self.health();
+        let is_responsive = !health.delayed && health.stall.is_none() && health.lock.is_none();
+        is_responsive && health.exhausted.is_none() && self.space.is_ample()
+    }
+
+    /// Whether this node's disk can store the entries that a leader sends.
+    pub(crate) fn can_follow(&self) -> bool {
+        let health = self.health();
+        !health.log_delayed && health.full().is_none()
+    }
+}

@@ -1,0 +1,192 @@
+//! What this node knows of its cluster: the id, the members, the feature level, and whether this
+//! node still belongs to it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use tokio::sync::watch;
+
+use super::recorder::Recorder;
+use super::records::{self, NodeIdentity};
+use crate::telemetry::events;
+
+const TARGET: &str = "aspen::raft::network::own_identity";
+
+/// A random id for a new cluster.
+#[must_use]
+pub fn new_cluster_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// The cluster, as `node` sees it.
+pub(crate) struct ClusterView {
+    node: u64,
+    recorder: Arc<Recorder>,
+    /// Signals that the connections to a peer may have to close.
+    changes: watch::Sender<()>,
+    state: RwLock<ClusterFacts>,
+}
+
+#[derive(Default)]
+struct ClusterFacts {
+    /// The cluster's id; `None` until it is known. This node needs it to connect to others.
+    cluster: Option<String>,
+    /// True while the cluster has not yet agreed on the id in `cluster`.
+    provisional: bool,
+    /// See [`ClusterView::set_joining`].
+    joins: bool,
+    /// The log index of the membership in `members`; `None` while the Raft log has none.
+    membership_index: Option<u64>,
+    members: BTreeMap<u64, String>,
+    feature_level: u32,
+    barred: Option<String>,
+    /// The log index of the latest membership without this node that a peer has reported.
+    removed_at: Option<u64>,
+}
+
+impl ClusterView {
+    pub(crate) fn new(node: u64, recorder: Arc<Recorder>, changes: watch::Sender<()>) -> Self {
+        Self {
+            node,
+            recorder,
+            changes,
+            state: RwLock::default(),
+        }
+    }
+
+    /// Sets the cluster's id in memory.
+    pub(crate) fn set_id(&self, cluster: &str, provisional: bool) {
+        let mut state = self.state.write();
+        state.cluster = Some(cluster.to_owned());
+        state.provisional = provisional;
+    }
+
+    /// Lets this node join the cluster of the first node that connects with an agreed cluster id.
+    pub(crate) fn set_joining(&self) {
+        self.state.write().joins = true;
+    }
+
+    pub(crate) fn id(&self) -> Option<String> {
+        self.state.read().cluster.clone()
+    }
+
+    /// The id on which the cluster has agreed.
+    pub(crate) fn agreed_id(&self) -> Option<String> {
+        self.id().filter(|_| !self.is_provisional())
+    }
+
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.state.read().provisional
+    }
+
+    /// Whether [`Self::set_joining`] was called. It matters only while this node has no cluster.
+    pub(crate) fn joins(&self) -> bool {
+        self.state.read().joins
+    }
+
+    /// Sets the members and their addresses. `at` is the log index of this membership.
+    pub(crate) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
+        let mut state = self.state.write();
+        (state.membership_index, state.members) = (at, members);
+    }
+
+    /// The feature level that the cluster uses, as far as this node knows.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.state.read().feature_level
+    }
+
+    pub(crate) fn set_feature_level(&self, level: u32) {
+        self.state.write().feature_level = level;
+    }
+
+    pub(crate) fn membership_index(&self) -> Option<u64> {
+        self.state.read().membership_index
+    }
+
+    /// A member's address in the membership; empty if `id` is no member.
+    pub(crate) fn address_of(&self, id: u64) -> String {
+        let state = self.state.read();
+        state.members.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn member_ids(&self) -> Vec<u64> {
+        self.state.read().members.keys().copied().collect()
+    }
+
+    pub(crate) fn is_member(&self, id: u64) -> bool {
+        self.state.read().members.contains_key(&id)
+    }
+
+    /// Why this node takes no part in the cluster, if it is barred.
+    pub(crate) fn barred(&self) -> Option<String> {
+        self.state.read().barred.clone()
+    }
+
+    /// Bars this process until it ends, and so closes its connections. The first reason is kept.
+    pub(crate) fn bar(&self, why: &str) {
+        let mut state = self.state.write();
+        if state.barred.is_none() {
+            state.barred = Some(why.to_owned());
+            drop(state);
+            self.changes.send_replace(());
+            tracing::error!(
+                target: TARGET, MESSAGE_ID = events::NODE_BARRED,
+                ASPEN_MEMBER = self.node,
+                "This node takes no part in the cluster: {why}"
+            );
+        }
+    }
+
+    /// Whether a peer has reported a membership that lacks this node and is newer than the local
+    /// one.
+    pub(crate) fn is_removed(&self) -> bool {
+        let state = self.state.read();
+        state.removed_at > state.membership_index
+    }
+
+    /// Notes that another node knows a membership, at index `at`, without this node.
+    pub(crate) fn record_removal(&self, at: u64) {
+        let mut state = self.state.write();
+        let is_newer = state.membership_index.is_some() && Some(at) > state.membership_index;
+        if is_newer && Some(at) > state.removed_at {
+            state.removed_at = Some(at);
+            drop(state);
+            tracing::warn!(
+                target: TARGET, MESSAGE_ID = events::NODE_REMOVED,
+                ASPEN_MEMBER = self.node,
+                "This node is not a member of the cluster any more (since entry {at}); stop it, \
+                 or add it again with `aspenctl members add` on a member"
+            );
+        }
+    }
+
+    /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
+    /// Fails if another id is final already, or if writing to the Raft log fails.
+    pub(crate) async fn record_id(&self, cluster: &str, agreed: bool) -> Result<(), String> {
+        let _recording = self.recorder.recording.lock().await;
+        {
+            let state = self.state.read();
+            let is_final = state.cluster.is_some() && !state.provisional;
+            match &state.cluster {
+                Some(ours) if is_final && ours == cluster => return Ok(()),
+                Some(ours) if is_final => {
+                    return Err(format!("node {} belongs to cluster {ours}", self.node));
+                }
+                Some(ours) if !agreed && ours == cluster => return Ok(()),
+                _ => tracing::info!(target: TARGET, "This node belongs to cluster {cluster}"),
+            }
+        }
+        let identity = NodeIdentity {
+            node_id: self.node,
+            cluster_id: cluster.to_owned(),
+            provisional: !agreed,
+            since: None,
+        };
+        self.recorder
+            .record(move |log, path| records::record(log, &identity, path))
+            .await?;
+        self.set_id(cluster, !agreed);
+        Ok(())
+    }
+}

@@ -1,0 +1,76 @@
+//! The addresses of the nodes' APIs, as they tell them in handshakes. They are in memory only.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use parking_lot::Mutex;
+
+/// How many addresses are kept before those of non-members are forgotten. A node that joins meets
+/// its leader before it knows any member.
+const MAX_ADDRESSES: usize = 64;
+
+/// Where the API of each node listens, this one included.
+#[derive(Default)]
+pub(crate) struct HttpAddresses(Mutex<BTreeMap<u64, String>>);
+
+impl HttpAddresses {
+    pub(crate) fn set(&self, id: u64, address: Option<String>) {
+        let mut addresses = self.0.lock();
+        match address {
+            Some(address) => addresses.insert(id, address),
+            None => addresses.remove(&id),
+        };
+    }
+
+    /// Forgets all nodes but the `members`, if there are too many.
+    pub(crate) fn limit_to(&self, members: impl Fn(u64) -> bool) {
+        let mut addresses = self.0.lock();
+        if addresses.len() > MAX_ADDRESSES {
+            addresses.retain(|id, _| members(*id));
+        }
+    }
+
+    /// The address as node `id` tells it. The host may be a wildcard.
+    pub(crate) fn told(&self, id: u64) -> Option<String> {
+        self.0.lock().get(&id).cloned()
+    }
+
+    /// Where clients reach node `id`, which other nodes reach at `peer`.
+    pub(crate) fn of(&self, id: u64, peer: &str) -> Option<String> {
+        let told = self.told(id)?;
+        let Ok(listen) = told.parse::<SocketAddr>() else {
+            return Some(told);
+        };
+        let (host, _) = peer.rsplit_once(':')?;
+        let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+        let peer_ip = peer.parse().map(|peer: SocketAddr| peer.ip());
+        let is_local = host == "localhost" || peer_ip.is_ok_and(is_loopback);
+        match listen.ip() {
+            ip if ip.is_unspecified() => Some(format!("{host}:{}", listen.port())),
+            // On any other machine, this address leads to the wrong node.
+            ip if is_loopback(ip) && !is_local => None,
+            _ => Some(told),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_reported_in_a_form_that_leads_to_its_node_or_not_at_all() {
+        for (listen, peer, expected) in [
+            ("10.1.0.2:80", "10.0.0.2:7000", Some("10.1.0.2:80")),
+            ("api.example:80", "10.0.0.2:7000", Some("api.example:80")),
+            ("0.0.0.0:80", "node-2:7000", Some("node-2:80")),
+            ("[::]:80", "[fd00::2]:7000", Some("[fd00::2]:80")),
+            ("127.0.0.1:80", "localhost:7000", Some("127.0.0.1:80")),
+            ("127.0.0.1:80", "10.0.0.2:7000", None),
+        ] {
+            let addresses = HttpAddresses::default();
+            addresses.set(2, Some(listen.to_owned()));
+            assert_eq!(addresses.of(2, peer).as_deref(), expected);
+        }
+    }
+}

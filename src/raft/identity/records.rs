@@ -1,0 +1,198 @@
+//! Records about this node in the log's metadata table, in addition to Raft's own records.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::format::raft_metadata::{self, LogId};
+use crate::format::wire::peer::Process;
+use crate::raft::start_error::StartError;
+use crate::storage::log::{Done, Log};
+
+/// Key of the identity in the log's metadata table: JSON.
+const IDENTITY: &str = "identity";
+
+/// Key of the last entry of the most recently installed snapshot, in the same table: a [`LogId`],
+/// encoded like the other log ids.
+const INSTALLING: &str = "installing_snapshot";
+
+/// Key of the reason why this node is barred at every start: its log, or all its data, was lost.
+const ORPHANED: &str = "orphaned";
+
+/// Key of the incarnation, 16 bytes, little-endian: see
+/// [`LocalNode`](crate::raft::network::LocalNode).
+const INCARNATION: &str = "incarnation";
+
+/// Key of the start history: the number of starts on this data, then one mark for each recent
+/// start, the newest first. A mark is the [short session](Process::short_session) of the process.
+/// Each value has 8 bytes, little-endian.
+const STARTS: &str = "starts";
+
+/// The maximum number of marks in the start history. A peer detects an older copy of this data by
+/// the mark of the last start that it saw. It cannot do that once the mark has left the history.
+const MAX_MARKS: usize = 64;
+
+/// Key of the incarnations of other nodes by id: JSON.
+const PEER_INCARNATIONS: &str = "met";
+
+/// Key of the last process of each other node by id: JSON.
+const LAST_PROCESSES: &str = "last_met";
+
+/// Key of the time at which a backup of this node was last verified and stored, in seconds since
+/// 1970: 8 bytes, little-endian.
+const LAST_BACKUP: &str = "last_backup";
+
+/// The node and cluster that own this data, recorded at the first start. A provisional cluster id
+/// is replaced later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeIdentity {
+    pub(crate) node_id: u64,
+    pub(crate) cluster_id: String,
+    /// Whether `cluster_id` is only derived from the initial members. This is the case until the
+    /// members have agreed on a random id.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) provisional: bool,
+    /// If a new cluster began on old data: the index of the entry that names the new cluster. A
+    /// state machine that has not applied this entry still has the old cluster's id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<u64>,
+}
+
+/// The identity that the log records.
+pub(crate) fn recorded(log: &Log, path: &Path) -> Result<Option<NodeIdentity>, StartError> {
+    read_json(log, IDENTITY, path)
+}
+
+/// Records the identity.
+pub(crate) fn record(log: &Log, identity: &NodeIdentity, path: &Path) -> Result<(), StartError> {
+    let bytes = serde_json::to_vec(identity).map_err(|source| identity_damaged(path, source))?;
+    Ok(log.set_meta(IDENTITY, &bytes)?)
+}
+
+/// Returns the incarnation of this data, and creates one if there is none.
+pub(crate) fn incarnation(log: &Log) -> Result<u128, StartError> {
+    if let Some(bytes) = log.meta(INCARNATION)?
+        && let Ok(bytes) = bytes.try_into()
+    {
+        return Ok(u128::from_le_bytes(bytes));
+    }
+    let incarnation: u128 = rand::random();
+    log.set_meta(INCARNATION, &incarnation.to_le_bytes())?;
+    Ok(incarnation)
+}
+
+/// Counts a start of this data. Returns the number of starts, and the marks of the latest ones.
+/// Fails with [`StartError::Full`] instead of waiting for space.
+pub(crate) fn count_start(log: &Log, process: Process) -> Result<(u64, Vec<u64>), StartError> {
+    let stored = log.meta(STARTS)?.unwrap_or_default();
+    let mut history = stored.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    let starts = history.next().unwrap_or(0) + 1;
+    let marks = std::iter::once(process.short_session()).chain(history);
+    let marks: Vec<_> = marks.take(MAX_MARKS).collect();
+    let record = [&[starts], &marks[..]].concat();
+    let record: Vec<_> = record.into_iter().flat_map(u64::to_le_bytes).collect();
+    match log.set_meta_if_space(STARTS, &record)? {
+        true => Ok((starts, marks)),
+        false => Err(StartError::Full(log.stalled().unwrap_or_default())),
+    }
+}
+
+/// The last known process of each peer.
+pub(crate) fn last_processes(log: &Log, path: &Path) -> Result<BTreeMap<u64, Process>, StartError> {
+    Ok(read_json(log, LAST_PROCESSES, path)?.unwrap_or_default())
+}
+
+/// Records the last known process of each peer. Does not wait for the disk: otherwise a restarted
+/// peer could not connect while this node's disk is full.
+pub(crate) fn save_last_processes(log: &Log, last: &BTreeMap<u64, Process>) {
+    if let Ok(bytes) = serde_json::to_vec(last) {
+        log.save_meta(LAST_PROCESSES, &bytes, Box::new(drop));
+    }
+}
+
+/// The incarnation of each known peer, by node id.
+pub(crate) fn peer_incarnations(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>, StartError> {
+    Ok(read_json(log, PEER_INCARNATIONS, path)?.unwrap_or_default())
+}
+
+/// Records the incarnations of the known peers.
+pub(crate) fn record_incarnations(
+    log: &Log,
+    incarnations: &BTreeMap<u64, u128>,
+    path: &Path,
+) -> Result<(), StartError> {
+    let bytes =
+        serde_json::to_vec(incarnations).map_err(|source| identity_damaged(path, source))?;
+    Ok(log.set_meta(PEER_INCARNATIONS, &bytes)?)
+}
+
+/// Prepares this data for a new cluster: forgets all known peers, clears the record of
+/// [`record_orphaned`], and gives this node a new incarnation.
+pub(crate) fn forget_others(log: &Log, path: &Path) -> Result<(), StartError> {
+    record_incarnations(log, &BTreeMap::new(), path)?;
+    log.set_meta(ORPHANED, b"")?;
+    Ok(log.set_meta(INCARNATION, &rand::random::<u128>().to_le_bytes())?)
+}
+
+/// When a backup of this node was last verified and stored, in seconds since 1970.
+pub(crate) fn last_backup(log: &Log) -> Result<Option<u64>, StartError> {
+    let bytes = log.meta(LAST_BACKUP)?;
+    let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
+    Ok(bytes.map(u64::from_le_bytes))
+}
+
+/// Records the time of the last backup without waiting. Calls `done` when the record is durable,
+/// or with the error if it cannot be saved.
+pub(crate) fn save_last_backup(log: &Log, at: u64, done: Done) {
+    log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
+}
+
+fn read_json<T: DeserializeOwned>(
+    log: &Log,
+    key: &'static str,
+    path: &Path,
+) -> Result<Option<T>, StartError> {
+    let value = log.meta(key)?.map(|bytes| serde_json::from_slice(&bytes));
+    value
+        .transpose()
+        .map_err(|source| identity_damaged(path, source))
+}
+
+fn identity_damaged(path: &Path, source: serde_json::Error) -> StartError {
+    StartError::Identity {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// Records which snapshot is about to replace the state machine.
+pub(crate) fn record_installing(log: &Log, position: LogId) -> Result<(), StartError> {
+    let bytes = raft_metadata::encode_position(INSTALLING, position)?;
+    Ok(log.set_meta(INSTALLING, &bytes)?)
+}
+
+/// The last entry of the snapshot that was installed last, or was about to be installed.
+pub(crate) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
+    let bytes = log.meta(INSTALLING)?;
+    let position = bytes.map(|bytes| raft_metadata::position(INSTALLING, &bytes));
+    Ok(position.transpose()?)
+}
+
+/// Records that the original log of this data is missing. Every later start then bars the node for
+/// the reason `why`, until a new cluster is founded on the data.
+pub(crate) fn record_orphaned(log: &Log, why: &str) -> Result<(), StartError> {
+    Ok(log.set_meta(ORPHANED, why.as_bytes())?)
+}
+
+/// Like [`record_orphaned`], but does not wait for the disk.
+pub(crate) fn save_orphaned(log: &Log, why: &str) {
+    log.save_meta(ORPHANED, why.as_bytes(), Box::new(drop));
+}
+
+/// The reason that [`record_orphaned`] has recorded, if any.
+pub(crate) fn orphaned(log: &Log) -> Result<Option<String>, StartError> {
+    let why = log.meta(ORPHANED)?.filter(|why| !why.is_empty());
+    Ok(why.map(|why| String::from_utf8_lossy(&why).into_owned()))
+}

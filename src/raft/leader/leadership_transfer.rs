@@ -1,0 +1,331 @@
+//! How leadership is handed over.
+//!
+//! The leader announces its successor to the voters. From then on it accepts no writes and sends no
+//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
+//! commits them. The old leader applies them as a follower, and answers their clients.
+//!
+//! If the successor fails during the transfer, the other voters elect a leader after the usual
+//! timeout, as if the old leader had failed. So a failed transfer never needs an operator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, RaftMetrics, ServerState};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::format::wire::peer::{Answer, Call, Refusal};
+use crate::raft::Leadership;
+use crate::raft::context::Context;
+use crate::raft::network::LocalNode;
+use crate::raft::store::state_machine::Raft;
+use crate::raft::types::{RaftLogId, Types, addresses, to_log_id};
+
+/// How many entries a voter may lack and still count as caught up. Under load some are always in
+/// flight, and replicating this many takes less time than an election.
+const MAX_LAG: u64 = 1_000;
+
+/// For how many election timeouts a voter may be silent and still count as reachable. It answers
+/// several heartbeats in one timeout.
+const MAX_SILENCE: u32 = 1;
+
+/// How many election timeouts a transfer may take: enough for the requested election, and for a
+/// regular one if that fails. An election normally takes less than two timeouts.
+const TRANSFER_TIMEOUTS: u32 = 4;
+
+/// The longest that a transfer may take, however long the election timeout is.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
+
+/// How long until the next check for a successor.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// After this many election timeouts without a majority, a leader no longer counts as leader: by
+/// then the others have elected another, if they can.
+const LEADER_EXPIRY_TIMEOUTS: u32 = 2;
+
+/// Whether this node is in the leader state. It may have lost its majority: see
+/// [`time_without_majority`].
+pub(crate) fn is_leader(raft: &Raft) -> bool {
+    raft.server_metrics().borrow_watched().state == ServerState::Leader
+}
+
+/// The current metrics, if this node is the leader.
+pub(crate) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, Refusal> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    match metrics.state {
+        ServerState::Leader => Ok(metrics),
+        _ => Err(Refusal::NotLeader),
+    }
+}
+
+/// Refuses a command about a node that is no member.
+pub(super) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<(), Refusal> {
+    match metrics.membership_config.get_node(&id) {
+        Some(_) => Ok(()),
+        None => Err(Refusal::NoMember(format!("there is no member {id}"))),
+    }
+}
+
+/// The last entry that member `id` is known to have; only the leader knows it.
+pub(super) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
+    *metrics.replication.as_ref()?.get(&id)?
+}
+
+/// Whether this node leads, and has applied an entry of its own term.
+pub(crate) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
+    let applied = metrics.last_applied.as_ref().map(to_log_id);
+    let own = (metrics.current_term, metrics.id);
+    let is_own_term = applied.is_some_and(|last| (last.term, last.node_id) == own);
+    metrics.state == ServerState::Leader && is_own_term
+}
+
+/// How long this leader has not heard from a majority, if that is more than
+/// `LEADER_EXPIRY_TIMEOUTS`. Otherwise `None`, and also if this node does not lead or is the only
+/// voter.
+pub(crate) fn time_without_majority(
+    metrics: &RaftMetrics<Types>,
+    election_timeout: Duration,
+) -> Option<Duration> {
+    let mut voters = metrics.membership_config.voter_ids();
+    if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
+        return None;
+    }
+    let majority_silence = metrics.last_quorum_acked.map(|at| at.elapsed());
+    // If no majority has answered yet, count from this node's election. openraft stores that time
+    // as the leader's own heartbeat.
+    let silence = majority_silence.or_else(|| silence(metrics, metrics.id));
+    silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election_timeout)
+}
+
+/// The leader, as far as this node knows. `None` if the leader has been silent for
+/// `LEADER_EXPIRY_TIMEOUTS`, or if this node leads and has not heard from a majority for as long.
+pub(crate) fn known_leader(
+    metrics: &RaftMetrics<Types>,
+    local: &LocalNode,
+    election_timeout: Duration,
+) -> Option<u64> {
+    let leads = match metrics.state {
+        ServerState::Leader => time_without_majority(metrics, election_timeout).is_none(),
+        _ => {
+            let silence = local.leader_contact.silence();
+            silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election_timeout)
+        }
+    };
+    metrics.current_leader.filter(|_| leads)
+}
+
+/// How long a transfer may take.
+pub(crate) fn transfer_time(election_timeout: Duration) -> Duration {
+    (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
+}
+
+/// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
+/// does not lead.
+pub(crate) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
+    let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+    heard.map(|at| at.elapsed())
+}
+
+/// Whether a member counts as reachable after this `silence`; false if it has never answered.
+pub(super) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
+    silence.is_some_and(|silence| silence <= MAX_SILENCE * election_timeout)
+}
+
+/// Why the leader considers a member unreachable or behind; `None` if it is neither.
+pub(super) fn why_unavailable(
+    metrics: &RaftMetrics<Types>,
+    id: u64,
+    election_timeout: Duration,
+) -> Option<String> {
+    match silence(metrics, id) {
+        Some(silence) if silence <= MAX_SILENCE * election_timeout => {}
+        Some(silence) => {
+            let seconds = silence.as_secs_f64();
+            return Some(format!("node {id} was last heard of {seconds:.1} s ago"));
+        }
+        None => return Some(format!("node {id} has not been heard of")),
+    }
+    let next = matched(metrics, id).map_or(0, |id| id.index() + 1);
+    let end = metrics.last_log_index.map_or(0, |last| last + 1);
+    let lag = end.saturating_sub(next);
+    (lag > MAX_LAG).then(|| format!("node {id} lacks {lag} entries"))
+}
+
+/// The successor: `to`, or else the voter with the most entries. The nodes in `excluded` were
+/// asked, and did not answer or cannot write. Fails with [`Refusal::NotYet`] if no successor is
+/// available now.
+fn choose_successor(
+    metrics: &RaftMetrics<Types>,
+    to: Option<u64>,
+    excluded: &BTreeSet<u64>,
+    election_timeout: Duration,
+) -> Result<u64, Refusal> {
+    let why_unavailable = |id| match excluded.contains(&id) {
+        true => Some(format!(
+            "node {id} does not answer, or its disk takes no writes"
+        )),
+        false => why_unavailable(metrics, id, election_timeout),
+    };
+    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+    if let Some(id) = to {
+        require_member(metrics, id)?;
+        if !voters.contains(&id) {
+            let why =
+                format!("node {id} is a learner, and only a voter can lead; make it a voter first");
+            return Err(Refusal::Refused(why));
+        }
+        return why_unavailable(id).map_or(Ok(id), |why| Err(Refusal::NotYet(why)));
+    }
+    let others: Vec<u64> = voters.into_iter().filter(|id| *id != metrics.id).collect();
+    if others.is_empty() {
+        return Err(Refusal::Refused("there is no other voter".into()));
+    }
+    let (mut available, mut reasons) = (Vec::new(), Vec::new());
+    for id in others {
+        match why_unavailable(id) {
+            None => available.push(id),
+            Some(why) => reasons.push(why),
+        }
+    }
+    let successor = available.into_iter().max_by_key(|id| matched(metrics, *id));
+    successor.ok_or_else(|| {
+        let reasons = reasons.join("; ");
+        Refusal::NotYet(format!("no other voter can lead now: {reasons}"))
+    })
+}
+
+/// Waits until a voter can be the successor, and refuses after about one election timeout. The wait
+/// is needed because a newly elected leader has not heard from any voter yet.
+async fn wait_for_successor(
+    context: &Context,
+    to: Option<u64>,
+) -> Result<(u64, RaftMetrics<Types>), Refusal> {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let (began, mut excluded) = (Instant::now(), BTreeSet::new());
+    loop {
+        let metrics = leader_metrics(raft)?;
+        if to == Some(metrics.id) {
+            return Ok((metrics.id, metrics));
+        }
+        match choose_successor(&metrics, to, &excluded, election_timeout) {
+            // Ask the successor first: it may have died since its last answer. A transfer to a dead
+            // node would leave the cluster without a leader until the next election.
+            Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
+                excluded.insert(successor);
+            }
+            Ok(successor) => return Ok((successor, metrics)),
+            Err(Refusal::NotYet(why))
+                if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) =>
+            {
+                return Err(Refusal::Refused(why));
+            }
+            Err(Refusal::NotYet(_)) => sleep(POLL_INTERVAL).await,
+            Err(refusal) => return Err(refusal),
+        }
+    }
+}
+
+async fn accepts_writes(context: &Context, metrics: &RaftMetrics<Types>, id: u64) -> bool {
+    let mut asked = addresses(&metrics.membership_config);
+    asked.retain(|member, _| *member == id);
+    !writable_nodes(context, asked).await.is_empty()
+}
+
+/// Asks `nodes` about their disks, and waits for half an election timeout at most. Returns a pair
+/// for each node whose disk accepts writes: its id, and whether it could lead.
+async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<(u64, bool)> {
+    let (peers, time_limit) = (&context.peers, context.election_timeout / 2);
+    let asked = nodes.into_iter().map(|(id, address)| async move {
+        match peers.call(id, &address, &Call::Disk, time_limit).await {
+            Ok(Answer::Disk { writes, leads }) if writes => Some((id, leads)),
+            _ => None,
+        }
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Asks another voter to lead, but only if a majority of the voters can store writes without this
+/// node. Returns whether it asked a voter, and does not wait for the result. If the transfer fails,
+/// the other voters elect a leader.
+pub(crate) async fn try_transfer(context: &Context) -> bool {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let metrics = raft.metrics().borrow_watched().clone();
+    let membership = &metrics.membership_config;
+    let mut available = addresses(membership);
+    available.retain(|id, _| {
+        let is_voter = membership.voter_ids().any(|voter| voter == *id);
+        *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election_timeout).is_none()
+    });
+    let writable = writable_nodes(context, available).await;
+    let is_majority = |voters: &BTreeSet<u64>| {
+        let writable = writable.iter().filter(|(id, _)| voters.contains(id));
+        writable.count() > voters.len() / 2
+    };
+    if !membership.get_joint_config().iter().all(is_majority) {
+        return false;
+    }
+    let candidates = writable.iter().filter(|(_, leads)| *leads);
+    let candidates = candidates.map(|(id, _)| *id);
+    let Some(successor) = candidates.max_by_key(|id| matched(&metrics, *id)) else {
+        return false;
+    };
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Handing leadership over to node {successor}, whose disk accepts writes"
+    );
+    raft.trigger().transfer_leader(successor).await.is_ok()
+}
+
+/// Hands leadership over to node `to`, or else to the available voter with the most entries.
+/// Returns once this node knows the new leader.
+///
+/// If the successor is unreachable or has not caught up, waits for it for about one election
+/// timeout.
+pub(crate) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let (successor, metrics) = wait_for_successor(context, to).await?;
+    let (me, term) = (metrics.id, metrics.current_term);
+    if successor == me {
+        return Ok(Leadership { leader: me, term });
+    }
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Handing leadership over to node {successor}"
+    );
+    let triggered = raft.trigger().transfer_leader(successor).await;
+    triggered.map_err(|_| Refusal::NotLeader)?;
+    let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
+    let Ok(Some(Leadership { leader, term })) = elected.await else {
+        return Err(Refusal::NotYet(format!(
+            "node {successor} was asked to lead, but is not the leader yet; check again which \
+             node leads"
+        )));
+    };
+    tracing::info!(
+        target: "aspen::raft::leadership_transfer",
+        "Node {leader} leads now, in term {term}"
+    );
+    if leader == me || to.is_some_and(|to| leader != to) {
+        let why = format!("node {leader} was elected instead of node {successor}; ask again");
+        return Err(Refusal::NotYet(why));
+    }
+    Ok(Leadership { leader, term })
+}
+
+/// Waits for a leader in a later term than `term`; `None` when the node stops.
+async fn next_leader(raft: &Raft, term: u64) -> Option<Leadership> {
+    // Of openraft's metrics, `metrics()` is updated last, and the node's status reads it. So the
+    // status already shows the new leader when this function returns.
+    let mut changes = raft.metrics();
+    loop {
+        let vote = changes.borrow_watched().vote;
+        if vote.committed && vote.leader_id.term > term {
+            return Some(Leadership {
+                leader: vote.leader_id.node_id,
+                term: vote.leader_id.term,
+            });
+        }
+        changes.changed().await.ok()?;
+    }
+}

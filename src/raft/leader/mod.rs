@@ -1,0 +1,6 @@
+//! What only a leader decides: handing leadership over, and changing the members. Also the lease
+//! that voters grant it. It uses `network` and the rooms before that.
+
+pub(crate) mod leadership_transfer;
+pub(crate) mod members;
+pub(crate) mod vote_lease;

@@ -1,0 +1,237 @@
+//! How consensus reaches the other nodes: openraft's view of [`network`](crate::raft::network).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use openraft::OptionalSend;
+use openraft::alias::VoteOf;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::impls::BasicNode;
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use tokio::time::{Instant, sleep};
+
+use super::message_checks::adoptable_vote;
+use super::{Link, PeerError, Peers, append, rpc_error, snapshot};
+use crate::format::wire::peer::{Answer, Call, Candidacy, Transferred};
+use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::raft::store::state_machine::{RaftSnapshot, SnapshotData};
+use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
+use crate::storage::StorageError;
+
+/// The pause after a snapshot has found no room: openraft would ask for the next one at once.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
+
+/// The minimum timeout for connecting to a peer, and for opening a stream of appends. A heartbeat's
+/// own timeout may be too short for that.
+const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
+
+/// Creates openraft's clients for peers.
+pub(crate) struct Network {
+    pub(crate) peers: Peers,
+    pub(crate) snapshot_files: Arc<SnapshotFiles>,
+}
+
+/// One of openraft's clients for a peer.
+pub(crate) struct Peer {
+    id: u64,
+    address: String,
+    peers: Peers,
+    snapshot_files: Arc<SnapshotFiles>,
+}
+
+impl RaftNetworkFactory<Types> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Peer {
+        Peer {
+            id: target,
+            address: node.addr.clone(),
+            peers: self.peers.clone(),
+            snapshot_files: Arc::clone(&self.snapshot_files),
+        }
+    }
+}
+
+impl Peer {
+    async fn link(&self, option: &RPCOption) -> Result<Link, RPCError<Types>> {
+        let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
+        let link = self.peers.link(self.id, &self.address, time_limit).await;
+        link.map_err(rpc_error)
+    }
+
+    async fn request_vote(
+        &self,
+        request: VoteRequest<Types>,
+        option: &RPCOption,
+        kind: impl FnOnce(Candidacy) -> Call,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let candidacy = Candidacy {
+            vote: to_vote(&request.vote),
+            last_log_id: request.last_log_id.as_ref().map(to_log_id),
+            transfer: request.leadership_transfer,
+        };
+        let link = self.link(option).await?;
+        let answer = link.call(&kind(candidacy), option.soft_ttl()).await;
+        match answer.map_err(rpc_error)? {
+            Answer::Voted {
+                vote,
+                granted,
+                last_log_id,
+            } => Ok(VoteResponse::new(
+                from_vote(vote),
+                last_log_id.map(from_log_id),
+                granted,
+            )),
+            Answer::NoMember(membership_index) => {
+                self.peers.local().cluster.record_removal(membership_index);
+                Err(RPCError::Network(NetworkError::from_string(
+                    "this node is not a member",
+                )))
+            }
+            other => Err(self.unexpected_answer(&other)),
+        }
+    }
+
+    fn unexpected_answer(&self, answer: &Answer) -> RPCError<Types> {
+        rpc_error(PeerError::InvalidAnswer {
+            id: self.id,
+            what: format!("{answer:?}"),
+        })
+    }
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = SnapshotData;
+
+    /// Sends one append, as a stream with a single request. openraft itself calls `stream_append`.
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let input = stream::iter([request]);
+        let mut answers = RaftNetworkV2::stream_append(self, input, option).await?;
+        match answers.next().await {
+            Some(answer) => Ok(answer?.into()),
+            None => Err(RPCError::Network(NetworkError::from_string("no answer"))),
+        }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<append::Results<'s>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        async move {
+            // Read the first request before connecting: after a failure, openraft's backoff delays
+            // `input.next()`. Otherwise a peer that refuses connections would be retried without a
+            // pause.
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed());
+            };
+            let link = self.link(&option).await?;
+            let input = stream::iter([first]).chain(input);
+            let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
+            Ok(append::stream(self.peers.clone(), link, input, time_limit))
+        }
+        .boxed()
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.request_vote(request, &option, Call::Vote).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.request_vote(request, &option, Call::PreVote).await
+    }
+
+    /// Ignores `_snapshot`, and sends a new copy of the state machine. That copy is at least as
+    /// recent as the snapshot that openraft asks to send.
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<Types>,
+        _snapshot: RaftSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let transfer = async {
+            // Connect first: otherwise a copy would be made again and again for an unreachable
+            // member.
+            self.link(&option).await.map_err(StreamingError::from)?;
+            let (sending, began) = (self.snapshot_files.count_as_sending(), Instant::now());
+            let copy = self.snapshot_files.make().await;
+            if copy.as_ref().is_err_and(StorageError::is_full) {
+                sleep(NO_ROOM_PAUSE).await;
+            }
+            let copy = copy.map_err(|error| {
+                let error = crate::raft::error::report_storage_failure(error);
+                StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))
+            })?;
+            let vote = to_vote(&vote);
+            let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
+            let peer_vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
+            // The member now needs the entries that were written during the transfer.
+            // `log_compaction` keeps more entries while `sending` exists. So keep `sending` after
+            // the transfer, for the same time that the transfer took.
+            tokio::spawn(async move {
+                sleep(began.elapsed()).await;
+                drop(sending);
+            });
+            let vote = from_vote(adoptable_vote(peer_vote, vote));
+            Ok(SnapshotResponse::new(vote))
+        };
+        tokio::select! {
+            sent = transfer => sent,
+            closed = cancel => Err(closed.into()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        let call = Call::Transfer {
+            from: to_vote(request.from_leader()),
+            to: *request.to_node_id(),
+            last_log_id: request.last_log_id().map(to_log_id),
+        };
+        // The successor answers only when it has this leader's last entry, and waits for that entry
+        // for up to `hard_ttl`. So this call uses `hard_ttl`, not the shorter `soft_ttl`.
+        let link = self.link(&option).await?;
+        let answer = link.call(&call, option.hard_ttl()).await;
+        Ok(match answer.map_err(rpc_error)? {
+            Answer::Transferred(Transferred::Accepted) => Ok(()),
+            Answer::Transferred(Transferred::VoteChanged(vote)) => {
+                Err(TransferLeaderError::VoteChanged {
+                    expected: *request.from_leader(),
+                    actual: from_vote(vote),
+                })
+            }
+            Answer::Transferred(Transferred::Behind(last)) => {
+                Err(TransferLeaderError::LogNotFlushed {
+                    expected: request.last_log_id().copied(),
+                    actual: last.map(from_log_id),
+                })
+            }
+            other => return Err(self.unexpected_answer(&other)),
+        })
+    }
+}

@@ -1,0 +1,468 @@
+//! The node's handle: start, requests, status, stop.
+//! It uses all other rooms, and none uses it.
+
+mod admin_commands;
+mod compact;
+mod status;
+mod stop;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+pub use self::status::RaftStatus;
+use super::client::read_batcher::Reads;
+use super::client::{Confirmation, LeaderClient};
+use super::context::Context;
+use super::disk::apply_blocked::ApplyCondition;
+use super::disk::health::HealthChannel;
+use super::disk::usage::DiskUsageReader;
+use super::disk::write_gate::WriteGate;
+use super::error::report_storage_failure;
+use super::identity::records;
+use super::leader::vote_lease::VoteLease;
+use super::network::factory::Network;
+use super::network::{self, Receiver};
+use super::options::{NodeOptions, Presence};
+use super::server::{self, Service};
+use super::start::consensus::{self, OpenedLog, Startup, open_log};
+use super::start_error::StartError;
+use super::store::log_storage::LogStore;
+use super::store::outgoing_snapshots::SnapshotFiles;
+use super::store::state_machine::RaftAdapter;
+use super::tasks::disk_stall::{self, StallMonitor};
+use super::tasks::own_lag::OwnLag;
+use super::tasks::periodic_comparison::{self, ComparisonState};
+use super::tasks::{
+    accidental_cluster, log_compaction, membership_watcher, report_cluster_changes,
+};
+use super::timing::LEADER_WAIT_LIMIT;
+use super::types::to_log_id;
+use super::{AppliedWrite, BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
+use crate::config::settings::Protection;
+use crate::format::entry::Request;
+use crate::format::raft_metadata::LogId;
+use crate::fs::names::DataDir;
+use crate::net::certificate::TlsError;
+use crate::os::blocking_pool::{Lane, OPERATORS, SCANS, Worker, blocking};
+use crate::storage::disk_reserve::Space;
+use crate::storage::log::Log;
+use crate::storage::{Checkpoint, PairPage, Range, StateDigests, StateMachine, StorageError};
+use crate::telemetry::counters;
+
+/// How often a node checks whether consensus has failed.
+const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A running node; a cheap handle.
+#[derive(Clone)]
+pub struct Node(Arc<RunningNode>);
+
+struct RunningNode {
+    options: NodeOptions,
+    context: Context,
+    state_machine: Arc<dyn StateMachine>,
+    client: LeaderClient,
+    reads: Reads,
+    snapshot_files: Arc<SnapshotFiles>,
+    /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
+    recovery: Option<RecoveryRecord>,
+    /// The tasks that a stop ends first, while peers are still served.
+    maintenance_tasks: [AbortHandle; 4],
+    lag: OwnLag,
+    service: Arc<Service>,
+    peer_server: AbortHandle,
+    change_reporter: AbortHandle,
+    stall_monitor: StallMonitor,
+}
+
+impl Node {
+    #[cfg(test)]
+    pub(super) fn client(&self) -> &LeaderClient {
+        &self.0.client
+    }
+
+    /// Opens the log, checks it against the state machine, and starts consensus.
+    /// A node that is its cluster's only voter leads when this returns.
+    ///
+    /// # Errors
+    /// When log, state machine and configuration do not match, or a file or the peer port fails.
+    pub async fn start(
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        options: NodeOptions,
+    ) -> Result<Self, StartError> {
+        Self::start_with(dir, state_machine, options, Presence::default()).await
+    }
+
+    /// Like [`Self::start`], with what the configuration says beyond the options.
+    pub(crate) async fn start_with(
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        options: NodeOptions,
+        presence: Presence,
+    ) -> Result<Self, StartError> {
+        let opened = open(dir, &state_machine, &options).await?;
+        let is_empty_founder = opened.alone && !opened.has_keys && opened.recovery.is_none();
+        let may_be_member = presence.expects_peers && is_empty_founder && !options.names_peers();
+        let node = Self::start_on(opened, dir, state_machine, options, presence).await?;
+        if may_be_member {
+            accidental_cluster::wait_for_former_peers(&node.0.context).await;
+        }
+        Ok(node)
+    }
+
+    async fn start_on(
+        mut opened: OpenedLog,
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        options: NodeOptions,
+        presence: Presence,
+    ) -> Result<Self, StartError> {
+        let recovery = opened.recovery.take();
+        let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
+        let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
+        let gate = write_gate(dir, &log, &state_machine, &options).await?;
+        let store = LogStore::new(log, options.id);
+        let votes = store.votes();
+        let comparison = ComparisonState::new(&state_machine);
+        let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
+        let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
+        let peers = tokio::select! {
+            peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
+            why = gate.until_exhausted() => return Err(StartError::Full(why)),
+        };
+        peers.local().http.set(options.id, presence.http);
+        let listener = server::listen(peers.local(), &options, presence.expects_peers).await?;
+        let startup = Startup {
+            network: Network {
+                peers: peers.clone(),
+                snapshot_files: Arc::clone(&snapshot_files),
+            },
+            store,
+            adapter,
+            opened,
+            path: dir.raft_log(),
+            options: options.clone(),
+        };
+        let raft = startup.run_unless_disk_full(&gate).await?;
+        let context = Context {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            gate: Arc::clone(&gate),
+            election_timeout,
+        };
+        let client = LeaderClient::new(context.clone());
+        let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received_path());
+        let service = Arc::new(Service {
+            disk_usage: DiskUsageReader::of(&gate),
+            comparison: comparison.clone(),
+            raft,
+            peers,
+            leader: client.clone(),
+            receiver: Arc::new(receiver),
+            vote_lease,
+            votes: votes.clone(),
+            stopping: watch::Sender::new(false),
+        });
+        let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
+        let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
+        let membership_watcher = membership_watcher::start(&client, &state_machine);
+        let (backend, keep) = (state_machine.backend(), options.log_keep);
+        let compaction = log_compaction::start(&context, backend, keep, &snapshot_files);
+        let change_reporter = report_cluster_changes::start(&context);
+        let comparing = periodic_comparison::start(&context, &comparison, options.compare);
+        let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
+        let lag = OwnLag::default();
+        let measuring = lag.watch(&context.raft);
+        Ok(Self(Arc::new(RunningNode {
+            options,
+            context,
+            state_machine,
+            client,
+            reads,
+            snapshot_files,
+            recovery,
+            maintenance_tasks: [compaction, comparing, membership_watcher, measuring],
+            lag,
+            service,
+            peer_server: tokio::spawn(serving).abort_handle(),
+            change_reporter,
+            stall_monitor,
+        })))
+    }
+
+    /// Executes a write. Returns once it is durable on a majority and applied on the leader.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
+    /// error, it is never applied.
+    pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
+        self.0.client.write(request, LEADER_WAIT_LIMIT).await
+    }
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn get(
+        &self,
+        key: String,
+        consistency: Consistency,
+    ) -> Result<Option<String>, RequestError> {
+        self.0.reads.get(key, consistency).await
+    }
+
+    /// A page of pairs.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn scan(
+        &self,
+        range: Range,
+        consistency: Consistency,
+    ) -> Result<PairPage, RequestError> {
+        if let Some(confirmation) = self.0.client.confirmation(consistency) {
+            self.0
+                .client
+                .confirm(confirmation, LEADER_WAIT_LIMIT)
+                .await?;
+        }
+        self.run_on(&SCANS, move |machine| machine.scan(&range))
+            .await
+    }
+
+    /// Checkpoints and truncates SQLite's write-ahead log; `None` on the other engines.
+    ///
+    /// # Errors
+    /// When a reader blocks the checkpoint, the disk is full, or the state machine fails.
+    pub async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
+        self.run_on(&OPERATORS, |machine| machine.checkpoint())
+            .await
+    }
+
+    /// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that
+    /// they may be purged from the log.
+    ///
+    /// # Errors
+    /// When the node is stopping. Also when the state machine is blocked for too long, by another
+    /// process's lock or by a stalled disk.
+    pub async fn snapshot(&self) -> Result<SnapshotDone, RequestError> {
+        let raft = &self.0.context.raft;
+        let applied = self.last_applied();
+        tokio::select! {
+            biased;
+            done = log_compaction::snapshot_up_to(raft, applied.map(|id| id.index)) => done?,
+            why = self.0.context.gate.long_blocked() => return Err(why),
+        }
+        let metrics = raft.metrics().borrow_watched().clone();
+        Ok(SnapshotDone {
+            last_log_id: metrics.snapshot.as_ref().map(to_log_id),
+            last_purged: metrics.purged.as_ref().map(to_log_id),
+        })
+    }
+
+    /// Makes a consistent copy of the state machine while serving. Until the copy is dropped, it
+    /// takes about as much space in the data directory as the state machine.
+    ///
+    /// # Errors
+    /// When this node is not an active member, the state machine fails or the disk is full.
+    pub async fn backup(&self) -> Result<BackupFile, RequestError> {
+        // The data of a node that is not an active member may be empty or outdated. Refuse the
+        // backup, because an operator would mistake it for the newest good one.
+        if let Some(why) = self.0.client.why_not_member() {
+            return Err(RequestError::NoMember(why));
+        }
+        let copy = self.0.snapshot_files.make_backup().await;
+        let copy = copy.map_err(request_error)?;
+        Ok(BackupFile {
+            file: copy.file,
+            length: copy.length,
+            last_applied: copy.applied.last_applied,
+        })
+    }
+
+    /// Computes the digests of this node's data, while serving. Stops when the future is dropped.
+    ///
+    /// # Errors
+    /// When the state machine fails.
+    pub async fn digest(&self) -> Result<StateDigests, RequestError> {
+        let computed = self.0.service.comparison.digests().compute_now().await;
+        computed.map_err(request_error)
+    }
+
+    /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
+    /// `None` if this node has applied more already, or does not reach that entry soon.
+    ///
+    /// # Errors
+    /// When the state machine fails.
+    pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
+        let computed = self.0.service.comparison.digests().compute_at(index).await;
+        Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
+    }
+
+    /// Checks that this node can serve a linearizable read now, and that its disk keeps up.
+    ///
+    /// # Errors
+    /// When the disk has stalled or is slow, or a read cannot be confirmed.
+    pub async fn ready(&self) -> Result<(), RequestError> {
+        let gate = &self.0.context.gate;
+        if let Some(why) = gate.health().unresponsive() {
+            return Err(RequestError::Stalled(gate.with_node_id(why)));
+        }
+        let majority = Confirmation::Majority;
+        self.0.client.confirm(majority, Duration::ZERO).await
+    }
+
+    /// The last applied entry.
+    #[must_use]
+    pub fn last_applied(&self) -> Option<LogId> {
+        self.0.state_machine.applied().last_applied
+    }
+
+    /// This node's incarnation and session.
+    #[cfg(test)]
+    pub(super) fn process(&self) -> crate::format::wire::peer::Process {
+        self.0.context.peers.local().process()
+    }
+
+    /// Whether this node has recorded member `id`, and knows the session of `other` under that id.
+    #[cfg(test)]
+    pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
+        let local = self.0.context.peers.local();
+        local.known.is_recorded(id) && local.known.session(id) == Some(other.process().session)
+    }
+
+    /// What a comparison of the members' data needs.
+    #[cfg(test)]
+    pub(super) fn comparison(&self) -> (&Context, &ComparisonState) {
+        (&self.0.context, &self.0.service.comparison)
+    }
+
+    /// openraft's handle.
+    #[cfg(test)]
+    pub(super) fn raft(&self) -> &super::store::state_machine::Raft {
+        &self.0.context.raft
+    }
+
+    /// Resolves when the node cannot go on, with the reason.
+    pub async fn failed(&self) -> String {
+        let mut metrics = self.0.context.raft.metrics();
+        loop {
+            let fatal = metrics.borrow_watched().running_state.clone().err();
+            if let Some(fatal) = fatal {
+                return fatal.to_string();
+            }
+            // If openraft panics, the metrics show no error. Only their closed channel reveals it.
+            if let Ok(Err(_)) = timeout(Duration::ZERO, metrics.changed()).await {
+                return "consensus has panicked; the log messages have the reason".to_owned();
+            }
+            // The metrics change several times per write, so this polls instead of waiting for
+            // changes.
+            tokio::time::sleep(FAILURE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Loads a new cluster secret, or reloads the certificates for peers. Closes each connection
+    /// that the new secret or certificates would refuse, after its requests in flight are answered.
+    ///
+    /// # Errors
+    /// When a file cannot be used; the current secret or certificates stay in use.
+    pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
+        let warnings = self
+            .0
+            .context
+            .peers
+            .local()
+            .connector
+            .reload_tls(protection)?;
+        network::log_certificate_warnings(protection, &warnings);
+        Ok(())
+    }
+
+    async fn run_on<T: Send + 'static>(
+        &self,
+        lane: &'static Lane,
+        work: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let machine = Arc::clone(&self.0.state_machine);
+        lane.run(move || work(machine.as_ref()))
+            .await
+            .map_err(|_| RequestError::Stopping)?
+            .map_err(request_error)
+    }
+}
+
+/// Runs a step of a start or a stop on a thread that may block.
+async fn blocking_step<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, StartError> + Send + 'static,
+) -> Result<T, StartError> {
+    let done = blocking(step).await;
+    done.map_err(|_| StartError::raft("a thread ended unexpectedly"))?
+}
+
+/// Creates the write gate, which queries the free disk space.
+async fn write_gate(
+    dir: &DataDir,
+    log: &Log,
+    state_machine: &Arc<dyn StateMachine>,
+    options: &NodeOptions,
+) -> Result<Arc<WriteGate>, StartError> {
+    let health = HealthChannel::new(options.lock_report.clone(), dir.path());
+    let (dir, pages) = (dir.path().to_owned(), state_machine.page_gauge());
+    let space = blocking_step(move || Ok(Space::watch_with(&dir, pages)?)).await?;
+    Ok(Arc::new(WriteGate {
+        id: options.id,
+        log: log.clone(),
+        state_machine: Arc::clone(state_machine),
+        condition: Arc::new(ApplyCondition::new(health)),
+        space,
+    }))
+}
+
+/// Wraps the state machine for openraft, and starts the thread that applies entries.
+fn raft_adapter(
+    dir: &DataDir,
+    store: &LogStore,
+    gate: &WriteGate,
+    comparison: &ComparisonState,
+) -> Result<RaftAdapter, StartError> {
+    Ok(RaftAdapter {
+        state_machine: Arc::clone(&gate.state_machine),
+        condition: Arc::clone(&gate.condition),
+        log: gate.log.clone(),
+        durable: store.durable(),
+        worker: Worker::start("apply")?,
+        barrier: comparison.digests().barrier(),
+        copy: dir.copy_path(),
+    })
+}
+
+/// Opens and checks the log on a thread that may block.
+async fn open(
+    dir: &DataDir,
+    state_machine: &Arc<dyn StateMachine>,
+    options: &NodeOptions,
+) -> Result<OpenedLog, StartError> {
+    let options = options.clone();
+    let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));
+    blocking_step(move || {
+        let opened = open_log(&path, machine.as_ref(), &options)?;
+        if let Some(at) = records::last_backup(&opened.log)? {
+            counters::LAST_BACKUP.set(at);
+        }
+        Ok(opened)
+    })
+    .await
+}
+
+fn request_error(error: StorageError) -> RequestError {
+    match error {
+        full if full.is_full() => RequestError::DiskFull(full.to_string()),
+        StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
+        error => report_storage_failure(error),
+    }
+}

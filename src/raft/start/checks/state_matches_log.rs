@@ -1,0 +1,108 @@
+//! Checks that the state machine contains the last writes of the log.
+//!
+//! A node that is alone keeps its term when it restarts. So if two copies of its data run
+//! separately, they get different entries under the same log ids. Log ids therefore cannot show
+//! whether a state machine belongs to a log. This check compares the values instead: the state
+//! machine must hold what the last applied entries wrote. It skips writes whose effect depends on
+//! the previous state.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use crate::format::entry::{Change, Payload, Request};
+use crate::format::raft_metadata::LogId;
+use crate::raft::start_error::StartError;
+use crate::storage::StateMachine;
+use crate::storage::log::Log;
+
+/// How many entries before the last applied one are checked. This adds a few milliseconds to a
+/// start.
+const ENTRIES: u64 = 64;
+/// No further entry is checked once this many keys were seen.
+const KEYS: usize = 256;
+
+/// Refuses a state machine that does not contain the results of the last writes up to `applied`.
+pub(crate) fn check(
+    machine: &dyn StateMachine,
+    log: &Log,
+    applied: LogId,
+    path: &Path,
+    restore: &dyn Fn() -> String,
+) -> Result<(), StartError> {
+    let mut seen = BTreeSet::new();
+    for index in (applied.index.saturating_sub(ENTRIES)..=applied.index).rev() {
+        let entry = log.read(index..index + 1, u64::MAX)?.pop();
+        let Some(entry) = entry.filter(|_| seen.len() < KEYS) else {
+            break;
+        };
+        let Payload::Normal(request) = &entry.payload else {
+            continue;
+        };
+        for (key, final_value) in writes_of(request) {
+            // A later entry also wrote this key.
+            if !seen.insert(key.to_owned()) {
+                continue;
+            }
+            let FinalValue::Known(value) = final_value else {
+                continue;
+            };
+            if machine.get(&[key.to_owned()])? != [value.map(str::to_owned)] {
+                return Err(StartError::Inconsistent(format!(
+                    "the state machine has applied up to {applied}, but does not hold what entry \
+                     {} of the log {} wrote: they come from two copies of this node that ran \
+                     separately, or somebody changed the database. Restore both from one backup. \
+                     Only if no other node is left, begin a new cluster with this state machine: \
+                     {}",
+                    entry.log_id,
+                    path.display(),
+                    restore()
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What a key holds after a request.
+enum FinalValue<'r> {
+    /// This value; `None` if the key was deleted.
+    Known(Option<&'r str>),
+    /// The value depends on the previous state.
+    Unknown,
+}
+
+type KeyWrite<'r> = (&'r str, FinalValue<'r>);
+
+/// The keys that a request may write. If a request sets a key twice, the final value comes first in
+/// the list, because the caller uses only the first occurrence.
+fn writes_of(request: &Request) -> Vec<KeyWrite<'_>> {
+    writes_of_change(request, |once| {
+        // The request may repeat an earlier one, and then it writes nothing.
+        let written = writes_of_change(&once.change, |never| match *never {});
+        let written = written.into_iter();
+        written.map(|(key, _)| (key, FinalValue::Unknown)).collect()
+    })
+}
+
+fn writes_of_change<'r, O>(
+    change: &'r Change<O>,
+    idempotent: impl FnOnce(&'r O) -> Vec<KeyWrite<'r>>,
+) -> Vec<KeyWrite<'r>> {
+    fn set((key, value): &(String, String)) -> KeyWrite<'_> {
+        (key, FinalValue::Known(Some(value)))
+    }
+    match change {
+        Change::Set { key, value } => vec![(key, FinalValue::Known(Some(value)))],
+        Change::SetMulti { pairs } => pairs.iter().rev().map(set).collect(),
+        Change::Delete { key } => vec![(key, FinalValue::Known(None))],
+        Change::Batch { set: pairs, delete } => {
+            let deleted = delete
+                .iter()
+                .map(|key| (key.as_str(), FinalValue::Known(None)));
+            pairs.iter().map(set).chain(deleted).collect()
+        }
+        Change::CompareAndSet { key, .. } => vec![(key, FinalValue::Unknown)],
+        Change::Idempotent(once) => idempotent(once),
+        Change::Name { .. } | Change::Level { .. } => Vec::new(),
+    }
+}

@@ -1,0 +1,122 @@
+//! Forms a cluster of the nodes that `cluster.initial_members` names, at their first start.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::checks;
+use crate::format::entry::{Entry, Payload};
+use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
+use crate::fs::durable;
+use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::network::Peers;
+use crate::raft::options::NodeOptions;
+use crate::raft::start_error::StartError;
+use crate::raft::store::log_storage::LogStore;
+use crate::raft::store::state_machine::Raft;
+use crate::telemetry::events;
+
+/// Writes the first entry, the membership, and returns the members. Each initial member writes its
+/// own entry; the first leader's entry replaces the others. openraft's `initialize` is not used:
+/// the node would ask for votes without a pre-vote, and a member that starts late would depose the
+/// leader.
+pub(crate) async fn form(
+    store: &LogStore,
+    options: &NodeOptions,
+) -> Result<BTreeMap<u64, String>, StartError> {
+    let mut members = options.members.clone();
+    if members.is_empty() {
+        members.insert(options.id, options.peer_listen.to_string());
+    }
+    checks::check_initial(&members, options.id)?;
+    let first = Entry {
+        log_id: LogId {
+            term: 0,
+            node_id: options.id,
+            index: 0,
+        },
+        payload: Payload::Membership(initial_membership(&members)),
+    };
+    store.begin(first).await.map_err(StartError::raft)?;
+    Ok(members)
+}
+
+/// A membership in which each of these nodes is a voter.
+pub(super) fn initial_membership(members: &BTreeMap<u64, String>) -> Membership {
+    let nodes = members.clone().into_iter();
+    Membership {
+        configs: vec![members.keys().copied().collect()],
+        nodes: nodes.map(|(id, addr)| (id, NodeAddress { addr })).collect(),
+    }
+}
+
+/// The handles that are needed to form a cluster.
+pub(crate) struct Formation {
+    pub(crate) raft: Raft,
+    pub(crate) peers: Peers,
+    pub(crate) condition: Arc<ApplyCondition>,
+}
+
+impl Formation {
+    /// Spawns a task that contacts the initial members and then starts the first election. If one
+    /// of them belongs to another cluster, the task bars this node instead.
+    pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {
+        let (raft, peers) = (self.raft.clone(), self.peers.clone());
+        let condition = Arc::clone(&self.condition);
+        // The other initial members compare these addresses with the addresses that they know.
+        peers.local().cluster.set_members(Some(0), members.clone());
+        condition.run.forming_cluster.store(true, Ordering::Relaxed);
+        tokio::spawn(async move {
+            let barred = peers.handshake_with_initial_members(&members).await;
+            if let Some(why) = &barred {
+                peers.local().cluster.bar(why);
+            }
+            condition
+                .run
+                .forming_cluster
+                .store(false, Ordering::Relaxed);
+            if barred.is_none() {
+                // `true` asks for a pre-vote, which fails if the other nodes already have a leader.
+                // The call returns an error only if this node is stopping.
+                let _ = raft.trigger().elect(true).await;
+            }
+        });
+    }
+}
+
+/// Warns that this node is the only member, if its configuration names other nodes. Either this
+/// node was first started before the configuration named them, or they were never added.
+pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
+    let others = members.keys().filter(|id| **id != own);
+    let others: Vec<_> = others.map(u64::to_string).collect();
+    if others.is_empty() {
+        return;
+    }
+    tracing::warn!(
+        target: "aspen::raft::cluster_formation",
+        MESSAGE_ID = events::MEMBERS_MISSING,
+        ASPEN_MEMBER = own,
+        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If the \
+         data of node {own} is not needed, stop it, move the files in {} away, and start all \
+         nodes again. Otherwise start the other nodes with cluster.join = true, and add them: \
+         `aspenctl members add`",
+        others.join(", "),
+        durable::parent(log).display()
+    );
+}
+
+/// Logs an error: an operator founded a cluster on this node, but a node in its configuration
+/// belongs to another cluster. That may be the old cluster, or a new one that was formed by
+/// mistake.
+pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
+    tracing::error!(
+        target: "aspen::raft::cluster_formation",
+        MESSAGE_ID = events::MEMBERS_MISSING,
+        ASPEN_MEMBER = other,
+        "Node {other} belongs to another cluster than node {own}, which was founded on restored \
+         data. Clients that reach node {other} write to that other cluster. Unless its data is \
+         needed: stop node {other}, move the files in its data directory away, start it with \
+         cluster.join = true, and add it to the cluster of node {own}: `aspenctl members add`"
+    );
+}

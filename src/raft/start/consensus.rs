@@ -1,0 +1,449 @@
+//! Starts consensus on a log and a state machine, and forms or finds the cluster.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
+
+use super::checks::{self, LogAndState, missing_state};
+use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
+use super::force_new_cluster::{self, RecoveryRecord};
+use crate::format::entry::{Entry, Payload};
+use crate::format::raft_metadata::{LogId, Membership};
+use crate::fs::durable;
+use crate::os::blocking_pool::blocking;
+use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::identity::records::{self, NodeIdentity};
+use crate::raft::network::factory::Network;
+use crate::raft::network::{self, LocalNode, Peers};
+use crate::raft::options::NodeOptions;
+use crate::raft::start_error::StartError;
+use crate::raft::store::log_storage::LogStore;
+use crate::raft::store::state_machine::{Raft, RaftAdapter};
+use crate::raft::tasks::{cluster_id, log_compaction};
+use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
+use crate::raft::types::to_membership;
+use crate::storage::log::Log;
+use crate::storage::{Applied, Range, StateMachine};
+use crate::telemetry::{events, milliseconds};
+
+/// Bytes of entries that are read at once.
+const READ_BYTES: u64 = 1 << 20;
+
+/// A log that belongs to the state machine and to this node.
+pub(crate) struct OpenedLog {
+    pub(crate) log: Log,
+    /// The identity that an earlier start recorded in the log.
+    pub(crate) recorded: Option<NodeIdentity>,
+    /// Whether the applied membership and all later ones name no other node, and the last vote is
+    /// not for another node. Then this node sends its entries to no other node.
+    pub(crate) alone: bool,
+    /// Whether neither a key nor the cluster's id was ever written.
+    pub(super) is_unwritten: bool,
+    /// Whether the state machine holds a key.
+    pub(crate) has_keys: bool,
+    /// The cluster's id, if the state machine has one.
+    pub(crate) cluster: Option<String>,
+    /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
+    pub(crate) recovery: Option<RecoveryRecord>,
+}
+
+/// Opens the log and checks it against configuration and state machine.
+pub(crate) fn open_log(
+    path: &Path,
+    machine: &dyn StateMachine,
+    options: &NodeOptions,
+) -> Result<OpenedLog, StartError> {
+    let (id, applied) = (options.id, machine.applied());
+    let restore = || checks::restore_command(path, machine.backend(), options);
+    let mut orphan_reason = None;
+    let log_exists = options.disk.is_some() || durable::exists(path);
+    if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
+        orphan_reason =
+            checks::orphan_reason(&applied.membership.membership, options, path, &restore);
+        // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
+        // operator's only copy. On such data the node starts, but is barred.
+        if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
+            return Err(StartError::NoLog(why));
+        }
+        warn_of_missing_log(path, position);
+    }
+    let log = match options.disk.clone() {
+        Some(disk) => Log::open_on(disk, path, applied.last_applied)?,
+        None => Log::open(path, applied.last_applied)?,
+    };
+    let recorded = records::recorded(&log, path)?;
+    let is_unused = recorded.is_none() && log.vote().is_none() && log.committed().is_none();
+    let ends_at_applied = log.bounds().last == applied.last_applied;
+    if log_exists && is_unused && ends_at_applied && applied.last_applied.is_some() {
+        // An earlier start found no log and created this one. That start may have been killed
+        // before it recorded that the original log is missing, so repeat the check.
+        orphan_reason =
+            checks::orphan_reason(&applied.membership.membership, options, path, &restore);
+    }
+    if let Some(why) = orphan_reason {
+        records::record_orphaned(&log, &why)?;
+    }
+    checks::check_identity(recorded.as_ref(), id, path)?;
+    if recorded.is_none() {
+        checks::check_member(&applied.membership.membership, id, path)?;
+    }
+    let has_keys = has_keys(machine);
+    if !has_keys && applied.last_applied.is_none() && machine.backend() != "memory" {
+        missing_state::check_empty(path, log.bounds().last_purged, options)?;
+    }
+    let at_applied = match applied.last_applied {
+        Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
+        None => Vec::new(),
+    };
+    let log_and_state = LogAndState {
+        backend: machine.backend(),
+        applied: &applied,
+        bounds: log.bounds(),
+        at_applied: at_applied.first().map(|entry| entry.log_id),
+        installing: records::installing(&log)?,
+        log: path,
+        restore: &restore,
+    };
+    checks::check(&log_and_state)?;
+    if let Some(applied) = applied.last_applied {
+        checks::state_matches_log::check(machine, &log, applied, path, &restore)?;
+    }
+    checks::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
+    // A node that voted for another node is not alone, even if no entry names that node.
+    let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
+    let alone = !voted_for_other && is_alone(&log, &applied, id)?;
+    Ok(OpenedLog {
+        recovery: force_new_cluster::recovery(&log)?,
+        is_unwritten: !has_keys && is_unwritten(&log, &applied)?,
+        has_keys,
+        log,
+        recorded,
+        alone,
+        cluster: applied.cluster,
+    })
+}
+
+fn warn_of_missing_log(path: &Path, position: LogId) {
+    tracing::warn!(
+        target: "aspen::raft::start_consensus",
+        MESSAGE_ID = events::RAFT_LOG_MISSING,
+        ASPEN_PATH = %path.display(),
+        ASPEN_LAST_APPLIED = position.index,
+        "There is no Raft log {}: a new one begins after {position}. Votes that this node \
+         gave before are forgotten",
+        path.display()
+    );
+}
+
+/// Whether neither the applied membership nor a later one in the log names another node.
+fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
+    let has_others = |members: &Membership| network::has_others(members.nodes.keys(), id);
+    if has_others(&applied.membership.membership) {
+        return Ok(false);
+    }
+    let mut next = applied.last_applied.map_or(0, |last| last.index + 1);
+    loop {
+        let entries = log.read(next..u64::MAX, READ_BYTES)?;
+        let Some(last) = entries.last() else {
+            return Ok(true);
+        };
+        next = last.log_id.index + 1;
+        let names_others = |entry: &Entry| match &entry.payload {
+            Payload::Membership(members) => has_others(members),
+            Payload::Blank | Payload::Normal(_) => false,
+        };
+        if entries.iter().any(names_others) {
+            return Ok(false);
+        }
+    }
+}
+
+/// Whether the state machine holds a key. One that cannot be read counts, too.
+fn has_keys(machine: &dyn StateMachine) -> bool {
+    let first_pair = Range {
+        limit: 1,
+        ..Range::default()
+    };
+    !machine
+        .scan(&first_pair)
+        .is_ok_and(|page| page.pairs.is_empty())
+}
+
+/// Whether the cluster has no id, and the log shows no write.
+fn is_unwritten(log: &Log, applied: &Applied) -> Result<bool, StartError> {
+    let was_purged = log.bounds().last_purged.is_some();
+    if applied.cluster.is_some() || was_purged {
+        return Ok(false);
+    }
+    // A log without writes is short, so one read returns all of it. A longer log counts as written.
+    let entries = log.read(0..u64::MAX, READ_BYTES)?;
+    let is_complete = entries.last().map(|last| last.log_id) == log.bounds().last;
+    let is_write = |entry: &Entry| matches!(entry.payload, Payload::Normal(_));
+    Ok(is_complete && !entries.iter().any(is_write))
+}
+
+fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
+    let election_timeout = options.election_timeout;
+    let shortest_heartbeat = SHORTEST_HEARTBEAT.of(election_timeout);
+    Config {
+        cluster_name: "aspen".into(),
+        heartbeat_interval: milliseconds(options.heartbeat.max(shortest_heartbeat)),
+        election_timeout_min: milliseconds(SHORTEST_WAIT.of(election_timeout)),
+        election_timeout_max: milliseconds(VOTERS_LEASE.of(election_timeout)),
+        // `log_compaction` triggers snapshots by the log's size in bytes. openraft can only count
+        // entries.
+        snapshot_policy: SnapshotPolicy::Never,
+        // This channel queues openraft's commands for the state machine. A lock may block a
+        // follower's state machine for minutes, so the channel is large. If it were full, openraft
+        // would stop acknowledging entries.
+        state_machine_channel_size: Some(1 << 17),
+        // A slow peer gets few appends, so each must have room for its share of a backlog.
+        // `log_storage` limits their bytes.
+        max_payload_entries: 4096,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        enable_pre_vote: Some(true),
+        // The monitor in `raft::disk_stall` enables elections later.
+        enable_elect: false,
+        // Only a node that is alone may continue to lead in its old term after a restart. Any other
+        // leader may have sent entries to followers, and then lost them in a crash. In the old
+        // term, it would write different entries under the same log ids, and its reads would miss
+        // the lost entries.
+        enable_leader_restore: Some(alone),
+        ..Config::default()
+    }
+    .validate()
+    .map_err(StartError::raft)
+}
+
+/// Sets up the connections to other nodes: TLS, and the identity of this node.
+pub(crate) async fn peers(
+    options: &NodeOptions,
+    opened: &OpenedLog,
+    path: PathBuf,
+) -> Result<Peers, StartError> {
+    let (options, log) = (options.clone(), opened.log.clone());
+    let recorded = opened.recorded.clone();
+    // This reads certificates from files.
+    let peers = blocking(move || {
+        let mut local = LocalNode::new(options.id);
+        local.connector.set_transport(options.transport);
+        if let Some(protection) = &options.protection {
+            network::log_certificate_warnings(protection, &local.configure_tls(protection)?);
+        }
+        local.load_and_record_in(&log, path)?;
+        if let Some(identity) = recorded {
+            local
+                .cluster
+                .set_id(&identity.cluster_id, identity.provisional);
+        }
+        if let Some(why) = records::orphaned(&log)? {
+            local.cluster.bar(&why);
+        }
+        Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
+    });
+    peers.await.map_err(StartError::raft)?
+}
+
+/// The inputs for starting consensus.
+pub(crate) struct Startup {
+    pub(crate) network: Network,
+    pub(crate) store: LogStore,
+    pub(crate) adapter: RaftAdapter,
+    pub(crate) opened: OpenedLog,
+    pub(crate) path: PathBuf,
+    pub(crate) options: NodeOptions,
+}
+
+impl Startup {
+    /// Starts consensus, and forms or finds the cluster. Fails if the disk is full.
+    pub(crate) async fn run_unless_disk_full(self, gate: &WriteGate) -> Result<Raft, StartError> {
+        // Start in a separate task: the replay of entries can block its task, and this task must
+        // still notice a full disk.
+        let mut starting = tokio::spawn(self.run());
+        tokio::select! {
+            started = &mut starting => started.map_err(StartError::raft)?,
+            // No client is served yet, so the node has no reason to wait for space.
+            why = gate.until_exhausted() => {
+                gate.condition.stop();
+                starting.abort();
+                Err(StartError::Full(why))
+            }
+        }
+    }
+
+    async fn run(self) -> Result<Raft, StartError> {
+        let (opened, options) = (self.opened, self.options);
+        let config = Arc::new(config(&options, opened.alone)?);
+        let peers = self.network.peers.clone();
+        let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
+        let formed = match is_new && !options.join {
+            true => Some(form(&self.store, &options).await?),
+            false => None,
+        };
+        let mut adapter = self.adapter;
+        adapter.replay().await.map_err(StartError::raft)?;
+        let condition = Arc::clone(&adapter.condition);
+        let is_durable = adapter.state_machine.backend() != "memory";
+        let raft = Raft::new(options.id, config, self.network, self.store, adapter)
+            .await
+            .map_err(StartError::raft)?;
+        condition.run.started.store(true, Ordering::Relaxed);
+        let forming = Formation {
+            raft: raft.clone(),
+            peers,
+            condition,
+        };
+        let knows_members = establish_identity(&opened, &self.path, formed, &options, &forming);
+        let is_only_voter = knows_members.await? && lead_if_only_voter(&raft, options.id).await?;
+        // Every start checks this, not only the first one. The first start may have been killed, or
+        // may have found the disk full, before it wrote the cluster's id.
+        if is_only_voter && opened.is_unwritten {
+            cluster_id::write(&raft, forming.peers.local()).await?;
+        }
+        let founded = opened.recorded.as_ref().and_then(|it| it.since);
+        if let Some(founded) = founded.filter(|_| is_durable) {
+            log_compaction::purge_old_cluster_entries(&raft, &opened.log, founded).await?;
+        }
+        Ok(raft)
+    }
+}
+
+/// Whether the log has no vote, no entry, and no purged entry.
+fn has_no_history(log: &Log) -> bool {
+    log.bounds().last.is_none() && log.vote().is_none()
+}
+
+/// Records the node and the cluster that own this data, and makes a new cluster elect its leader.
+/// Returns `false` if the node does not know the members yet, and must get them from a leader.
+///
+/// No peer may reach this node before this function returns: the node does not know its cluster
+/// yet. A node that is to join a cluster forms none: it gets the cluster's id from the member that
+/// adds it.
+async fn establish_identity(
+    opened: &OpenedLog,
+    path: &Path,
+    formed: Option<BTreeMap<u64, String>>,
+    options: &NodeOptions,
+    forming: &Formation,
+) -> Result<bool, StartError> {
+    let (raft, peers) = (&forming.raft, &forming.peers);
+    let (log, local) = (&opened.log, peers.local());
+    if opened.recorded.is_some() {
+        // After a power cut, the log may have a vote but no entry, and so no membership. The peers
+        // send the entries only after a handshake. If the peers have agreed on the cluster's id
+        // meanwhile, that handshake compares the members' addresses. So this node takes the
+        // addresses from its configuration.
+        let has_entries = log.bounds().last.is_some();
+        if !has_entries {
+            local.cluster.set_members(Some(0), options.members.clone());
+        } else if opened.alone {
+            let own = options.id;
+            let since = opened.recorded.as_ref().and_then(|it| it.since);
+            match peers.member_of_other_cluster(&options.members).await {
+                // An operator has founded a new cluster on this node, without the other nodes.
+                Some(other) if since.is_some() => warn_of_other_cluster(own, other),
+                Some(other) => return Err(StartError::TwoClusters { own, other }),
+                None => warn_of_missing_members(&options.members, own, path),
+            }
+        } else if local.cluster.is_provisional()
+            && log.bounds().last.is_some_and(|last| last.index == 0)
+        {
+            // The cluster has not been formed yet.
+            forming.spawn_first_election(addresses(membership(raft).await?));
+        }
+        return Ok(has_entries);
+    }
+    let is_formed = formed.is_some();
+    let members = match formed {
+        Some(members) => members,
+        None if has_no_history(log) => {
+            tracing::info!(
+                target: "aspen::raft::start_consensus",
+                "Waiting to be added to a cluster: run `aspenctl members add {} HOST:PORT` on a \
+                 member. HOST:PORT is this node's cluster.peer_listen, as the members reach it",
+                options.id
+            );
+            local.cluster.set_joining();
+            return Ok(false);
+        }
+        None => {
+            let membership = membership(raft).await?;
+            checks::check_member(&membership, options.id, path)?;
+            addresses(membership)
+        }
+    };
+    let identity = NodeIdentity {
+        node_id: options.id,
+        cluster_id: match &opened.cluster {
+            Some(cluster) => cluster.clone(),
+            None => checks::cluster_id(&members),
+        },
+        // If there are several members, they agree on the final id later (`cluster_id::agree`).
+        provisional: opened.cluster.is_none() && members.len() > 1,
+        since: None,
+    };
+    local
+        .cluster
+        .set_id(&identity.cluster_id, identity.provisional);
+    let (log, path) = (log.clone(), path.to_owned());
+    blocking(move || records::record(&log, &identity, &path))
+        .await
+        .map_err(StartError::raft)??;
+    if is_formed && members.len() > 1 {
+        forming.spawn_first_election(members);
+    }
+    Ok(true)
+}
+
+/// The last membership in the log. It is read from openraft's state, because the metrics lag
+/// behind.
+async fn membership(raft: &Raft) -> Result<Membership, StartError> {
+    let stored = raft
+        .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
+    stored.await.map_err(StartError::raft)
+}
+
+fn addresses(membership: Membership) -> BTreeMap<u64, String> {
+    let nodes = membership.nodes.into_iter();
+    nodes.map(|(id, node)| (id, node.addr)).collect()
+}
+
+/// If this node is the only voter, makes it lead and apply its whole log before it serves. So after
+/// a restart, clients see the data that they saw before. Returns whether this node is the only
+/// voter.
+async fn lead_if_only_voter(raft: &Raft, id: u64) -> Result<bool, StartError> {
+    let mut changes = raft.metrics();
+    let voters = loop {
+        let metrics = changes.borrow_watched().clone();
+        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+        // In a new cluster, the metrics have no voters at first. Wait until the voters appear.
+        if !voters.is_empty() {
+            break voters;
+        }
+        changes.changed().await.map_err(StartError::raft)?;
+    };
+    if voters != [id] {
+        return Ok(false);
+    }
+    if raft.metrics().borrow_watched().current_leader != Some(id) {
+        let elected = raft.trigger().elect(false).await;
+        elected.map_err(StartError::raft)?;
+    }
+    loop {
+        {
+            let now = changes.borrow_watched();
+            if let Err(fatal) = &now.running_state {
+                return Err(StartError::raft(fatal));
+            }
+            let applied = now.last_applied.index();
+            if now.state == ServerState::Leader && applied >= now.last_log_index {
+                return Ok(true);
+            }
+        }
+        changes.changed().await.map_err(StartError::raft)?;
+    }
+}

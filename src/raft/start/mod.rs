@@ -1,0 +1,7 @@
+//! From files to a member of a cluster: the checks before consensus, and forming or finding the
+//! cluster. It may use every room but `node`.
+
+pub(crate) mod checks;
+pub(crate) mod cluster_formation;
+pub(crate) mod consensus;
+pub(crate) mod force_new_cluster;

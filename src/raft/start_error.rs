@@ -1,0 +1,179 @@
+//! Why a node does not start.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use super::member_count_limits::MAX_VOTERS;
+use crate::format::raft_metadata::RecordError;
+use crate::fs::durable;
+use crate::net::certificate::TlsError;
+use crate::os::exit::{Exit, cannot_listen};
+use crate::os::threads::NoThread;
+use crate::storage::StorageError;
+use crate::storage::log::LogError;
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The log cannot be opened or read.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// The state machine cannot be read.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The data directory belongs to another node.
+    #[error(
+        "node.id is {configured}, but {} belongs to node {recorded} of cluster {cluster_id}; set \
+         node.id = {recorded}, or set node.data_dir to a directory that belongs to node \
+         {configured}. If the data is not needed (for example, the node was started before it was \
+         configured), move the files in {} away", path.display(), durable::parent(path).display()
+    )]
+    OtherNode {
+        /// The configured id.
+        configured: u64,
+        /// The recorded id.
+        recorded: u64,
+        /// The recorded cluster.
+        cluster_id: String,
+        /// The log that records it.
+        path: PathBuf,
+    },
+    /// The data has no recorded identity, like legacy data, and its membership lacks this node.
+    #[error(
+        "node.id is {configured}, but the data in {} belongs to a cluster of the nodes {}; set \
+         node.id to the id that this node had", durable::parent(path).display(), members
+    )]
+    NoMember {
+        /// The configured id.
+        configured: u64,
+        /// The members, formatted for the message.
+        members: String,
+        /// The log.
+        path: PathBuf,
+    },
+    /// The initial members do not include this node.
+    #[error(
+        "node.id is {configured}, but cluster.initial_members names the nodes {members}; set the \
+         same members, including this node, on all nodes that form the cluster, or set \
+         cluster.join = true to add this node to an existing cluster"
+    )]
+    NotInitial {
+        /// The configured id.
+        configured: u64,
+        /// The members, formatted for the message.
+        members: String,
+    },
+    /// Nodes that are configured as one cluster belong to two different clusters.
+    #[error(
+        "this data belongs to a cluster whose only member is node {own}, but \
+         cluster.initial_members names node {other}, which belongs to another cluster: the two \
+         would serve different data. To keep this data, remove the other nodes from \
+         cluster.initial_members, empty their data directories, start them with cluster.join = \
+         true, and add them. To keep their data, do the same with this node"
+    )]
+    TwoClusters {
+        /// This node's id.
+        own: u64,
+        /// The id of the node that belongs to the other cluster.
+        other: u64,
+    },
+    /// The initial members exceed the maximum number of voters.
+    #[error(
+        "cluster.initial_members names {found} nodes, and a cluster has {MAX_VOTERS} voters at \
+         most; form it with fewer, and add the others as learners with cluster.join = true and \
+         `aspenctl members add`"
+    )]
+    TooManyInitial {
+        /// How many there are.
+        found: usize,
+    },
+    /// The Raft log is missing, the state machine has a cluster id, and this node has peers or is
+    /// configured to join a cluster.
+    #[error("{0}")]
+    NoLog(String),
+    /// The state machine and the log belong to different clusters.
+    #[error(
+        "the state machine belongs to cluster {found}, but the Raft log {} belongs to cluster \
+         {recorded}: a backup can only begin a new cluster, and cannot join an existing one. Put \
+         this node's own state machine back. Only if no other node is left, begin a new cluster \
+         with this state machine: {restore}",
+        log.display()
+    )]
+    OtherCluster {
+        /// The state machine's cluster.
+        found: String,
+        /// The log's cluster.
+        recorded: String,
+        /// The log.
+        log: PathBuf,
+        /// The commands that begin a new cluster with this state machine.
+        restore: String,
+    },
+    /// The recorded identity of this node, or of its peers, does not decode.
+    #[error("the identity recorded in {} is damaged; restore the file from a backup", path.display())]
+    Identity {
+        /// The log.
+        path: PathBuf,
+        /// The decoder's reason.
+        source: serde_json::Error,
+    },
+    /// A record in the log's metadata is damaged.
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    /// Log and state machine do not belong together.
+    #[error("State machine corruption detected: {0}")]
+    Inconsistent(String),
+    /// The address for other nodes is taken, or is not this machine's.
+    #[error(
+        "cannot listen on {address} for other nodes; {} (cluster.peer_listen)",
+        cannot_listen(source)
+    )]
+    Listen {
+        /// The address.
+        address: SocketAddr,
+        /// The system's reason.
+        source: io::Error,
+    },
+    /// The certificate for other nodes cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// There is no space for what a start has to write.
+    #[error("the node cannot start: {0}; free some space (df -h) and start it again")]
+    Full(String),
+    /// The thread that applies entries cannot be started.
+    #[error(transparent)]
+    Thread(#[from] NoThread),
+    /// openraft refuses to start, the replay of the log fails, or a task of the start fails.
+    #[error("consensus does not start: {0}")]
+    Raft(String),
+}
+
+impl StartError {
+    pub(super) fn raft(error: impl std::fmt::Display) -> Self {
+        Self::Raft(error.to_string())
+    }
+
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::Log(error) => error.exit(),
+            Self::Storage(error) => error.exit(),
+            Self::OtherNode { .. }
+            | Self::NoMember { .. }
+            | Self::NotInitial { .. }
+            | Self::TwoClusters { .. }
+            | Self::TooManyInitial { .. } => Exit::Config,
+            Self::Identity { .. }
+            | Self::Record(_)
+            | Self::Inconsistent(_)
+            | Self::NoLog(_)
+            | Self::OtherCluster { .. } => Exit::Data,
+            Self::Listen { source, .. } => Exit::of_io(source),
+            Self::Tls(error) => error.exit(),
+            Self::Full(_) | Self::Thread(_) => Exit::Io,
+            Self::Raft(_) => Exit::Software,
+        }
+    }
+}

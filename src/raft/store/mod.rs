@@ -1,0 +1,7 @@
+//! openraft's view of the Raft log and of the state machine, and digests and copies of the latter.
+//! It uses `disk` and `identity`.
+
+pub(crate) mod digest_at_index;
+pub(crate) mod log_storage;
+pub(crate) mod outgoing_snapshots;
+pub(crate) mod state_machine;

@@ -1,0 +1,308 @@
+//! openraft's view of the state machine.
+//!
+//! Snapshots: a persistent state machine is its own snapshot. "Building" a snapshot makes the
+//! applied entries durable, so that the log may be purged up to the last of them. The data is
+//! copied only when a peer needs it, and the copy contains the state at that moment
+//! ([`SnapshotData::Live`]). Copying a database of gigabytes at regular intervals, only to be
+//! allowed to shorten the log, would cost more than all writes together.
+//!
+//! An entry is applied only when it is also durable in this node's own log: the majority that
+//! committed it may consist of other nodes. Without this rule, the state machine could be ahead of
+//! the log after a crash, and the next start would refuse it.
+//!
+//! Entries are applied by a thread of their own, which may wait for the disk or for a
+//! lock; see `apply_blocked`. Reads go on meanwhile.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::{Stream, StreamExt as _};
+use openraft::alias::{LogIdOf, StoredMembershipOf};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::digest_at_index::Barrier;
+use super::log_storage::Durable;
+use crate::format::entry::{Entry, Outcome};
+use crate::os::blocking_pool::{Worker, blocking};
+use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::identity::records;
+use crate::raft::types::{
+    RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
+};
+use crate::storage::log::Log;
+use crate::storage::{Applied, StateMachine};
+use crate::telemetry::counters;
+
+/// openraft's handle, with this node's types.
+pub(crate) type Raft = openraft::Raft<Types, RaftAdapter>;
+
+/// How often to check whether the node is stopping, while waiting for an entry to become durable.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Entries applied in one transaction at most: bounds how long a transaction
+/// takes and what it holds in memory.
+const MAX_BATCH_ENTRIES: usize = 4096;
+/// Maximum bytes of keys and values in one transaction, for the same reasons.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+
+/// The data of a snapshot that is being transferred.
+pub(crate) enum SnapshotData {
+    /// The content of a state machine at the time the snapshot is sent. It is at least as new as
+    /// the snapshot's metadata says.
+    Live(Arc<dyn StateMachine>),
+    /// A complete copy, received from a peer.
+    Received(PathBuf),
+}
+
+pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>;
+
+/// The state machine as openraft sees it.
+pub(crate) struct RaftAdapter {
+    pub(crate) state_machine: Arc<dyn StateMachine>,
+    pub(crate) condition: Arc<ApplyCondition>,
+    pub(crate) log: Log,
+    /// How far `log` is durable.
+    pub(crate) durable: watch::Receiver<Durable>,
+    /// Applies entries.
+    pub(crate) worker: Worker,
+    /// Pauses applying while `digest_at_index` opens a view of the data at a given entry.
+    pub(crate) barrier: Arc<Barrier>,
+    /// The temporary file into which a [`SnapshotData::Live`] is copied before it is installed.
+    pub(crate) copy: PathBuf,
+}
+
+impl RaftAdapter {
+    /// Runs `work` where blocking is allowed.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn StateMachine, &ApplyCondition) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
+        blocking(move || work(machine.as_ref(), &condition))
+            .await
+            .map_err(io::Error::other)?
+    }
+
+    /// Returns once the entry at `index` is durable in this node's own log. Fails if the log has
+    /// failed, or if the node stops meanwhile.
+    async fn wait_until_durable(&mut self, index: u64) -> io::Result<()> {
+        let reached = |durable: &Durable| durable.is_none_or(|next| next > index);
+        loop {
+            let waited = timeout(STOP_POLL_INTERVAL, self.durable.wait_for(reached)).await;
+            let failed = match &waited {
+                Ok(Ok(next)) => next.is_none(),
+                Ok(Err(_)) => true,
+                Err(_) => self.condition.run.stopping.load(Ordering::Relaxed),
+            };
+            match (failed, waited) {
+                (true, _) => return Err(io::Error::other("the log takes no more entries")),
+                (false, Ok(_)) => return Ok(()),
+                (false, Err(_)) => {}
+            }
+        }
+    }
+
+    /// Applies the committed entries that the state machine lost in a crash. openraft would also do
+    /// that, but could need 512 MiB of memory: it reads 64 entries at once, each of up to 8 MiB.
+    pub(crate) async fn replay(&mut self) -> io::Result<()> {
+        let end = self.log.committed().map_or(0, |last| last.index + 1);
+        loop {
+            let applied = self.state_machine.applied();
+            let next = applied.last_applied.map_or(0, |last| last.index + 1);
+            if next >= end {
+                return Ok(());
+            }
+            let batch_end = end.min(next + MAX_BATCH_ENTRIES as u64);
+            let log = self.log.clone();
+            let entries = blocking(move || log.read(next..batch_end, MAX_BATCH_BYTES as u64)).await;
+            let entries = entries
+                .map_err(io::Error::other)?
+                .map_err(io::Error::other)?;
+            if entries.first().map(|first| first.log_id.index) != Some(next) {
+                // openraft will report the missing entries.
+                return Ok(());
+            }
+            self.apply_entries(entries).await?;
+        }
+    }
+
+    async fn apply_batch(&mut self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
+        let (entries, responders): (Vec<Entry>, Vec<_>) = batch
+            .into_iter()
+            .map(|(entry, responder)| (to_entry(entry), responder))
+            .unzip();
+        let outcomes = self.apply_entries(entries).await?;
+        for (outcome, responder) in outcomes.into_iter().zip(responders) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Outcome>> {
+        if let Some(first) = entries.first() {
+            self.barrier.pass(first.log_id.index).await;
+        }
+        if let Some(last) = entries.last() {
+            self.wait_until_durable(last.log_id.index).await?;
+        }
+        let pause = self.state_machine.pause();
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
+        let machine_to_finish = Arc::clone(&machine);
+        // From here on, only the disk, a lock or the worker thread can delay the entries.
+        let _under_way = condition.applying.begin();
+        let applying = self.worker.run(
+            move || condition.retry_while_blocked(|| machine.apply(&entries)),
+            move || machine_to_finish.finish_apply(),
+        );
+        applying.await.map_err(io::Error::other)?
+    }
+}
+
+/// Persists `machine`, and returns its snapshot metadata for openraft; `None` if nothing was
+/// applied. The memory engine persists nothing.
+fn persist(
+    machine: &dyn StateMachine,
+    condition: &ApplyCondition,
+) -> io::Result<Option<RaftSnapshotMeta>> {
+    // Read this first: everything that is applied now is durable after `persist`.
+    let applied = machine.applied();
+    condition.retry_while_blocked(|| machine.persist())?;
+    meta_if_applied(&applied)
+}
+
+/// The snapshot metadata of `applied` for openraft; `None` if nothing was applied.
+fn meta_if_applied(applied: &Applied) -> io::Result<Option<RaftSnapshotMeta>> {
+    match applied.last_applied {
+        Some(_) => meta(applied).map(Some),
+        None => Ok(None),
+    }
+}
+
+pub(crate) fn meta(applied: &Applied) -> io::Result<RaftSnapshotMeta> {
+    Ok(RaftSnapshotMeta {
+        last_log_id: applied.last_applied.map(from_log_id),
+        last_membership: from_stored(&applied.membership)?,
+    })
+}
+
+/// A snapshot whose data is copied from `machine` only when it is needed.
+fn live_snapshot(meta: RaftSnapshotMeta, machine: &Arc<dyn StateMachine>) -> RaftSnapshot {
+    let snapshot = SnapshotData::Live(Arc::clone(machine));
+    Snapshot { meta, snapshot }
+}
+
+impl RaftStateMachine<Types> for RaftAdapter {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
+        let applied = self.state_machine.applied();
+        let meta = meta(&applied)?;
+        Ok((meta.last_log_id, meta.last_membership))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+    {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(entry) = entries.next().await {
+            let (entry, responder) = entry?;
+            let is_at_barrier = self.barrier.is_at(entry.log_id.index);
+            if let EntryPayload::Normal(request) = &entry.payload {
+                bytes += request.bytes();
+            }
+            batch.push((entry, responder));
+            if batch.len() == MAX_BATCH_ENTRIES || bytes >= MAX_BATCH_BYTES || is_at_barrier {
+                bytes = 0;
+                self.apply_batch(std::mem::take(&mut batch)).await?;
+            }
+        }
+        match batch.is_empty() {
+            true => Ok(()),
+            false => self.apply_batch(batch).await,
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        Builder {
+            state_machine: Arc::clone(&self.state_machine),
+            condition: Arc::clone(&self.condition),
+        }
+    }
+
+    /// The snapshot was received and checked in `network/snapshot.rs`. The engine replaces its data
+    /// with the snapshot; for SQLite, see `src/storage/sqlite/snapshot.rs`.
+    async fn install_snapshot(
+        &mut self,
+        meta: &RaftSnapshotMeta,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let (copy, log) = (self.copy.clone(), self.log.clone());
+        let position = meta.last_log_id.as_ref().map(to_log_id);
+        self.blocking(move |machine, condition| {
+            let file = match data {
+                SnapshotData::Received(file) => file,
+                SnapshotData::Live(other) => {
+                    drop(crate::fs::durable::create_new(&copy).map_err(io::Error::other)?);
+                    condition.retry_while_blocked(|| other.write_snapshot(&copy))?;
+                    copy
+                }
+            };
+            // Until the log is purged up to the snapshot, the log may end before the state machine.
+            // After a crash, this record tells the next start that the gap is not corruption.
+            if let Some(position) = position {
+                records::record_installing(&log, position).map_err(io::Error::other)?;
+            }
+            condition
+                .retry_while_blocked(|| machine.install_snapshot(&file))
+                .map(|_| ())
+        })
+        .await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
+        // At startup, openraft calls this before and after the replay, and may purge the log up to
+        // the result. So these calls first make the applied entries durable. Later, openraft calls
+        // this only to send a snapshot to a member. Those calls skip the sync: they run between two
+        // batches of entries, so a slow sync would delay writes.
+        let meta = match self.condition.run.started.load(Ordering::Relaxed) {
+            false => self.blocking(persist).await?,
+            true => meta_if_applied(&self.state_machine.applied())?,
+        };
+        Ok(meta.map(|meta| live_snapshot(meta, &self.state_machine)))
+    }
+}
+
+/// Makes the applied entries durable. It works in the blocking pool, so applying continues.
+pub(crate) struct Builder {
+    state_machine: Arc<dyn StateMachine>,
+    condition: Arc<ApplyCondition>,
+}
+
+impl RaftSnapshotBuilder<Types> for Builder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
+        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
+        let began = Instant::now();
+        let meta = blocking(move || persist(machine.as_ref(), &condition))
+            .await
+            .map_err(io::Error::other)??;
+        counters::SNAPSHOTS_MADE.observe(began.elapsed());
+        Ok(live_snapshot(meta.unwrap_or_default(), &self.state_machine))
+    }
+}

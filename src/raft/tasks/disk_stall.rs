@@ -1,0 +1,278 @@
+//! Detects a disk that hangs or takes seconds for a sync, so that another node can lead.
+//!
+//! The log and the state machine each count requested and completed operations. If one of them
+//! completes nothing for the stall timeout while work is pending, this node has *stalled*. The
+//! stall timeout is the election timeout, but at least [`MIN_STALL_TIMEOUT`]. The check costs
+//! nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by another
+//! process.
+//!
+//! - A leader that has stalled, or whose disk is nearly full, starts a hand-over if two
+//!   conditions hold: another voter could lead, and a majority of the voters can store writes
+//!   without the leader. The leader first asks the voters about their disks. So leadership does not
+//!   move back and forth when all disks are slow or full.
+//! - While an operation hangs, the node does not stand for election: it could not make its own vote
+//!   durable.
+//! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
+//!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. A wait
+//!   for space or for a lock has its own message (`disk_health`).
+//! - Two other problems are only reported: syncs that are too slow for an election
+//!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
+//!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need
+//!   seconds to read many keys that are not cached.
+
+use std::cmp::max_by_key;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, yield_now};
+use tokio::time::{Instant, sleep};
+
+use crate::raft::context::Context;
+use crate::raft::disk::health::{DiskHealth, SlowDisk, Stall};
+use crate::raft::disk::vote_durability::Votes;
+use crate::raft::leader::leadership_transfer::{is_leader, transfer_time, try_transfer};
+use crate::raft::leader::vote_lease::VoteLease;
+use crate::storage::Work;
+
+/// The minimum stall timeout, however short the election timeout is: even healthy disks sometimes
+/// take a tenth of a second for a sync.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many times progress is checked within the stall timeout.
+const POLLS_PER_TIMEOUT: u32 = 10;
+/// A stall is over after this many stall timeouts in which nothing hangs.
+const RECOVERY_TIMEOUTS: u32 = 3;
+
+/// Reads count as slow when none has ended for this long.
+const SLOW_READ: Duration = Duration::from_secs(5);
+
+/// Tracks how long one part of the node has had pending work without completing any.
+struct ProgressTracker {
+    name: &'static str,
+    /// The number of completed operations at the previous poll.
+    done: u64,
+    waited: Duration,
+}
+
+impl ProgressTracker {
+    fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            done: 0,
+            waited: Duration::ZERO,
+        }
+    }
+
+    /// Records a poll. `passed` is the time since the previous poll.
+    fn advance(&mut self, work: Work, passed: Duration) {
+        let waits = work.asked > work.done && work.done == self.done;
+        self.waited = if waits {
+            self.waited + passed
+        } else {
+            Duration::ZERO
+        };
+        self.done = work.done;
+    }
+}
+
+/// Watches log and state machine, and decides whether the node stands for election.
+struct Monitor {
+    context: Context,
+    vote_lease: VoteLease,
+    votes: Votes,
+}
+
+/// What one poll has found.
+#[derive(Clone, Copy, Default)]
+struct Observation {
+    /// Whether the log or the state machine has made no progress for the stall timeout.
+    hangs: bool,
+    /// Whether an operation hangs, or hung within the last [`RECOVERY_TIMEOUTS`] stall timeouts.
+    is_stalled: bool,
+}
+
+/// Two tasks: one observes a node's disk, the other acts on elections and leadership.
+pub(crate) struct StallMonitor {
+    observing: AbortHandle,
+    acting: AbortHandle,
+}
+
+impl StallMonitor {
+    /// After this returns, the monitor does not enable elections or hand leadership over. It still
+    /// observes: a disk may begin to hang while the node stops.
+    pub(crate) async fn stop_acting(&self) {
+        self.acting.abort();
+        while !self.acting.is_finished() {
+            yield_now().await;
+        }
+    }
+
+    pub(crate) fn stop_observing(&self) {
+        self.observing.abort();
+    }
+}
+
+/// Starts the monitor. The monitor also enables elections, but not before `vote_lease` has expired,
+/// and not while the cluster is being formed.
+pub(crate) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> StallMonitor {
+    let monitor = Arc::new(Monitor {
+        context: context.clone(),
+        vote_lease,
+        votes,
+    });
+    let (observed, observations) = watch::channel(Observation::default());
+    StallMonitor {
+        observing: tokio::spawn(Arc::clone(&monitor).observe(observed)).abort_handle(),
+        acting: tokio::spawn(monitor.act(observations)).abort_handle(),
+    }
+}
+
+impl Monitor {
+    async fn observe(self: Arc<Self>, observed: watch::Sender<Observation>) {
+        let gate = &self.context.gate;
+        let stall_timeout = self.context.election_timeout.max(MIN_STALL_TIMEOUT);
+        let interval = stall_timeout / POLLS_PER_TIMEOUT;
+        let mut log = ProgressTracker::new("the Raft log");
+        let mut machine = ProgressTracker::new("the state machine");
+        let mut reads = ProgressTracker::new("reads");
+        let (mut last_poll, mut last_hang) = (Instant::now(), None);
+        loop {
+            sleep(interval).await;
+            let now = Instant::now();
+            // Count two intervals at most, so that a suspended process does not look like a hung
+            // disk.
+            let passed = (now - last_poll).min(2 * interval);
+            last_poll = now;
+            let condition = &gate.condition;
+            log.advance(gate.log.work(), passed);
+            machine.advance(condition.applying.work(), passed);
+            reads.advance(condition.reading.work(), passed);
+            let slowest = max_by_key(&machine, &log, |part| part.waited);
+            let (part, waited) = (slowest.name, slowest.waited);
+            let hangs = waited >= stall_timeout;
+            if hangs {
+                last_hang = Some(now);
+            }
+            let is_over =
+                last_hang.is_none_or(|last| now - last > RECOVERY_TIMEOUTS * stall_timeout);
+            let (health, slow) = (gate.health(), self.slow_disk(reads.waited));
+            let stall = next_stall(
+                &health,
+                Stall {
+                    part,
+                    waited,
+                    hangs,
+                },
+                is_over,
+            );
+            condition.health.update(|health| {
+                // A stall or a full disk explains slow votes and reads, and has its own message.
+                if stall.is_none() && health.exhausted.is_none() {
+                    health.slow = slow;
+                }
+                health.stall = stall;
+                health.delayed = waited >= stall_timeout / 2;
+                health.log_delayed = log.waited >= stall_timeout / 2;
+                health.hangs = hangs;
+            });
+            let is_stalled = !is_over;
+            observed.send_replace(Observation { hangs, is_stalled });
+        }
+    }
+
+    async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
+        let context = &self.context;
+        let earliest_election = self.vote_lease.earliest_election(context.election_timeout);
+        let (condition, mut next_transfer) = (&context.gate.condition, Instant::now());
+        while observations.changed().await.is_ok() {
+            let Observation { hangs, is_stalled } = *observations.borrow_and_update();
+            let now = Instant::now();
+            let must_not_campaign = earliest_election.is_some_and(|end| now < end)
+                || condition.run.forming_cluster.load(Ordering::Relaxed);
+            let may_campaign = !hangs && !must_not_campaign;
+            context.raft.runtime_config().elect(may_campaign);
+            if now >= next_transfer
+                && is_leader(&context.raft)
+                && (is_stalled || context.gate.health().full().is_some())
+            {
+                let pause = match try_transfer(context).await {
+                    true => transfer_time(context.election_timeout),
+                    false => context.election_timeout,
+                };
+                next_transfer = now + pause;
+            }
+        }
+    }
+
+    /// Whether votes or reads are too slow.
+    fn slow_disk(&self, reads_waited: Duration) -> Option<SlowDisk> {
+        let leader = self
+            .context
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .current_leader;
+        let votes = self.votes.slow_sync_time(self.context.election_timeout);
+        let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
+        votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)))
+    }
+}
+
+/// The stall that follows that of `health`, after a poll has found the wait `now`.
+fn next_stall(health: &DiskHealth, now: Stall, is_over: bool) -> Option<Stall> {
+    let is_explained = health.exhausted.is_some() || health.lock.is_some();
+    match &health.stall {
+        None => (now.hangs && !is_explained).then_some(now),
+        Some(_) if is_over => None,
+        Some(stall) if now.hangs => Some(Stall {
+            waited: now.waited.max(stall.waited),
+            ..now
+        }),
+        Some(stall) => Some(Stall {
+            hangs: false,
+            ..stall.clone()
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_waits_only_if_it_has_pending_work_and_makes_no_progress() {
+        let step = Duration::from_millis(100);
+        let mut worker = ProgressTracker::new("the Raft log");
+        for (asked, done, waits) in [
+            (0, 0, 0),
+            // A part that makes progress between polls does not wait, however much work is pending.
+            (5, 1, 0),
+            (9, 2, 0),
+            (9, 2, 1),
+            (12, 2, 2),
+            (12, 3, 0),
+            (12, 3, 1),
+            (12, 12, 0),
+            (12, 12, 0),
+        ] {
+            worker.advance(Work { asked, done }, step);
+            assert_eq!(worker.waited, waits * step, "{asked} asked, {done} done");
+        }
+    }
+
+    #[test]
+    fn a_stall_says_who_waits_and_for_how_long_and_whether_it_still_does() {
+        let mut stall = Stall {
+            part: "the Raft log",
+            waited: Duration::from_millis(3210),
+            hangs: true,
+        };
+        let text = "the disk does not answer: the Raft log has waited for it for 3.2 s";
+        assert_eq!(stall.to_string(), text);
+        stall.hangs = false;
+        let text = "the disk is slow: the Raft log had to wait for it for 3.2 s";
+        assert_eq!(stall.to_string(), text);
+    }
+}

@@ -1,0 +1,129 @@
+//! Decides when the log is purged. The decision depends on the log's size in bytes, not on the
+//! number of entries, because bytes fill the disk. openraft's own policy is off. openraft still
+//! checks every purge: an entry stays if no snapshot covers it, or if it is being sent to a peer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{LogIdOptionExt as _, RaftMetrics};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::raft::RequestError;
+use crate::raft::context::Context;
+use crate::raft::start_error::StartError;
+use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::raft::store::state_machine::Raft;
+use crate::raft::types::Types;
+use crate::storage::log::Log;
+
+/// How often the log's size is checked while entries come. The file keeps the largest size that it
+/// ever had, and large values add megabytes to it in this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+/// How often it is checked otherwise: the size to keep may have changed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A snapshot that is not complete after this time is requested again.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
+
+/// Purging begins when the log exceeds the size to keep by `1 / SLACK` of that size. So the node
+/// makes few large purges instead of many small ones, each of which may need a snapshot.
+const SLACK: u64 = 4;
+
+/// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
+/// member then needs the entries that were written meanwhile. Without them it would get another
+/// snapshot, and never catch up.
+const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
+
+/// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
+/// is low. An in-memory state machine is rebuilt from the whole log at the next start, so its log
+/// is never purged.
+pub(crate) fn start(
+    context: &Context,
+    backend: &'static str,
+    keep: u64,
+    snapshots: &Arc<SnapshotFiles>,
+) -> AbortHandle {
+    let Context { raft, gate, .. } = context.clone();
+    let snapshots = Arc::clone(snapshots);
+    let task = tokio::spawn(async move {
+        if backend == "memory" {
+            return;
+        }
+        let mut changes = raft.data_metrics();
+        loop {
+            sleep(BUSY_INTERVAL).await;
+            if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
+                return;
+            }
+            let keep = match snapshots.is_sending() {
+                true => keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
+                false => keep,
+            };
+            let _purging = snapshots.purging.lock().await;
+            purge_if_large(&raft, &gate.log, keep.min(gate.space.most_for_log())).await;
+        }
+    });
+    task.abort_handle()
+}
+
+/// Purges the entries before the last `keep` bytes, once that is worthwhile.
+async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
+    let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
+    if log.index_for_last(keep + keep / SLACK) <= first {
+        return;
+    }
+    let Some(upto) = log.index_for_last(keep).checked_sub(1) else {
+        return;
+    };
+    // The two calls to openraft fail only if the node is stopping.
+    if snapshot_up_to(raft, Some(upto)).await.is_ok() {
+        let covered = raft.metrics().borrow_watched().snapshot;
+        let upto = covered.index().map_or(upto, |covered| covered.min(upto));
+        tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
+        let _ = raft.trigger().purge_log(upto).await;
+    }
+}
+
+/// Returns once a snapshot covers `index` at least.
+pub(crate) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<(), RequestError> {
+    let metrics = raft.metrics();
+    while metrics.borrow_watched().snapshot.index() < index {
+        let triggered = raft.trigger().snapshot().await;
+        triggered.map_err(|_| RequestError::Stopping)?;
+        let covers = |metrics: &RaftMetrics<Types>| metrics.snapshot.index() >= index;
+        // openraft ignores the trigger while it builds an earlier snapshot, which may end before
+        // `index`. So wait for a limited time, and then trigger again.
+        let _ = raft
+            .wait(Some(SNAPSHOT_RETRY))
+            .metrics(covers, "a snapshot")
+            .await;
+    }
+    Ok(())
+}
+
+/// Purges the log up to index `founded`, where this cluster was founded on the data of another one.
+/// New members then get a snapshot instead of the old cluster's entries. Those entries contain old
+/// memberships. If one of them names a new member as the only voter, that member would make itself
+/// the leader and accept writes.
+pub(crate) async fn purge_old_cluster_entries(
+    raft: &Raft,
+    log: &Log,
+    founded: u64,
+) -> Result<(), StartError> {
+    let applied = raft.metrics().borrow_watched().last_applied.index();
+    let purged = log.bounds().last_purged.map(|purged| purged.index);
+    // If `new-cluster` was interrupted, the identity may name the index `founded` although the log
+    // has no such entry. Then there is nothing to purge.
+    if applied < Some(founded) || purged >= Some(founded) {
+        return Ok(());
+    }
+    let covered = snapshot_up_to(raft, Some(founded)).await;
+    covered.map_err(StartError::raft)?;
+    let asked = raft.trigger().purge_log(founded).await;
+    asked.map_err(StartError::raft)?;
+    let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(founded);
+    let purged = raft.wait(None).metrics(is_purged, "a purge").await;
+    purged.map(drop).map_err(StartError::raft)
+}

@@ -1,0 +1,212 @@
+//! An HTTP client that keeps its connection open, and helpers that poll a node.
+
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::node::Answer;
+
+/// A node that does not answer for this long counts as hung: its own timeouts are much shorter.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// One connection at a time, made when it is needed.
+pub struct Client {
+    address: SocketAddr,
+    timeout: Duration,
+    connection: Option<BufReader<TcpStream>>,
+}
+
+impl Client {
+    pub fn new(address: SocketAddr) -> Self {
+        Self::with_timeout(address, TIMEOUT)
+    }
+
+    /// One that gives up after `timeout`.
+    pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Self {
+        Self {
+            address,
+            timeout,
+            connection: None,
+        }
+    }
+
+    /// Connects, unless it is connected. After an error, no request has been sent.
+    pub fn connect(&mut self) -> io::Result<()> {
+        // The node may have been restarted since.
+        let open = self.connection.take();
+        self.connection = open.filter(|connection| !is_closed(connection.get_ref()));
+        if self.connection.is_none() {
+            let stream = TcpStream::connect_timeout(&self.address, self.timeout)?;
+            stream.set_read_timeout(Some(self.timeout))?;
+            stream.set_write_timeout(Some(self.timeout))?;
+            stream.set_nodelay(true)?;
+            enable_keepalive(&stream);
+            self.connection = Some(BufReader::new(stream));
+        }
+        Ok(())
+    }
+
+    /// Sends one request. After an error it is unknown whether the node carried it out.
+    pub fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> io::Result<Answer> {
+        self.ask_with(method, target, "", body)
+    }
+
+    /// Like [`Self::ask`], with more header lines. Each must end in CRLF.
+    pub fn ask_with(
+        &mut self,
+        method: &str,
+        target: &str,
+        headers: &str,
+        body: Option<&Value>,
+    ) -> io::Result<Answer> {
+        let answer = self.exchange(method, target, headers, body);
+        if answer.is_err() {
+            self.connection = None;
+        }
+        answer
+    }
+
+    fn exchange(
+        &mut self,
+        method: &str,
+        target: &str,
+        headers: &str,
+        body: Option<&Value>,
+    ) -> io::Result<Answer> {
+        self.connect()?;
+        let mut connection = self.connection.take().unwrap();
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let request = format!(
+            "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
+             {headers}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        connection.get_mut().write_all(request.as_bytes())?;
+        let (answer, open) = receive(&mut connection)?;
+        self.connection = open.then_some(connection);
+        Ok(answer)
+    }
+}
+
+/// Whether the other side has closed the connection.
+fn is_closed(stream: &TcpStream) -> bool {
+    stream.set_nonblocking(true).unwrap();
+    let next = stream.peek(&mut [0]);
+    stream.set_nonblocking(false).unwrap();
+    !matches!(next, Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// A machine without power closes no connection: ask the kernel to find out.
+fn enable_keepalive(stream: &TcpStream) {
+    use nix::sys::socket::{setsockopt, sockopt};
+    setsockopt(stream, sockopt::KeepAlive, &true).unwrap();
+    setsockopt(stream, sockopt::TcpKeepIdle, &1).unwrap();
+    setsockopt(stream, sockopt::TcpKeepInterval, &1).unwrap();
+    setsockopt(stream, sockopt::TcpKeepCount, &4).unwrap();
+    setsockopt(stream, sockopt::TcpUserTimeout, &4000).unwrap();
+}
+
+/// An answer, and whether the connection can be used again.
+fn receive(from: &mut impl io::BufRead) -> io::Result<(Answer, bool)> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if from.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let mut answer = crate::node::parse(&head);
+    let length = answer.header("content-length").map(|text| text.parse());
+    let length: u64 = length.expect("an answer without a length").unwrap();
+    from.take(length).read_to_string(&mut answer.body)?;
+    if answer.body.len() as u64 != length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let open = answer.header("connection") != Some("close");
+    Ok((answer, open))
+}
+
+/// Asks on a connection of its own; the node must answer.
+pub fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Answer {
+    Client::new(address).ask(method, target, body).unwrap()
+}
+
+/// Repeats a request while the answer is 503 or 504, as real clients do: on a busy machine leaders
+/// change and a sync can take seconds. Only for requests that may be carried out twice.
+pub fn ask_with_retry(
+    address: SocketAddr,
+    method: &str,
+    target: &str,
+    body: Option<&Value>,
+) -> Answer {
+    until(
+        || ask(address, method, target, body),
+        |answer| ![503, 504].contains(&answer.status),
+    )
+}
+
+/// Polls `/health` until it answers 200. After a sync that took a second, the node reports a slow
+/// disk for some more seconds.
+pub fn healthy(address: SocketAddr) -> Answer {
+    until(
+        || ask(address, "GET", "/health", None),
+        |answer| answer.status == 200,
+    )
+}
+
+/// Polls `/readyz` until it answers 200.
+pub fn wait_until_ready(address: SocketAddr) {
+    until(
+        || ask(address, "GET", "/readyz", None),
+        |answer| answer.status == 200,
+    );
+}
+
+/// Sets `key`, which must succeed, and returns the entry's index.
+pub fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
+    let body = serde_json::json!({ "value": value });
+    let answer = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
+    assert_eq!(answer.status, 200, "{answer:?}");
+    answer.json()["index"].as_u64().unwrap()
+}
+
+/// The value of `key`, if it is there.
+pub fn value(address: SocketAddr, key: &str) -> Option<String> {
+    let answer = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
+    if answer.status == 404 {
+        return None;
+    }
+    assert_eq!(answer.status, 200, "{answer:?}");
+    Some(answer.json()["value"].as_str().unwrap().to_owned())
+}
+
+/// The last applied entry that `/health` reports once the node is healthy; 0 if there is none.
+pub fn last_applied(address: SocketAddr) -> u64 {
+    healthy(address).json()["last_applied"]
+        .as_u64()
+        .unwrap_or(0)
+}
+
+/// Asks until `wanted` is true of the answer. Nothing is measured: the bound
+/// only turns a hang into a failure.
+pub fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
+    let since = Instant::now();
+    loop {
+        let answer = ask();
+        if wanted(&answer) {
+            return answer;
+        }
+        assert!(since.elapsed() < TIMEOUT, "never came true: {answer:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Waits until `poll` is true, in the same way.
+pub fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
+    let since = Instant::now();
+    while !poll() {
+        assert!(since.elapsed() < TIMEOUT, "never: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}

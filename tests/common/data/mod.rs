@@ -1,0 +1,8 @@
+//! Data directories: those that tests begin with, and readers of the results that use no code of
+//! Aspen.
+
+pub mod fixture;
+pub mod killed;
+pub mod outcome;
+pub mod read;
+pub mod scenario;

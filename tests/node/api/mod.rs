@@ -1,0 +1,11 @@
+//! The HTTP API of a healthy node, as clients, proxies and generators use it.
+
+mod admin;
+mod generated_clients;
+mod health_and_reads;
+mod idempotency;
+mod keys;
+mod proxies;
+mod reads;
+mod schemathesis;
+mod tls_and_auth;

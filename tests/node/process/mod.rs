@@ -1,0 +1,6 @@
+//! The process under a service manager: notifications, signals, and threads that hang.
+
+mod hung_starts;
+mod lifecycle;
+mod signals;
+mod stopped_threads;

@@ -1,0 +1,8 @@
+//! What a start accepts and refuses: its configuration, and the files that it finds.
+
+mod configuration;
+mod missing_data;
+mod permissions;
+mod restored_files;
+mod start_checks;
+mod typed_input;
