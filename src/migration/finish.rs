@@ -132,8 +132,8 @@ pub(super) fn finish(
 
 /// Records the migration in the configuration `file`, unless an earlier start had its turn: a tool
 /// that manages the file would undo the change after each start. The line in the history shows
-/// that, so it must be written after this. Only an attempt that has failed and left the old backend
-/// in the file is repeated.
+/// that, so it must be written after this. Only an attempt that has failed and may have left the old
+/// backend in the file is repeated.
 fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Control<'_>) {
     let (observer, pending) = (control.observer, dir.path().join(names::CONFIG_PENDING));
     let is_wrong = || names_other_backend(file, Backend::Sqlite);
@@ -142,7 +142,7 @@ fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Co
         match record_migration(file, &config_record(record)) {
             Ok(RewriteOutcome::Unchanged) => {}
             Ok(RewriteOutcome::Written) => observer.event(&MigrationEvent::ConfigRewritten(file)),
-            Err(error) if is_wrong() => {
+            Err(error) if is_wrong() || is_unread(&error.failure) => {
                 // Without the marker, later starts still warn of the contradiction.
                 if !was_pending {
                     let _ = durable::create_new(&pending).map(|_| durable::fsync_parent(&pending));
@@ -159,6 +159,12 @@ fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Co
     if was_pending {
         let _ = durable::remove(&pending).and_then(|_| durable::fsync_parent(&pending));
     }
+}
+
+/// Whether nothing is known of the file's backend.
+fn is_unread(failure: &RewriteFailure) -> bool {
+    use RewriteFailure::{Find, Parse, Read};
+    matches!(failure, Find { .. } | Read { .. } | Parse { .. })
 }
 
 /// Removes the surplus backups of `source`. Backups with the fingerprint `current` stay.

@@ -198,7 +198,10 @@ impl<'a> Testbed<'a> {
             if link.is_symlink() {
                 std::fs::remove_file(&link).unwrap();
             }
-            if was_there && !link.exists() {
+            if was_there && link.ends_with(".config.toml.aspen-tmp") {
+                // The start has made another, and no later start looks beside the configuration.
+                std::fs::remove_file(kept).unwrap();
+            } else if was_there && !link.exists() {
                 std::fs::rename(kept, link).unwrap();
             }
         }))
