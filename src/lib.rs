@@ -37,8 +37,7 @@
 //! assert!(matches!(stopped, Err(MigrationError::Stopped)));
 //! assert!(!path.join("state-machine.db").exists());
 //!
-//! let control = Control { observer: &NoObserver, stop: Arc::default() };
-//! let prepared = aspen::prepare(&dir, &options, &control)?;
+//! let prepared = aspen::prepare(&dir, &options, &Control::new(&NoObserver))?;
 //! assert_eq!(prepared.record.map(|record| record.keys), Some(1234));
 //! assert!(path.join("state-machine.db").exists());
 //! # Ok::<(), Box<dyn std::error::Error>>(())

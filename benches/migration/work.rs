@@ -362,10 +362,7 @@ struct Clock(Mutex<Option<Instant>>);
 
 impl Clock {
     fn control(&self) -> Control<'_> {
-        Control {
-            observer: self,
-            stop: Arc::default(),
-        }
+        Control::new(self)
     }
 
     fn creating(&self) -> Option<Instant> {

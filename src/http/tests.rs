@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 
 use super::middleware::request_guard;
 use super::*;
-use crate::config::settings::{Backend, BackupKind, Verify};
+use crate::config::settings::Backend;
 use crate::format::limits;
 use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
@@ -181,16 +181,9 @@ async fn single_node(dir: &DataDir) -> Node {
         let locked = LockedDir::take(dir.clone(), "a test").unwrap();
         let options = MigrationOptions {
             backend: Backend::Memory,
-            backup: BackupKind::Copy,
-            keep_backups: 3,
-            verify: Verify::Full,
-            config_file: None,
-            program: "a test".into(),
+            ..MigrationOptions::new("a test")
         };
-        let control = Control {
-            observer: &NoObserver,
-            stop: Arc::default(),
-        };
+        let control = Control::new(&NoObserver);
         let prepared = migration::prepare(&locked, &options, &control).unwrap();
         crate::storage::open(&prepared, 1).unwrap()
     });

@@ -228,10 +228,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::new(root.path());
         let options = MigrationOptions::new("test");
-        let control = Control {
-            observer: &NoObserver,
-            stop: std::sync::Arc::default(),
-        };
+        let control = Control::new(&NoObserver);
         let writes_line = || {
             let record = history::sample_record();
             finish(&dir, &dir.sqlite(), record, &options, &control);

@@ -50,7 +50,13 @@ pub struct StepControl<'a, O: ?Sized> {
     pub stop: Arc<AtomicBool>,
 }
 
-impl<O: ?Sized> StepControl<'_, O> {
+impl<'a, O: ?Sized> StepControl<'a, O> {
+    /// With a new stop flag.
+    pub fn new(observer: &'a O) -> Self {
+        let stop = Arc::default();
+        Self { observer, stop }
+    }
+
     /// Whether a stop was requested.
     #[must_use]
     pub fn stopped(&self) -> bool {

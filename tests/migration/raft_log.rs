@@ -31,10 +31,7 @@ fn start_with(
         config_file: None,
         program: "aspen-node 0.1.0".to_owned(),
     };
-    let control = Control {
-        observer: &NoObserver,
-        stop: Default::default(),
-    };
+    let control = Control::new(&NoObserver);
     prepare(&locked(dir), &options, &control)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
+use aspen::config::settings::{Backend, Protection, Secret};
 use aspen::format::entry::Request;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
@@ -197,16 +197,9 @@ impl Machine {
         let locked = LockedDir::take(dir.clone(), "simulation").unwrap();
         let options = MigrationOptions {
             backend: self.backend,
-            backup: BackupKind::Copy,
-            keep_backups: 1,
-            verify: Verify::Full,
-            config_file: None,
-            program: "simulation".into(),
+            ..MigrationOptions::new("simulation")
         };
-        let control = Control {
-            observer: &NoObserver,
-            stop: Arc::default(),
-        };
+        let control = Control::new(&NoObserver);
         let prepared = migration::prepare(&locked, &options, &control).unwrap();
         (locked, storage::open(&prepared, 2).unwrap())
     }

@@ -90,10 +90,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     }
     let run_info = RunInfo::now(PROGRAM);
     let steps = Steps::new();
-    let control = Control {
-        observer: &steps,
-        stop: Arc::default(),
-    };
+    let control = Control::new(&steps);
     // The path goes into the record of the restore. Make it absolute, because a later reader does
     // not know the current working directory.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());

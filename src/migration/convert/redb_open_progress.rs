@@ -142,10 +142,7 @@ mod tests {
         let (sender, reports) = channel();
         let (observer, file) = (Done(sender), tempfile::tempfile().unwrap());
         file.set_len(4096).unwrap();
-        let control = Control {
-            observer: &observer,
-            stop: Arc::default(),
-        };
+        let control = Control::new(&observer);
         let overlay = Overlay::new(file, Arc::default()).unwrap();
         let probe = ProgressProbe {
             overlay: Some(overlay.clone()),

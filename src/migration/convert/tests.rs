@@ -71,10 +71,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
         let run_info = RunInfo::now("a test");
         let request = to_sqlite(&path, &target, &run_info);
         let listener = Listener::default();
-        let control = Control {
-            observer: &listener,
-            stop: Arc::default(),
-        };
+        let control = Control::new(&listener);
         let metadata = source.metadata().unwrap();
         let made = copy(&mut source, 2_000, &metadata, &request, &control);
         let (copy, _) = made.unwrap();
@@ -102,10 +99,8 @@ fn a_damaged_source_is_reported_as_damaged_on_a_disk_without_room_for_its_copy()
         extra_bytes: 1 << 60,
         ..to_sqlite(&path, &target, &run_info)
     };
-    let control = Control {
-        observer: &Listener::default(),
-        stop: Arc::default(),
-    };
+    let observer = Listener::default();
+    let control = Control::new(&observer);
     let error = convert(&request, &control).err().unwrap();
     assert!(
         matches!(error, MigrationError::Source(SourceError::Damaged { .. })),
@@ -120,10 +115,8 @@ fn a_copy_holds_its_record_which_counts_no_idempotent_writes_where_there_are_non
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
     let run_info = RunInfo::now("a test");
-    let control = Control {
-        observer: &Listener::default(),
-        stop: Arc::default(),
-    };
+    let observer = Listener::default();
+    let control = Control::new(&observer);
     let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_eq!(done.record.idempotency_keys, None);
     // The file itself is locked until it is published.
@@ -140,10 +133,8 @@ fn a_record_says_how_long_the_whole_migration_took() {
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
     let run_info = RunInfo::now("a test");
-    let control = Control {
-        observer: &Listener::default(),
-        stop: Arc::default(),
-    };
+    let observer = Listener::default();
+    let control = Control::new(&observer);
     let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_ne!(done.record.seconds.total, 0.0);
 }
@@ -159,10 +150,8 @@ fn no_log_for_the_legacy_release_stays_beside_a_foreign_file_that_took_the_targe
         for_legacy: true,
         ..to_sqlite(&path, &target, &run_info)
     };
-    let control = Control {
-        observer: &Listener::default(),
-        stop: Arc::default(),
-    };
+    let observer = Listener::default();
+    let control = Control::new(&observer);
     let converted = convert(&request, &control).unwrap();
     std::fs::write(&target, "foreign").unwrap();
     assert!(

@@ -233,7 +233,7 @@ fn a_service_manager_that_does_not_read_blocks_nobody_and_gets_the_last_message(
 fn service(manager: &Manager) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--exact", "systemd_notify::tests::a_service"])
+        .args(["--exact", "os::systemd_notify::tests::a_service"])
         .env("ASPEN_TEST_SERVICE", "1")
         .env("NOTIFY_SOCKET", manager.address())
         .env("WATCHDOG_USEC", "60000000")

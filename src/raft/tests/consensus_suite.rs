@@ -6,7 +6,7 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
-use crate::config::settings::{Backend, BackupKind, Verify};
+use crate::config::settings::Backend;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
@@ -56,16 +56,9 @@ fn opened(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
     let locked = LockedDir::take(dir.clone(), "suite").unwrap();
     let options = MigrationOptions {
         backend,
-        backup: BackupKind::Copy,
-        keep_backups: 3,
-        verify: Verify::Full,
-        config_file: None,
-        program: "suite".into(),
+        ..MigrationOptions::new("suite")
     };
-    let control = Control {
-        observer: &NoObserver,
-        stop: Arc::default(),
-    };
+    let control = Control::new(&NoObserver);
     let prepared = migration::prepare(&locked, &options, &control).unwrap();
     storage::open(&prepared, 2).unwrap()
 }

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
@@ -311,10 +310,7 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         files_to_retire: &[],
         run_info: &RunInfo::now("a test"),
     };
-    let control = Control {
-        observer: &NoObserver,
-        stop: Arc::default(),
-    };
+    let control = Control::new(&NoObserver);
     let converted = convert(&request, &control);
     converted
         .map(|done| done.record.keys)

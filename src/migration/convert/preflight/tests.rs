@@ -278,7 +278,7 @@ proptest! {
             files_to_retire: &[],
             run_info: &RunInfo::now("a test"),
         };
-        let control = Control { observer: &NoObserver, stop: Arc::default() };
+        let control = Control::new(&NoObserver);
         let copy = convert(&request, &control).unwrap().handle_of_copy().unwrap();
         let taken = backup::allocated_bytes(&copy.metadata().unwrap());
         // A SQLite copy needs little of the fixed part, which would hide an error in these few rows.
