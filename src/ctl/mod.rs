@@ -243,9 +243,27 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
     }
 }
 
+/// A second reader would find nothing, and `put` would store that.
+fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError> {
+    let by_command = match &arguments.command {
+        CtlCommand::Put { value, .. } => value == "-",
+        CtlCommand::Import(options) => standard_stream::is_input(&options.file),
+        _ => false,
+    };
+    let connection = &arguments.connection;
+    let files = connection.token_file.iter().chain(&connection.cacert);
+    let by_options = files.filter(|path| standard_stream::is_input(path)).count();
+    if by_options + usize::from(by_command) > 1 {
+        let why = "standard input is named twice; give --token-file and --cacert a file";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    Ok(())
+}
+
 /// Runs the command. `Ok(false)` means exit code 1.
 fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     let json = arguments.json;
+    require_one_reader_of_input(arguments)?;
     let mut connection = arguments.connection.clone();
     if let CtlCommand::RollingRestart(_) | CtlCommand::RollingMigrate(_) = arguments.command {
         // Their own `--timeout` is for a step, and must not cut a dry run or a digest short.

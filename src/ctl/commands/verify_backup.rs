@@ -54,7 +54,9 @@ pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
         file.read_exact_at(&mut start, 0)?;
         backup::is_marked(&file)
     });
-    if let Some(what) = compressed::describe(&start) {
+    let json = "is JSON, not a backup; `aspenctl import` reads an export into a running cluster";
+    let json = start.starts_with(b"{\"").then(|| json.to_owned());
+    if let Some(what) = compressed::describe(&start).or(json) {
         return Err(CtlError::Data(format!("{} {what}", path.display())));
     }
     if marked.unwrap_or(false) {

@@ -21,7 +21,12 @@ pub(crate) fn create(path: &Path) -> Result<File, CtlError> {
     if durable::exists(path) {
         return Err(CtlError::Exists {
             path: path.to_owned(),
-            reason: "exists already; move it away, or give another name",
+            reason: match durable::require_file(path) {
+                Ok(_) => "exists already; move it away, or give another name",
+                Err(_) => {
+                    "exists, and is no regular file; name a new file, or give - and redirect standard output"
+                }
+            },
         });
     }
     let temporary = names::temporary(path);

@@ -97,6 +97,8 @@ fn a_stream_is_refused_where_it_has_no_meaning() {
     let shell = Shell::new();
     for line in [
         "aspenctl backup - --keep 1",
+        "aspenctl --token-file - put city - <<<0123456789abcdef",
+        "aspenctl --token-file - import - <<<0123456789abcdef",
         "aspenctl --json backup - --hook true",
         "aspenctl restore --from x --node-id 1 --data-dir -",
         "aspenctl new-cluster --data-dir -",
@@ -154,4 +156,21 @@ fn output_that_cannot_be_written_is_an_error_that_says_what_is_done() {
         assert!(run.err.contains(said), "{run:?}");
     }
     assert_eq!(listing(&shell.1), ["a", "b", "c"]);
+}
+
+#[test]
+fn a_device_as_a_target_and_an_export_as_a_backup_get_the_right_advice() {
+    let shell = Shell::new();
+    for (line, code, advice) in [
+        ("aspenctl export /dev/null", 73, "give -"),
+        ("aspenctl backup >(cat)", 73, "give -"),
+        (
+            "aspenctl export - | aspenctl verify -",
+            65,
+            "aspenctl import",
+        ),
+    ] {
+        let run = shell.run(line, code);
+        assert!(run.err.contains(advice), "{run:?}");
+    }
 }

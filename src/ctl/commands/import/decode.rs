@@ -158,11 +158,7 @@ impl<'a> RowDecoder<'a> {
 
 /// The format that the fields of `row` suggest.
 fn shape(row: &ImportRow) -> ImportFormat {
-    match row.marked_by {
-        Some(format) => format,
-        None if row.is_capitalized && row.value.is_some() => ImportFormat::Consul,
-        None => ImportFormat::Json,
-    }
+    row.marked_by.unwrap_or_default()
 }
 
 /// The text of a key or a value, or what is wrong with it.

@@ -2,17 +2,17 @@
 //!
 //! - `rows`: finds the rows in JSON of any layout.
 //! - `decode`: turns a row into a key and a value.
-//! - `other_formats`: names a file that is not JSON.
+//! - `unsupported_formats`: names a file that is not JSON.
 //! - `writer`: sorts the pairs, and sends them in batches.
 //!
 //! A row whose key or value cannot be written is named and skipped, and the import fails after it
 //! has written the others. What is no row at all ends the import, after the rows before it.
 
 mod decode;
-mod other_formats;
 mod rows;
 #[cfg(test)]
 mod tests;
+mod unsupported_formats;
 mod writer;
 
 use std::fs::File;
@@ -37,7 +37,7 @@ use crate::typed::standard_stream;
 pub(crate) struct ImportOptions {
     /// The file; - is standard input
     #[arg(value_parser = visible_path())]
-    file: PathBuf,
+    pub(crate) file: PathBuf,
     /// What the rows hold [default: told from their fields]
     #[arg(long, ignore_case = true)]
     format: Option<ImportFormat>,
@@ -108,7 +108,7 @@ fn read(
     take: &mut dyn FnMut(Decoded) -> Result<(), CtlError>,
 ) -> Result<(), RowsError> {
     let mut start = Vec::new();
-    let mut first_bytes = input.by_ref().take(other_formats::START_BYTES);
+    let mut first_bytes = input.by_ref().take(unsupported_formats::START_BYTES);
     first_bytes.read_to_end(&mut start).map_err(RowsError::Io)?;
     let (mut decoder, mut has_rows) = (RowDecoder::new(format, take), false);
     let read = rows::read(Cursor::new(&start).chain(input), &mut |row| {
@@ -118,7 +118,7 @@ fn read(
     match read {
         Err(error @ RowsError::Taking(_)) => Err(error),
         Err(error @ RowsError::Invalid(..)) if !has_rows => {
-            let what = other_formats::describe(&start).map(str::to_owned);
+            let what = unsupported_formats::describe(&start).map(str::to_owned);
             Err(compressed::describe(&start)
                 .or(what)
                 .map_or(error, RowsError::OtherFormat))

@@ -52,8 +52,6 @@ pub(super) struct ImportRow {
     pub(super) value: Option<Value>,
     /// The system whose own fields the row has.
     pub(super) marked_by: Option<ImportFormat>,
-    /// Whether it has `Key`, as in Consul's HTTP API, but also in PowerShell and Go.
-    pub(super) is_capitalized: bool,
     /// Whether it has a lease of etcd, or flags or a lock of Consul.
     pub(super) has_attributes: bool,
 }
@@ -311,7 +309,6 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 }
             }
         }
-        row.is_capitalized = keys[0].is_none();
         row.value = values.into_iter().flatten().next();
         match keys.into_iter().flatten().next() {
             Some(key) => self.hand_over(ImportRow { key, ..row })?,

@@ -51,8 +51,6 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
     );
     let mut files = vec![pretty(&answer), answer];
     let capitalized = PLAIN.replace("key", "Key").replace("value", "Value");
-    let bare_api = CONSUL_API.replace(r#""LockIndex":0,"#, "");
-    let bare_api = bare_api.replace(r#""Flags":0,"#, "");
     let tuples = "[\"city\",\"Köln\"]\n[\"port\",\"8080\"]\n[\"none\",\"\"]";
     for lines in [
         PLAIN,
@@ -60,7 +58,6 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
         CONSUL,
         CONSUL_API,
         &capitalized,
-        &bare_api,
         &CONSUL.replace(":0,", ":\"0\","),
         tuples,
     ] {
@@ -89,6 +86,13 @@ fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
             }
         }
     }
+}
+
+/// Go, PowerShell and the tags of AWS have these names, too. `1500` is valid base64 of a text.
+#[test]
+fn capital_letters_alone_do_not_make_a_row_consuls() {
+    let read = outcome(r#"{"Key":"mtu","Value":"1500"}"#, None);
+    assert_eq!(read, (vec!["mtu=1500".to_owned()], String::new()));
 }
 
 #[test]
