@@ -1,5 +1,6 @@
 //! The message for the operator when a start is refused: what is known about the files, and the
-//! commands for every solution.
+//! commands for every solution. Text after a command begins with `#`, so that the command can be
+//! pasted with the rest of its line.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,8 +38,8 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
             "there are two state machines, and SQLite's was not made from the other as it is now: \
              {}, and {}. \
              Nothing was changed. Decide which one holds the data, then start again. \
-             To go on with SQLite: mv {redb_arg} {new_redb_name}. \
-             To migrate redb again: {move_sqlite} (its write-ahead log goes with it)",
+             To go on with SQLite: mv {redb_arg} {new_redb_name} # \
+             To migrate redb again: {move_sqlite}",
             describe(&redb),
             describe(&sqlite),
         ),
@@ -46,7 +47,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
                 format!(
                     " To go back to the state before the migration: {move_sqlite} && \
-                     {COPY} {} {redb_arg}.",
+                     {COPY} {} {redb_arg} #",
                     shell_quote::path(&backup)
                 )
             });
@@ -55,14 +56,14 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
                  {sqlite_name}{}. \
                  To go on with SQLite: set storage_backend = \"sqlite\".{back_to_backup} \
                  To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
-                 --target {redb_arg} --full-verify, then {move_sqlite}",
+                 --target {redb_arg} --full-verify && {move_sqlite}",
                 migrated_on(inventory),
             )
         }
         StartRefusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
-             To finish a rollback: {move_sqlite} (this sets aside what was written since the \
-             migration, unless you have converted it to redb with aspen-migrate). \
+             To finish a rollback: {move_sqlite} # This sets aside what was written since the \
+             migration, unless you have converted it to redb with aspen-migrate. \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),
@@ -70,7 +71,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
             "{sqlite_name} is a backup that was made of a running node. This node's Raft log \
              does not continue from it, and other nodes hold other data. Nothing was changed. \
              To begin a new cluster with it: aspenctl restore --from {sqlite_arg} --data-dir {} \
-             --node-id ID. To go on with this node's own data, put its state machine back, or \
+             --node-id ID # To go on with this node's own data, put its state machine back, or \
              empty the directory and add the node again",
             shell_quote::path(&names::with_suffix(dir.path(), ".restored"))
         ),

@@ -142,15 +142,19 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
     restore_in_place_of(dir, &dir.join(file), options)
 }
 
-/// The commands that replace `dir` by a new cluster with the state machine `from`.
+/// The commands that replace the files in `dir` by a new cluster with the state machine `from`.
+/// The directory itself stays: it may be a mount point, or a link to another disk.
 fn restore_in_place_of(dir: &Path, from: &Path, options: &NodeOptions) -> String {
-    // A suffix after "data/" or "." would name something inside the directory.
-    let dir = &std::path::absolute(dir).map_or(dir.to_owned(), |dir| dir.components().collect());
-    let beside = |suffix| durable::unused_name(names::with_suffix(dir, suffix));
-    let (old, new) = (beside(".old"), beside(".restored"));
-    let restore = restore_into(&new, from, options);
-    let [dir, old, new] = [dir, &old, &new].map(|path| shell_quote::path(path));
-    format!("{restore} && mv -T {dir} {old} && mv -T {new} {dir}")
+    let absolute = |path| std::path::absolute(path).unwrap_or_else(|_| Path::to_owned(path));
+    let (dir, mut from) = (absolute(dir), absolute(from));
+    let aside = durable::unused_name(dir.join("set-aside"));
+    if durable::parent(&from) == dir {
+        from = aside.join(from.file_name().unwrap_or_default());
+    }
+    let restore = restore_into(&dir, &from, options);
+    let [dir, aside] = [&dir, &aside].map(|path| shell_quote::path(path));
+    let set_aside = format!("find -H {dir} -maxdepth 1 -type f -exec mv -t {aside} {{}} +");
+    format!("mkdir {aside} && {set_aside} && {restore}")
 }
 
 /// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.

@@ -30,10 +30,9 @@ fn start(dir: &Path, backend: Backend) -> Result<(), String> {
     started.map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// Runs the part of `text` between `label` and `end` in a shell.
-fn paste(text: &str, label: &str, end: &str) {
+/// Runs all of `text` after `label` in a shell.
+fn paste(text: &str, label: &str) {
     let (_, command) = text.split_once(label).expect(text);
-    let command = command.split(end).next().unwrap();
     let programs = Path::new(migrate_program()).parent().unwrap();
     let mut path = programs.as_os_str().to_owned();
     path.push(":");
@@ -50,14 +49,16 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
     start(&dir, Backend::Sqlite).unwrap();
 
     let migrated = start(&dir, Backend::Redb).unwrap_err();
-    paste(&migrated, "keep what was written since: ", ", then ");
+    paste(&migrated, "keep what was written since: ");
+    start(&dir, Backend::Redb).unwrap();
+    std::fs::rename(dir.join("set-aside").join(S), dir.join(S)).unwrap();
     let both = start(&dir, Backend::Redb).unwrap_err();
-    paste(&both, "To finish a rollback: ", " (this sets aside");
+    paste(&both, "To finish a rollback: ");
     start(&dir, Backend::Redb).unwrap();
 
     start(&dir, Backend::Sqlite).unwrap();
     let migrated = start(&dir, Backend::Redb).unwrap_err();
-    paste(&migrated, "the state before the migration: ", ". To ");
+    paste(&migrated, "the state before the migration: ");
     start(&dir, Backend::Redb).unwrap();
 
     start(&dir, Backend::Sqlite).unwrap();
@@ -65,11 +66,11 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
     std::fs::rename(other.join(R), dir.join(R)).unwrap();
     assert_eq!(read::sha256(&dir.join(R)), source);
     let conflict = start(&dir, Backend::Sqlite).unwrap_err();
-    paste(&conflict, "To go on with SQLite: ", ". To ");
+    paste(&conflict, "To go on with SQLite: ");
     start(&dir, Backend::Sqlite).unwrap();
     std::fs::rename(dir.join("state-machine.redb.set-aside"), dir.join(R)).unwrap();
     let conflict = start(&dir, Backend::Sqlite).unwrap_err();
-    paste(&conflict, "To migrate redb again: ", " (its");
+    paste(&conflict, "To migrate redb again: ");
     start(&dir, Backend::Sqlite).unwrap();
     assert!(dir.join(S).exists());
     let beside = listing(dir.parent().unwrap());

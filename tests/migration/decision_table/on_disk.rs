@@ -76,9 +76,7 @@ fn assert_contains_all(text: &str, parts: &[&str]) {
 
 /// Runs the command that follows `label` in `text`, up to the end of the sentence.
 fn run_advice(text: &str, label: &str) {
-    let (_, rest) = text.split_once(label).expect(text);
-    let command = rest.split(". ").next().unwrap();
-    let command = command.split(" (").next().unwrap();
+    let (_, command) = text.split_once(label).expect(text);
     let status = Command::new("sh").args(["-c", command]).status();
     assert!(status.unwrap().success(), "{command}");
 }
@@ -363,13 +361,10 @@ fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_ad
 
     let (dir, text) = migrated();
     let (_, command) = text.split_once("keep what was written since: ").unwrap();
-    let (convert, move_sqlite) = command.split_once(", then ").unwrap();
     let tool = Path::new(migrate_program()).parent().unwrap().display();
-    for command in [convert, move_sqlite] {
-        let command = format!("PATH={tool}:$PATH; {command}");
-        let output = Command::new("sh").args(["-c", &command]).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
+    let command = format!("PATH={tool}:$PATH; {command}");
+    let output = Command::new("sh").args(["-c", &command]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     start(&dir, Backend::Redb).unwrap();
     let (rows, _) = read::redb_tables(&dir.join(R));
     assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);

@@ -196,6 +196,27 @@ fn a_purged_log_without_its_state_machine_is_refused_with_the_best_file_that_is_
     }
 }
 
+#[test]
+fn the_data_comes_back_to_the_disk_that_its_directory_is_a_link_to() {
+    let (_root, dir) = migrated();
+    purge_log(&dir);
+    shell(
+        &dir,
+        "rm state-machine.db* && cd .. && mv node-1 disk && ln -s disk node-1",
+    );
+    recover(&dir);
+    assert!(dir.with_file_name("disk").join(S).exists());
+}
+
+#[test]
+fn a_packed_backup_is_a_sign_of_data() {
+    for name in ["aspen.db.gz", "data.tar.zst"] {
+        let dir = scratch();
+        std::fs::write(dir.join(name), "packed").unwrap();
+        assert!(refusal(node_on(&dir)).contains(name));
+    }
+}
+
 fn create_empty_database(dir: &Path) {
     let database = rusqlite::Connection::open(dir.join(S)).unwrap();
     database
