@@ -131,6 +131,8 @@ pub struct Loaded {
     members_origin: Option<Origin>,
     /// Variables that are named like Aspen's but belong to other software.
     foreign_variables: Vec<String>,
+    /// The empty variables for secrets and the data directory, each after its key.
+    empty_variables: Vec<(&'static str, String)>,
 }
 
 impl Loaded {
@@ -247,6 +249,7 @@ fn load_with(
         given,
         members_origin: environment.members_origin,
         foreign_variables: environment.foreign_variables,
+        empty_variables: sources::environment::empty_variables(&variables),
     })
 }
 
@@ -349,7 +352,11 @@ impl Loaded {
 
     /// The values in effect that are probably not what was meant: each one's key, and a sentence.
     pub(crate) fn doubts(&self) -> impl Iterator<Item = (&str, String)> {
-        fragments::effective(&self.given).filter_map(|fragment| {
+        let empty = self.empty_variables.iter();
+        let unset = empty.filter(|(key, _)| self.given.iter().all(|it| it.path != *key));
+        let unset =
+            unset.map(|(key, name)| (*key, format!("{name} is empty, so {key} is not set")));
+        let doubtful = fragments::effective(&self.given).filter_map(|fragment| {
             let Some(Doubt::Warning(doubt)) = &fragment.doubt else {
                 return None;
             };
@@ -362,7 +369,8 @@ impl Loaded {
                 }
             };
             Some((key.as_str(), sentence))
-        })
+        });
+        doubtful.chain(unset)
     }
 
     /// The values that one source gives and another overrides with a different value.

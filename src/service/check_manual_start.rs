@@ -50,7 +50,8 @@ pub(super) fn file_that_names_own_data(loaded: &Loaded) -> Option<&Path> {
     }
     // A relative path is usually meant for a start in the directory of the file.
     let beside_file = may_name.iter().map(|dir| durable::parent(file).join(dir));
-    let mut all = beside_file.chain(may_name.iter().cloned());
+    let named = may_name.iter().cloned().chain(loaded.given_data_dirs());
+    let mut all = beside_file.chain(named);
     all.all(|dir| is_own(&dir) || !has_node_data(&dir))
         .then_some(file)
 }

@@ -121,3 +121,14 @@ fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
         assert!(config(&operator).contains(ON_SQLITE));
     }
 }
+
+#[test]
+fn a_rehearsal_leaves_the_file_alone_if_a_variable_names_the_real_data() {
+    let operator = operator_with(ON_REDB);
+    operator.run_ok("cp -a data/node-1 copy && mv data/node-1 real");
+    let usual = || operator.launch().env("ASPEN_DATA_DIR", "real");
+    run(usual().arguments(["--data-dir", "copy"]));
+    assert_eq!(config(&operator), ON_REDB);
+    run(usual());
+    assert!(config(&operator).contains(ON_SQLITE));
+}

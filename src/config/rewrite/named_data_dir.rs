@@ -15,6 +15,12 @@ impl Loaded {
         self.value_in_file("node.data_dir")?.deserialize().ok()
     }
 
+    /// The data directories that any source sets, whether or not another overrides it.
+    pub(crate) fn given_data_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        let given = self.given.iter().filter(|it| it.path == "node.data_dir");
+        given.filter_map(|it| it.value.deserialize().ok())
+    }
+
     /// The default data directory for the node id in the file.
     pub(crate) fn default_data_dir_of_file(
         &self,

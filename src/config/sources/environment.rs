@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use super::foreign_variables::{is_config_variable, is_ours, is_service_link};
 use super::fragments::{ConfigSource, NOT_UNICODE, Origin};
 use crate::config::keys::key_names;
-use crate::config::keys::keys_and_defaults::KEYS;
+use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, KEYS};
 use crate::typed::invisible::is_invisible;
 
 /// The only variable of Aspen's configuration that other Rust programs read as well.
@@ -56,4 +56,20 @@ impl ConfigSource {
         }
         source
     }
+}
+
+/// The keys and names of those empty variables that leave the API open or the node without its data.
+/// Compose and shell scripts turn `${UNDEFINED}` into an empty value.
+pub(crate) fn empty_variables(variables: &[(OsString, OsString)]) -> Vec<(&'static str, String)> {
+    let ignored = variables
+        .iter()
+        .filter(|(name, value)| !is_ours(name, value));
+    let found = ignored.filter_map(|(name, _)| {
+        let name = name.to_str()?;
+        let path = key_names::env_path(name)?.join(".");
+        let path = path.trim_end_matches(FILE_SUFFIX);
+        let key = KEYS.iter().find(|key| key.path == path)?;
+        (key.secret || path == "node.data_dir").then(|| (key.path, name.to_owned()))
+    });
+    found.collect()
 }

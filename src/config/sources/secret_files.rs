@@ -28,6 +28,9 @@ impl ConfigSource {
                 format!("found {0} and {0}{FILE_SUFFIX}, expected one", key.path)
             } else {
                 match open(&path, &origin, reader).and_then(secret::read) {
+                    Ok(text) if text.is_empty() => {
+                        "the file that is named here is empty".to_owned()
+                    }
                     Ok(text) => {
                         self.add(key, key.path.into(), Raw::Text(&text), origin);
                         continue;

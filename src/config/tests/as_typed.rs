@@ -217,3 +217,18 @@ fn a_setting_in_the_note_of_a_migration_is_refused() {
         "file FILE line 4 column 1: cluster.migrated.token: found a key in the node's note";
     assert!(problems[0].starts_with(expected), "{problems:?}");
 }
+
+#[test]
+fn an_empty_variable_gets_a_warning_if_it_leaves_a_secret_or_the_data_directory_unset() {
+    for (file, name, is_doubted) in [
+        ("", "ASPEN_HTTP__TOKEN", true),
+        ("", "ASPEN_HTTP__TOKEN_FILE", true),
+        ("", "ASPEN_DATA_DIR", true),
+        ("node.data_dir = 'a'", "ASPEN_DATA_DIR", false),
+        ("", "RUST_LOG", false),
+    ] {
+        let loaded = Given::file(file).env(name, "").load().unwrap();
+        let is_named = loaded.doubts().any(|(_, text)| text.contains(name));
+        assert_eq!(is_named, is_doubted, "{name}");
+    }
+}
