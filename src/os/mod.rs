@@ -2,6 +2,7 @@
 //! It knows nothing of Aspen's data, and uses no other module.
 
 pub mod blocking_pool;
+pub(crate) mod buffer;
 pub mod exit;
 pub mod panics;
 pub mod system_resources;

@@ -21,6 +21,7 @@ use parking_lot::RwLock;
 use crate::format::redb::header::{Header, Layout};
 use crate::format::redb::tree;
 use crate::fs::durable;
+use crate::os::buffer;
 use crate::os::system_resources::memory;
 
 /// redb's page size.
@@ -281,8 +282,7 @@ impl redb2::StorageBackend for Overlay {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut out = Vec::new();
-        out.try_reserve_exact(len)?;
-        out.resize(len, 0);
+        buffer::resize(&mut out, len)?;
         self.read_page(offset, &mut out)?;
         Ok(out)
     }

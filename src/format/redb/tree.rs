@@ -28,6 +28,7 @@ use super::page::{
     BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,
     checksummed_part, count, key, read_checksum, read_u64, value,
 };
+use crate::os::buffer;
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit.
 /// A branch has two children at least, so no tree that redb makes comes near it.
@@ -253,9 +254,7 @@ fn walk_trees(
         let length = usize::try_from(next.length).map_err(io::Error::other)?;
         // A row may have gigabytes. Without the memory for it, this returns an error and does not
         // abort.
-        page.try_reserve_exact(length.saturating_sub(page.len()))
-            .map_err(io::Error::from)?;
-        page.resize(length, 0);
+        buffer::resize(&mut page, length)?;
         read(next.at, &mut page)?;
         let content = checksummed_part(&page, next.tree);
         if content.is_some_and(|content| xxh3_128(content) == next.checksum) {

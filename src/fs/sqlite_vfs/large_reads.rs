@@ -13,6 +13,7 @@ use std::os::fd::BorrowedFd;
 use nix::libc;
 
 use crate::fs::durable;
+use crate::os::buffer;
 
 /// Bytes of the pieces of [`with_large_reads`].
 const PIECE_BYTES: usize = 1 << 20;
@@ -106,9 +107,11 @@ impl Piece {
     /// Reads the piece that contains `at`. In a backward scan, also asks the kernel to read an
     /// earlier piece ahead.
     fn read(&mut self, file: c_int, at: i64) {
+        if buffer::resize(&mut self.bytes, PIECE_BYTES).is_err() {
+            return;
+        }
         let length = PIECE_BYTES as i64;
         let previous_start = std::mem::replace(&mut self.start, at - at % length);
-        self.bytes.resize(PIECE_BYTES, 0);
         // SAFETY: the buffer has `PIECE_BYTES` bytes.
         let read = unsafe {
             let buffer = self.bytes.as_mut_ptr().cast();
