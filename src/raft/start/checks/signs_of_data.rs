@@ -120,7 +120,7 @@ pub(crate) fn listed(paths: &[PathBuf]) -> String {
     let shown: Vec<_> = shown.map(|path| path.display().to_string()).collect();
     match paths.len() {
         0 => "none".to_owned(),
-        ..=MAX_LISTED => shown.join(", "),
+        1..=MAX_LISTED => shown.join(", "),
         all => format!("{} and {} more", shown.join(", "), all - MAX_LISTED),
     }
 }
