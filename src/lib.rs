@@ -53,7 +53,9 @@ pub use self::{
     fs::names::DataDir,
     migration::history::Record,
     migration::progress::{Control, MigrationEvent, NoObserver, Observer, Phase, Unit},
-    migration::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare},
+    migration::{
+        MigrationError, MigrationOptions, Prepared, StorageLocation, prepare, prepare_keeping,
+    },
     os::exit::Exit,
 };
 

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use aspen::config::settings::{Backend, BackupKind, Verify};
+use aspen::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
 use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::convert::{Conversion, convert, survey};
 use aspen::migration::history::{Record, RunInfo, Verified};
 use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
-use aspen::migration::{MigrationOptions, prepare};
+use aspen::migration::{MigrationOptions, prepare_keeping};
 use aspen::statefile::read_only_overlay::Overlay;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -339,7 +339,7 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     };
     let started = Instant::now();
     let locked = LockedDir::take(DataDir::new(dir), PROGRAM)?;
-    let prepared = prepare(&locked, &options, &clock.control())?;
+    let prepared = prepare_keeping(&locked, &options, DEFAULT_LOG_KEEP, &clock.control())?;
     // A node's start-up path ends when it has opened the database, so the time includes that step.
     let access = aspen::format::sqlite::Access::Write;
     let connection = match prepared.storage() {

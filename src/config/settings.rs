@@ -39,6 +39,8 @@ pub const MIN_SECRET: usize = 32;
 pub const MIN_DISTINCT_CHARS: usize = 8;
 /// The minimum and maximum of `raft.log_keep`, in bytes.
 pub const LOG_KEEP: RangeInclusive<u64> = 1 << 20..=1 << 40;
+/// The default of `raft.log_keep`, for programs that read no configuration.
+pub const DEFAULT_LOG_KEEP: u64 = 256 << 20;
 /// The range of the election timeout, in milliseconds. The minimum leaves time for one sync of the
 /// disk. The maximum is a minute, because a cluster whose leader has failed accepts no writes for
 /// that long.

@@ -12,7 +12,7 @@
 //! 5. [`convert`](mod@convert): check the state machine, back it up, copy it into a temporary file,
 //!    and verify the copy.
 //! 6. Take the Raft log over: back up, copy, verify, rename. This rename is a separate commit
-//!    point. The new log has the same entries in the current file format, so it matches both the
+//!    point. The new log reaches back to the last applied entry, so it matches both the
 //!    old and the new state machine.
 //! 7. Publish: rename the copy. This is **the commit point**: before it the source holds the node's
 //!    data, after it the copy does.
@@ -43,33 +43,30 @@ pub mod progress;
 
 mod error;
 mod finish;
+mod hard_links;
 mod refusal;
 mod remove_leftovers;
 
-use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nix::libc::F_WRLCK;
-
 use self::backup::Backup;
-use self::convert::preflight::RESERVE_BYTES;
 use self::convert::temporary_file::Temporary;
 use self::convert::{Conversion, Converted, convert};
 use self::decide::inspect::Inventory;
 use self::decide::plan::{Decision, decide};
+use self::hard_links::{break_database_hard_links, break_hard_link};
 use self::history::{Record, RunInfo, Verified};
 use self::legacy::take_over_raft_log::LegacyLog;
 use self::progress::{Control, MigrationEvent};
 use crate::config::rewrite::records_migration;
-use crate::config::settings::{Backend, BackupKind, Verify};
+use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
 use crate::format::Kind;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
-use crate::fs::lock::{self, LockedDir};
-use crate::fs::names::{self, DataDir};
-use crate::fs::same_file::ExaminedFile;
-use crate::statefile::reader::identify;
+use crate::fs::lock::LockedDir;
+use crate::fs::names::DataDir;
+use crate::statefile::reader::{Source, identify};
 use crate::statefile::writer;
 
 pub use self::backup::retention as backup_retention;
@@ -143,9 +140,19 @@ impl Prepared {
     pub fn storage(&self) -> &StorageLocation {
         &self.storage
     }
+
+    /// The last entry that the state machine keeps on disk, if that can be read.
+    fn last_applied(&self, control: &Control<'_>) -> Option<LogId> {
+        let (StorageLocation::Sqlite(path) | StorageLocation::Redb(path)) = &self.storage else {
+            return None;
+        };
+        let source = Source::open(path, Arc::clone(&control.stop)).ok()?;
+        source.metadata().ok()?.last_applied
+    }
 }
 
-/// Prepares the data directory so that its storage may be opened.
+/// Prepares the data directory so that its storage may be opened. A legacy Raft log is taken over
+/// with all its entries.
 ///
 /// # Errors
 /// When a step fails, the decision is to refuse, or `control` says to stop.
@@ -154,6 +161,20 @@ impl Prepared {
 pub fn prepare(
     locked: &LockedDir,
     options: &MigrationOptions,
+    control: &Control<'_>,
+) -> Result<Prepared, MigrationError> {
+    prepare_keeping(locked, options, u64::MAX, control)
+}
+
+/// Like [`prepare`], but quicker: of a legacy Raft log it takes over only the last `log_keep` bytes,
+/// if the state machine has applied all before them. The log's backup keeps the rest.
+///
+/// # Errors
+/// As [`prepare`].
+pub fn prepare_keeping(
+    locked: &LockedDir,
+    options: &MigrationOptions,
+    log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
@@ -186,7 +207,7 @@ pub fn prepare(
     let log = legacy_log.map(|identity| {
         let bytes = identity.length;
         control.observer.event(&MigrationEvent::LogFound { bytes });
-        take_over_raft_log::examine(&dir.raft_log(), options.backup, control)
+        take_over_raft_log::examine(&dir.raft_log(), options.backup, log_keep, control)
     });
     let log = log.transpose()?;
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
@@ -259,7 +280,7 @@ fn execute(
         }
     }
     if let Some(log) = standalone_log {
-        run.take_over(log)?;
+        run.take_over(log, || prepared.last_applied(control))?;
     }
     Ok(prepared)
 }
@@ -337,7 +358,7 @@ impl<'a> MigrationRun<'a> {
         let mut control = self.control.clone();
         if let Some(log) = log {
             converted.original().check()?;
-            self.take_over(log)?;
+            self.take_over(log, || converted.record.last_applied)?;
             control.stop = Arc::default();
         }
         Ok((converted, control))
@@ -345,7 +366,15 @@ impl<'a> MigrationRun<'a> {
 
     /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot
     /// tell which backup the log was made from.
-    fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
+    fn take_over(
+        &self,
+        log: LegacyLog,
+        applied: impl FnOnce() -> Option<LogId>,
+    ) -> Result<(), MigrationError> {
+        let path = log.path().to_owned();
+        let log = log
+            .reaching(applied, self.control)
+            .map_err(|error| error.normalize(&path, 0))?;
         let done = log.take_over(self.info.at, self.control)?;
         self.control
             .observer
@@ -356,7 +385,8 @@ impl<'a> MigrationRun<'a> {
 }
 
 /// Checks the content of the legacy Raft log `path`. Returns how many bytes of disk space a start
-/// needs at most to take the log over: 0 if there is no legacy log. Writes nothing.
+/// needs to take the log over with the default `raft.log_keep`: 0 if there is no legacy log. Writes
+/// nothing.
 ///
 /// # Errors
 /// When the log is in use, unreadable or damaged, or `control` says to stop.
@@ -364,7 +394,10 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }
-    Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed_bytes())
+    Ok(
+        take_over_raft_log::examine(path, BackupKind::Auto, DEFAULT_LOG_KEEP, control)?
+            .needed_bytes(),
+    )
 }
 
 /// Creates an empty state machine.
@@ -380,82 +413,4 @@ fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
         Ok(durable::fsync_parent(path)?)
     })();
     created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))
-}
-
-/// Replaces a hard-linked file by a copy. Otherwise writes would also change the other link, which
-/// may be an operator's backup.
-fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
-    break_hard_link_via(path, &names::temporary(path), 0, control)
-}
-
-/// Replaces a hard-linked file by a copy, which is first named `temporary`. Fails and changes
-/// nothing if the copy would leave fewer than `extra_bytes` bytes free. A reflink needs no space,
-/// so it is always made.
-fn break_hard_link_via(
-    path: &Path,
-    temporary: &Path,
-    extra_bytes: u64,
-    control: &Control<'_>,
-) -> Result<(), MigrationError> {
-    let metadata = durable::metadata(path).ok();
-    let Some(metadata) = metadata.filter(|file| file.is_file() && file.nlink() > 1) else {
-        return Ok(());
-    };
-    let bytes = backup::allocated_bytes(&metadata);
-    let free = durable::free_space(durable::parent(path)).ok().flatten();
-    let lacks_space = free.is_some_and(|free| free < bytes + extra_bytes);
-    let mut done = 0;
-    let result = ExaminedFile::break_hard_link(path, temporary, &mut |more| {
-        done += more;
-        match control.stopped() {
-            true => Err(ErrorKind::Interrupted.into()),
-            // A reflink copies everything in one step, and needs no space.
-            false if lacks_space && done < metadata.len() => Err(ErrorKind::StorageFull.into()),
-            false => Ok(()),
-        }
-    });
-    match result {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(MigrationError::Replaced(path.to_owned())),
-        Err(_) if control.stopped() => Err(MigrationError::Stopped),
-        Err(error) => {
-            Err(MigrationError::from(error).normalize(path, metadata.len() + extra_bytes))
-        }
-    }
-}
-
-/// As [`break_hard_link`], for a SQLite database and its write-ahead log. The write-ahead log stays
-/// valid, because the copy of the database has the same bytes. Does nothing while another program
-/// has the database open: that program would keep using the old file.
-///
-/// If the disk has no room for a copy, this function only reports that, and the node starts. That
-/// is acceptable because the other link is never a backup that Aspen made.
-fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
-    /// The byte range that every open connection locks: <https://sqlite.org/src/file/src/os.h>.
-    const SHARED: (i64, i64) = (0x4000_0002, 510);
-    let Ok(file) = durable::open_to_write(database) else {
-        return Ok(());
-    };
-    if !lock::lock_range(&file, F_WRLCK, SHARED).is_ok_and(|locked| locked) {
-        return Ok(());
-    }
-    let temporary = names::temporary(database);
-    let [wal, ..] = names::sqlite_companions(database);
-    let [temporary_wal, ..] = names::sqlite_companions(&temporary);
-    // Copy the database only if there is room to copy its write-ahead log, too. Otherwise the other
-    // links would name an old database and a write-ahead log that the node still changes, and those
-    // two files would be unusable together.
-    let extra_bytes = RESERVE_BYTES + durable::metadata(&wal).map_or(0, |metadata| metadata.len());
-    let result = break_hard_link_via(database, &temporary, extra_bytes, control)
-        .and_then(|()| break_hard_link_via(&wal, &temporary_wal, 0, control));
-    match result {
-        Err(error @ MigrationError::DiskFull { .. }) => {
-            let error = &error;
-            control
-                .observer
-                .event(&MigrationEvent::StaysShared { database, error });
-            Ok(())
-        }
-        result => result,
-    }
 }

@@ -114,7 +114,7 @@ fn prepare(
         Beginning::Refused(why) => return Err(NodeError::StateMissing(why)),
         beginning => beginning,
     };
-    let prepared = migration::prepare(locked, &options, control)?;
+    let prepared = migration::prepare_keeping(locked, &options, node.log_keep, control)?;
     log_beginning(&beginning, dir.path());
     // The permission holds for one start. It must not cover a later loss.
     let marker = dir.path().join(names::START_EMPTY);

@@ -378,6 +378,10 @@ impl Observer for Reporter {
         let mut state = self.state.lock();
         let now = Instant::now();
         let work = state.begin_phase(phase, total);
+        // A phase may begin again: the Raft log is read backwards, and then forwards.
+        if done == 0 {
+            work.done = 0;
+        }
         // Only an increase counts as progress: a hang must not look alive.
         let advanced = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);

@@ -13,6 +13,7 @@ mod golden_files;
 mod guide;
 mod interruptions;
 mod long_keys;
+mod long_log;
 mod offline_tool;
 mod operators_file;
 mod planted_links;

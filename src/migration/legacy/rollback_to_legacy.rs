@@ -24,7 +24,7 @@ use crate::migration::convert::temporary_file::Temporary;
 use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
-use crate::statefile::reader::{FileRole, Source, StopScan};
+use crate::statefile::reader::{EntryScan, FileRole, Source, StopScan};
 use crate::statefile::writer::redb_v2;
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
@@ -66,7 +66,7 @@ impl CheckedLog {
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
         let vote = vote.transpose().map_err(damaged)?;
         let (mut writes, mut decode_error) = (0, None);
-        opened.scan_entries(&mut |index, bytes| {
+        opened.scan_entries(EntryScan::From(0), &mut |index, bytes| {
             if applied.is_some_and(|applied| index <= applied.index) {
                 return Ok(());
             }

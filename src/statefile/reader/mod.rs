@@ -28,6 +28,7 @@ pub use self::error::{SourceError, Unsortable};
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;
+pub(crate) use self::redb::EntryScan;
 use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;

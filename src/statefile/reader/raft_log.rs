@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::redb::{EngineError, Redb};
+use super::redb::{EngineError, EntryScan, Redb};
 use super::{Engine, EntrySink, Source, SourceError};
 use crate::format::redb::tables;
 
@@ -12,9 +12,13 @@ impl Source {
         self.rows_of(tables::RAFT_LOG)
     }
 
-    /// Hands every entry to `sink`, in order, until it returns [`StopScan`](super::StopScan).
-    pub(crate) fn scan_entries(&self, sink: EntrySink<'_>) -> Result<(), SourceError> {
-        match self.redb()?.scan_entries(tables::RAFT_LOG, sink) {
+    /// Hands entries to `sink`, until it returns [`StopScan`](super::StopScan).
+    pub(crate) fn scan_entries(
+        &self,
+        which: EntryScan,
+        sink: EntrySink<'_>,
+    ) -> Result<(), SourceError> {
+        match self.redb()?.scan_entries(tables::RAFT_LOG, which, sink) {
             Ok(()) | Err(EngineError::Stopped) => Ok(()),
             Err(error) => Err(self.damaged(error)),
         }

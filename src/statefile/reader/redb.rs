@@ -43,6 +43,15 @@ pub enum EngineError {
     Stopped,
 }
 
+/// Which entries a scan visits.
+#[derive(Clone, Copy)]
+pub(crate) enum EntryScan {
+    /// Those from this index on, in order.
+    From(u64),
+    /// All, the last one first.
+    Backwards,
+}
+
 /// One table of a redb file.
 #[derive(Debug)]
 pub(super) struct Table {
@@ -65,8 +74,13 @@ pub(super) trait Redb: fmt::Debug + Send {
     /// Hands every row of a `&str` to `&str` table to `sink`, in key order.
     fn scan(&self, table: &str, sink: RowSink<'_>) -> Result<(), EngineError>;
 
-    /// Hands every row of a `u64` to `&[u8]` table to `sink`, in key order.
-    fn scan_entries(&self, table: &str, sink: EntrySink<'_>) -> Result<(), EngineError>;
+    /// Hands rows of a `u64` to `&[u8]` table to `sink`.
+    fn scan_entries(
+        &self,
+        table: &str,
+        which: EntryScan,
+        sink: EntrySink<'_>,
+    ) -> Result<(), EngineError>;
 
     /// Hands every row of a `u64` to `(&str, &[u8])` table to `sink`, in key order.
     fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError>;
@@ -187,9 +201,22 @@ macro_rules! engine {
                 })
             }
 
-            fn scan_entries(&self, table: &str, sink: EntrySink<'_>) -> Result<(), EngineError> {
-                self.for_each_row::<u64, &[u8]>(table, |index, entry| {
-                    sink(index, entry).map_err(|_| EngineError::Stopped)
+            fn scan_entries(&self, table: &str, which: EntryScan, sink: EntrySink<'_>) -> Result<(), EngineError> {
+                #[allow(unused_imports)]
+                use $redb::{$($traits,)* ReadableTable as _};
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    let definition = $redb::TableDefinition::<u64, &[u8]>::new(table);
+                    let table = read.open_table(definition).map_err(redb_error)?;
+                    let rows: &mut dyn Iterator<Item = _> = match which {
+                        EntryScan::From(first) => &mut table.range(first..).map_err(redb_error)?,
+                        EntryScan::Backwards => &mut table.iter().map_err(redb_error)?.rev(),
+                    };
+                    for row in rows {
+                        let (index, entry) = row.map_err(redb_error)?;
+                        sink(index.value(), entry.value()).map_err(|_| EngineError::Stopped)?;
+                    }
+                    Ok(())
                 })
             }
 
