@@ -7,6 +7,8 @@
 //! behaviour while other threads may read it. Aspen starts no process that could inherit the
 //! variable.
 
+mod descriptor_store;
+
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! `aspen-node`: the node's lifecycle.
 //!
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
-//! - `migrate`, `serve`, `stop`: steps 4, 7 and 8.
+//! - `http_socket`, `migrate`, `serve`, `stop`: steps 3, 4, 7 and 8.
 //! - `arguments`, `check_manual_start`, `reload`: the command line and the configuration.
 //! - `status_reporter`, `migration_messages`, `log_replay`: what a start reports.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
@@ -12,6 +12,7 @@
 mod arguments;
 mod check_manual_start;
 mod error;
+mod http_socket;
 mod log_replay;
 mod migrate;
 mod migration_messages;

@@ -2,7 +2,8 @@
 //!
 //! 1. Load the configuration; set up the text log.
 //! 2. Take the data-directory lock.
-//! 3. Bind the HTTP listener; until the node is ready, `/health` answers 503 with progress.
+//! 3. Bind or inherit the HTTP listener; until the node is ready, `/health` answers 503 with
+//!    progress.
 //! 4. Migrate what has to be migrated.
 //! 5. Open storage.
 //! 6. Start consensus, which replays the Raft log; send `READY=1`.
@@ -18,14 +19,15 @@
 //! watchdog checks for progress (`start_watchdog`).
 
 use std::io::Write as _;
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use super::error::NodeError;
+use super::http_socket::{self, HttpSocket};
 use super::log_replay::{self, ReplayProgress};
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
@@ -71,6 +73,8 @@ type EarlyFailure = (Box<dyn std::error::Error>, Exit);
 
 /// Steps 1 to 8. Returns an error only before logging is set up; later errors are logged.
 fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
+    // First, so that the socket closes with this process if the start fails.
+    let inherited = HttpSocket::inherit(notify);
     system_resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
     let loaded = arguments.load().map_err(early_failure(ConfigError::exit))?;
@@ -102,7 +106,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         log,
     };
     let mut lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
-    Ok(match lifecycle.run(&dir) {
+    Ok(match lifecycle.run(&dir, inherited) {
         Ok(()) => Exit::Ok,
         Err(error) => {
             let (exit, message_id) = (error.exit(), error.message_id());
@@ -132,7 +136,7 @@ fn early_failure<E: std::error::Error + 'static>(
 }
 
 impl Lifecycle {
-    fn run(&mut self, dir: &DataDir) -> Result<(), NodeError> {
+    fn run(&mut self, dir: &DataDir, inherited: Option<TcpListener>) -> Result<(), NodeError> {
         self.log_startup();
         self.notify.status("Starting");
         threads::require(workers() + OTHER_THREADS)?;
@@ -149,7 +153,7 @@ impl Lifecycle {
             .enable_time()
             .build()
             .map_err(system_error("start the event loop"))?;
-        let result = runtime.block_on(self.listen_and_serve(&locked, signals));
+        let result = runtime.block_on(self.listen_and_serve(&locked, signals, inherited));
         // A client that keeps its connection open must not keep the process alive.
         runtime.shutdown_timeout(Duration::from_secs(1));
         result
@@ -193,22 +197,24 @@ impl Lifecycle {
         &mut self,
         locked: &Arc<LockedDir>,
         mut signals: Signals,
+        inherited: Option<TcpListener>,
     ) -> Result<(), NodeError> {
         let address = self.settings().http.listen;
         let listen_error = |source| NodeError::Listen { address, source };
-        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
-        let address = listener.local_addr().map_err(listen_error)?;
+        let socket = HttpSocket::open(address, inherited)
+            .await
+            .map_err(listen_error)?;
+        let address = socket.listener.local_addr().map_err(listen_error)?;
+        let for_next_process = socket.duplicate().map_err(listen_error)?;
         let (drain, draining) = oneshot::channel::<()>();
-        let mut server = tokio::spawn(http::serve(
-            listener,
-            self.app_state.clone(),
-            self.configuration.access.clone(),
-            self.settings().cluster.pool_descriptors(),
-            async {
-                // A drain request and a dropped sender both mean stop.
-                let _ = draining.await;
-            },
-        ));
+        let (app, access) = (self.app_state.clone(), self.configuration.access.clone());
+        let pool_descriptors = self.settings().cluster.pool_descriptors();
+        let mut server = tokio::spawn(async move {
+            let listener = socket.when_due(&app).await;
+            // A drain request and a dropped sender both mean stop.
+            let stop = async { draining.await.unwrap_or_default() };
+            http::serve(listener, app, access, pool_descriptors, stop).await
+        });
 
         let served = self
             .start_and_serve(locked, address, &mut signals, &mut server)
@@ -221,6 +227,7 @@ impl Lifecycle {
         let Some(node) = served? else {
             return Ok(());
         };
+        http_socket::pass_on(for_next_process, &node, &self.notify);
         stop::stop(node, drain, server).await?;
         let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(

@@ -206,6 +206,13 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
     host.ok(HEALTH);
 }
 
+#[test]
+fn an_upgrade_refuses_no_connection() {
+    let Some(host) = Host::running() else { return };
+    host.assert_no_refusal_during("dpkg -i /root/next");
+    assert_eq!(host.starts("aspen-node"), 2);
+}
+
 /// Debian policy 9.3.3.2: `policy-rc.d` can forbid restarts, for example while an image is built.
 #[test]
 fn an_upgrade_restarts_nothing_where_that_is_forbidden() {

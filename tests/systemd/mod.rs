@@ -4,5 +4,6 @@ mod configuration;
 mod journal;
 mod majority_lost;
 mod power_cuts;
+mod restarts;
 mod rolling_migration;
 mod unit;

@@ -31,7 +31,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::connection::{Timeouts, drive};
 use super::access::reload_tls_and_tokens::ListenerAccess;
@@ -43,6 +43,9 @@ use crate::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// How long a stop lets a new connection send its first request. Clients try again if an idle
+/// connection closes, but not if a new one does.
+const FIRST_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// Connections over the limit that are open at a time.
 const MAX_OVER_LIMIT: usize = 64;
 /// How often to log that connections are rejected, or cannot be accepted.
@@ -76,13 +79,14 @@ pub(super) async fn serve(
     let mut over_limit = OverLimit::new(address, handler.clone());
     let mut accept_log_limit = RateLimit::new(LOG_INTERVAL);
     let descriptor_limit = limits::connections_that_fit(pool_descriptors);
-    let mut stop = pin!(stop);
+    let (mut stop, mut accepted_at) = (pin!(stop), Instant::now());
     loop {
         let stream = tokio::select! {
             biased;
             () = &mut stop => break,
             accepted = accept(|| listener.accept(), &mut accept_log_limit) => accepted?,
         };
+        accepted_at = Instant::now();
         let limit = handler.access.max_connections().min(descriptor_limit);
         counters::CONNECTION_LIMIT.set(limit as u64);
         if connections.receiver_count() >= limit {
@@ -101,6 +105,7 @@ pub(super) async fn serve(
         });
     }
     drop(listener);
+    let _ = timeout_at(accepted_at + FIRST_REQUEST_TIME, connections.closed()).await;
     connections.send_replace(true);
     connections.closed().await;
     Ok(())

@@ -63,6 +63,25 @@ pub(super) fn provision(machine: &Machine, config: &str, data: &str) {
     );
 }
 
+impl Machine {
+    /// Runs `script` while a client opens one connection after another to the API. In the script,
+    /// `served` waits for the next answer with keys.
+    pub fn assert_no_refusal_during(&self, script: &str) {
+        let results = self.ok(&format!(
+            "served() {{ tail -n0 -s0.01 -f /run/results | grep -q ' 200'; }}
+             : >/run/results; trap 'touch /run/done' EXIT
+             until test -e /run/done; do
+               curl -sw '%{{stderr}}%{{exitcode}} %{{http_code}}\\n' -H 'Connection: close' \
+                 'http://127.0.0.1:8080/api/kv?limit=[1-50]' || true
+             done >/dev/null 2>>/run/results &
+             served; {{ {script}; }} >&2; served
+             touch /run/done; wait; sort /run/results | uniq -c"
+        ));
+        println!("requests, curl's exit code, status:\n{results}");
+        assert!(!results.contains(" 7 000"));
+    }
+}
+
 /// An installed node; the machine is that of its one test.
 pub struct Node {
     machine: Machine,

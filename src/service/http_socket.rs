@@ -1,0 +1,85 @@
+//! The API's listening socket. A single node passes it to its next process through systemd's
+//! descriptor store, so that a restart delays new connections and refuses none.
+//!
+//! systemd holds the socket only from a clean stop to the next start, and closes it if no start
+//! follows. So a node that fails refuses connections, and does not let them wait. And the unit of
+//! an earlier release, whose program binds the port itself, has no store and does not take it.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::time::Duration;
+
+use nix::sys::socket::{Shutdown, shutdown};
+use tokio::net::TcpListener;
+
+use crate::http::{AppState, NodePhase};
+use crate::os::systemd_notify::Notify;
+use crate::raft::Node;
+
+/// Its name in the descriptor store.
+const NAME: &str = "aspen-http";
+/// How long clients wait for a start. After that they are better served by 503 with its progress.
+const LONGEST_DELAY: Duration = Duration::from_secs(2);
+/// How often the start is checked meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A socket that listens, and accepts nothing yet.
+pub(super) struct HttpSocket {
+    pub(super) listener: TcpListener,
+    is_inherited: bool,
+}
+
+impl HttpSocket {
+    /// Takes the socket of the process before, if there is one.
+    pub(super) fn inherit(notify: &Notify) -> Option<std::net::TcpListener> {
+        notify.take_stored(NAME).map(Into::into)
+    }
+
+    /// Goes on with the `inherited` socket if that has the `address`, and else binds a new one.
+    pub(super) async fn open(
+        address: SocketAddr,
+        inherited: Option<std::net::TcpListener>,
+    ) -> io::Result<Self> {
+        let (listener, is_inherited) = match inherited {
+            Some(old) if old.local_addr().is_ok_and(|old| old == address) => {
+                old.set_nonblocking(true)?;
+                (TcpListener::from_std(old)?, true)
+            }
+            old => {
+                // This frees the port even if systemd has not closed its descriptor yet.
+                let _ = old.map(|old| shutdown(old.as_raw_fd(), Shutdown::Both));
+                (TcpListener::bind(address).await?, false)
+            }
+        };
+        Ok(Self {
+            listener,
+            is_inherited,
+        })
+    }
+
+    /// A second descriptor, for [`pass_on`].
+    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        self.listener.as_fd().try_clone_to_owned()
+    }
+
+    /// The listener, once it is time to accept connections.
+    pub(super) async fn when_due(self, app: &AppState) -> TcpListener {
+        let started = async {
+            while self.is_inherited && !matches!(app.phase(), NodePhase::Serving(_)) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(LONGEST_DELAY, started).await;
+        self.listener
+    }
+}
+
+/// Leaves `socket` to the next process, if `node` is alone. The clients of a cluster need the
+/// refusal: it sends them to another node.
+pub(super) fn pass_on(socket: OwnedFd, node: &Node, notify: &Notify) {
+    let status = node.status();
+    if status.members.len() == 1 && status.membership == "voter" {
+        notify.store(NAME, &socket);
+    }
+}
