@@ -334,11 +334,7 @@ mod tests {
     }
 
     fn golden(payload: Payload, parts: &[&[u8]]) {
-        let log_id = LogId {
-            term: 5,
-            node_id: 2,
-            index: 7,
-        };
+        let log_id = LogId::of(5, 2, 7);
         let entry = Entry { log_id, payload };
         let bytes: Vec<u8> = [position(), parts.concat()].concat();
         assert_eq!(entry.encode().unwrap(), bytes);

@@ -56,11 +56,7 @@ pub(super) fn status() -> RaftStatus {
         last_log_index: Some(1236),
         last_log_term_and_leader: Some((5, 1)),
         committed: Some(1235),
-        last_applied: Some(LogId {
-            term: 5,
-            node_id: 1,
-            index: 1234,
-        }),
+        last_applied: Some(LogId::of(5, 1, 1234)),
         last_purged: None,
         snapshot: None,
         quorum_age_ms: Some(7),

@@ -141,11 +141,7 @@ mod tests {
     }
 
     fn entry(payload: Payload) -> Entry {
-        let log_id = LogId {
-            term: 5,
-            node_id: 2,
-            index: 7,
-        };
+        let log_id = LogId::of(5, 2, 7);
         Entry { log_id, payload }
     }
 

@@ -187,11 +187,7 @@ mod tests {
             node_id,
             committed,
         };
-        let applied = LogId {
-            term: 5,
-            node_id: 1,
-            index: 9,
-        };
+        let applied = LogId::of(5, 1, 9);
         for (own, written) in [
             (vote(4, 2, false), vote(5, 1, true)),
             (vote(5, 2, false), vote(5, 2, false)),

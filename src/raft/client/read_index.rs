@@ -245,11 +245,7 @@ mod tests {
 
     fn leader_view(voters: &[&[u64]]) -> LeaderView {
         LeaderView {
-            upto: LogId {
-                term: 5,
-                node_id: 2,
-                index: 7,
-            },
+            upto: LogId::of(5, 2, 7),
             voters: voters
                 .iter()
                 .map(|set| set.iter().copied().collect())

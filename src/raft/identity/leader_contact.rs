@@ -90,11 +90,7 @@ mod tests {
                 node_id,
                 committed: true,
             };
-            let committed = LogId {
-                term,
-                node_id,
-                index,
-            };
+            let committed = LogId::of(term, node_id, index);
             contact.record_append(vote, Some(committed));
         }
         contact.is_admitted()

@@ -411,11 +411,7 @@ mod tests {
     use crate::format::entry::{Entry, Payload};
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId {
-            term,
-            node_id: 2,
-            index,
-        }
+        LogId::of(term, 2, index)
     }
 
     fn append(prev: Option<LogId>, ids: &[LogId]) -> Append {

@@ -109,11 +109,7 @@ mod tests {
         let log = Log::open(&dir.path().join("raft-log.redb"), None).unwrap();
         let entries = |values: [&str; 2]| {
             let entry = |(index, value): (u64, &str)| Entry {
-                log_id: LogId {
-                    term: 1,
-                    node_id: 2,
-                    index,
-                },
+                log_id: LogId::of(1, 2, index),
                 payload: Payload::Normal(Request::Set {
                     key: "key".into(),
                     value: value.into(),

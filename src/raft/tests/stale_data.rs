@@ -237,11 +237,7 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     set(cluster.node(1), "key", "old").await.unwrap();
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let term = cluster.node(leader).status().term + 5;
-    let last = crate::format::raft_metadata::LogId {
-        term,
-        node_id: leader,
-        index: 100,
-    };
+    let last = crate::format::raft_metadata::LogId::of(term, leader, 100);
     let vote = openraft::Vote::new(term, leader);
     let mut request = VoteRequest::new(vote, Some(from_log_id(last)));
     request.leadership_transfer = true;

@@ -310,11 +310,7 @@ async fn an_impossibly_large_term_or_index_is_refused() {
     let member = impostor(&cluster, 2, &cluster.id().await, SECRET);
     let (mut last, mut far) = (candidacy(2, false), candidacy(2, false));
     last.vote.term = u64::MAX;
-    far.last_log_id = Some(LogId {
-        term: 1,
-        node_id: 2,
-        index: u64::MAX,
-    });
+    far.last_log_id = Some(LogId::of(1, 2, u64::MAX));
     for call in [Call::Vote(last), Call::PreVote(last), Call::Vote(far)] {
         let error = send_call(&member, 1, &call).await.unwrap_err();
         assert!(matches!(error, PeerError::Interrupted { .. }), "{error:?}");

@@ -9,6 +9,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::mem::ManuallyDrop;
 
+use redb::{MultimapTableHandle as _, ReadableDatabase as _, ReadableTable as _};
+use redb::{ReadableTableMetadata as _, TableHandle as _};
+use redb2::{MultimapTableHandle as _, ReadableTable as _};
+use redb2::{ReadableTableMetadata as _, TableHandle as _};
+
 use super::{EntrySink, IdempotentSink, RowSink};
 use crate::format::raft_metadata::{MetadataSize, TooMuchMetadata};
 use crate::format::redb::tree::TreeError;
@@ -90,7 +95,7 @@ pub(super) trait Redb: fmt::Debug + Send {
 }
 
 macro_rules! engine {
-    ($name:ident, $redb:ident, $($traits:ident),*) => {
+    ($name:ident, $redb:ident) => {
         #[derive(Debug)]
         pub(super) struct $name {
             database: ManuallyDrop<$redb::Database>,
@@ -122,18 +127,27 @@ macro_rules! engine {
                 result
             }
 
+            fn with_table<K: $redb::Key + 'static, V: $redb::Value + 'static, T>(
+                &self,
+                table: &str,
+                work: impl FnOnce($redb::ReadOnlyTable<K, V>) -> Result<T, EngineError>,
+            ) -> Result<T, EngineError> {
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    work(
+                        read.open_table($redb::TableDefinition::new(table))
+                            .map_err(redb_error)?,
+                    )
+                })
+            }
+
             /// Hands every row of `table` to `visit`, in key order, until `visit` fails.
             fn for_each_row<K: $redb::Key + 'static, V: $redb::Value + 'static>(
                 &self,
                 table: &str,
                 mut visit: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> Result<(), EngineError>,
             ) -> Result<(), EngineError> {
-                #[allow(unused_imports)]
-                use $redb::{$($traits,)* ReadableTable as _};
-                self.contained(|db| {
-                    let read = db.begin_read().map_err(redb_error)?;
-                    let definition = $redb::TableDefinition::<K, V>::new(table);
-                    let table = read.open_table(definition).map_err(redb_error)?;
+                self.with_table::<K, V, _>(table, |table| {
                     for row in table.iter().map_err(redb_error)? {
                         let (key, value) = row.map_err(redb_error)?;
                         visit(key.value(), value.value())?;
@@ -152,20 +166,26 @@ macro_rules! engine {
             }
 
             fn tables(&self) -> Result<Vec<Table>, EngineError> {
-                #[allow(unused_imports)]
-                use $redb::{$($traits,)* ReadableTableMetadata as _, TableHandle as _, MultimapTableHandle as _};
                 self.contained(|db| {
                     let read = db.begin_read().map_err(redb_error)?;
                     let mut tables = Vec::new();
                     for handle in read.list_tables().map_err(redb_error)? {
                         let name = handle.name().to_owned();
                         let table = read.open_untyped_table(handle).map_err(redb_error)?;
-                        tables.push(Table { name, rows: table.len().map_err(redb_error)? });
+                        tables.push(Table {
+                            name,
+                            rows: table.len().map_err(redb_error)?,
+                        });
                     }
                     for handle in read.list_multimap_tables().map_err(redb_error)? {
                         let name = handle.name().to_owned();
-                        let table = read.open_untyped_multimap_table(handle).map_err(redb_error)?;
-                        tables.push(Table { name, rows: table.len().map_err(redb_error)? });
+                        let table = read
+                            .open_untyped_multimap_table(handle)
+                            .map_err(redb_error)?;
+                        tables.push(Table {
+                            name,
+                            rows: table.len().map_err(redb_error)?,
+                        });
                     }
                     Ok(tables)
                 })
@@ -182,16 +202,13 @@ macro_rules! engine {
             }
 
             fn scan(&self, table: &str, sink: RowSink<'_>) -> Result<(), EngineError> {
-                #[allow(unused_imports)]
-                use $redb::{$($traits,)* ReadableTable as _};
-                self.contained(|db| {
-                    let read = db.begin_read().map_err(redb_error)?;
-                    let definition = $redb::TableDefinition::<&str, &str>::new(table);
-                    let table = read.open_table(definition).map_err(redb_error)?;
+                self.with_table::<&str, &str, _>(table, |table| {
                     let mut previous = None;
                     for row in table.iter().map_err(redb_error)? {
                         let (key, value) = row.map_err(redb_error)?;
-                        if previous.is_some_and(|previous: $redb::AccessGuard<'_, &str>| previous.value() >= key.value()) {
+                        if previous.is_some_and(|previous: $redb::AccessGuard<'_, &str>| {
+                            previous.value() >= key.value()
+                        }) {
                             return Err(EngineError::OutOfOrder);
                         }
                         sink(key.value(), value.value()).map_err(|_| EngineError::Stopped)?;
@@ -201,13 +218,13 @@ macro_rules! engine {
                 })
             }
 
-            fn scan_entries(&self, table: &str, which: EntryScan, sink: EntrySink<'_>) -> Result<(), EngineError> {
-                #[allow(unused_imports)]
-                use $redb::{$($traits,)* ReadableTable as _};
-                self.contained(|db| {
-                    let read = db.begin_read().map_err(redb_error)?;
-                    let definition = $redb::TableDefinition::<u64, &[u8]>::new(table);
-                    let table = read.open_table(definition).map_err(redb_error)?;
+            fn scan_entries(
+                &self,
+                table: &str,
+                which: EntryScan,
+                sink: EntrySink<'_>,
+            ) -> Result<(), EngineError> {
+                self.with_table::<u64, &[u8], _>(table, |table| {
                     let rows: &mut dyn Iterator<Item = _> = match which {
                         EntryScan::From(first) => &mut table.range(first..).map_err(redb_error)?,
                         EntryScan::Backwards => &mut table.iter().map_err(redb_error)?.rev(),
@@ -220,19 +237,18 @@ macro_rules! engine {
                 })
             }
 
-            fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError> {
+            fn scan_idempotency(
+                &self,
+                table: &str,
+                sink: IdempotentSink<'_>,
+            ) -> Result<(), EngineError> {
                 self.for_each_row::<u64, (&str, &[u8])>(table, |index, (key, record)| {
                     sink(index, key, record).map_err(|_| EngineError::Stopped)
                 })
             }
 
             fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError> {
-                #[allow(unused_imports)]
-                use $redb::{$($traits,)* ReadableTable as _};
-                self.contained(|db| {
-                    let read = db.begin_read().map_err(redb_error)?;
-                    let definition = $redb::TableDefinition::<&str, &str>::new(table);
-                    let table = read.open_table(definition).map_err(redb_error)?;
+                self.with_table::<&str, &str, _>(table, |table| {
                     let value = table.get(key).map_err(redb_error)?;
                     Ok(value.map(|value| value.value().to_owned()))
                 })
@@ -256,8 +272,8 @@ macro_rules! engine {
     };
 }
 
-engine!(FormatV2, redb2,);
-engine!(FormatV3, redb, ReadableDatabase);
+engine!(FormatV2, redb2);
+engine!(FormatV3, redb);
 
 fn redb_error(error: impl std::error::Error + Send + Sync + 'static) -> EngineError {
     EngineError::Redb(Box::new(error))

@@ -9,13 +9,17 @@ use crate::statefile::writer;
 const FLAGS: usize = 9;
 const TWO_PHASE_COMMIT: u8 = 4;
 
+fn empty() -> (tempfile::TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.redb");
+    let file = durable::create_new(&path).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
+    (dir, path)
+}
+
 fn set(index: u64, key: &str, value: &str) -> Entry {
     let (key, value) = (key.to_owned(), value.to_owned());
-    let log_id = LogId {
-        term: 1,
-        node_id: 1,
-        index,
-    };
+    let log_id = LogId::of(1, 1, index);
     let payload = Payload::Normal(Request::Set { key, value });
     Entry { log_id, payload }
 }
@@ -24,10 +28,7 @@ fn set(index: u64, key: &str, value: &str) -> Entry {
 /// header pointed back at another commit.
 #[test]
 fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("state-machine.redb");
-    let file = durable::create_new(&path).unwrap();
-    writer::redb::create_empty(&path, &file).unwrap();
+    let (_dir, path) = empty();
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     assert_ne!(flags() & TWO_PHASE_COMMIT, 0, "closed");
     for _ in 0..2 {
@@ -40,10 +41,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
 /// Regression: only a start made the empty commit. An open after a snapshot or a failure did not.
 #[test]
 fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_commit() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("state-machine.redb");
-    let file = durable::create_new(&path).unwrap();
-    writer::redb::create_empty(&path, &file).unwrap();
+    let (dir, path) = empty();
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     let store = RedbEngine::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
@@ -73,10 +71,7 @@ fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_co
 /// reopened at once. The next attempt applied the batch a second time.
 #[test]
 fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("state-machine.redb");
-    let file = durable::create_new(&path).unwrap();
-    writer::redb::create_empty(&path, &file).unwrap();
+    let (dir, path) = empty();
     let store = RedbEngine::open(&path).unwrap();
     let value = || store.get(&["a".to_owned()]).unwrap().remove(0).unwrap();
     let outcomes = store.apply(&[set(1, "a", "once")]).unwrap();
@@ -107,10 +102,7 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
 
 #[test]
 fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("state-machine.redb");
-    let file = durable::create_new(&path).unwrap();
-    writer::redb::create_empty(&path, &file).unwrap();
+    let (_dir, path) = empty();
     let store = RedbEngine::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     // After a failed write, redb returns this error for every operation.
@@ -162,10 +154,7 @@ fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
 /// applied twice, or never.
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("state-machine.redb");
-    let file = durable::create_new(&path).unwrap();
-    writer::redb::create_empty(&path, &file).unwrap();
+    let (_dir, path) = empty();
     let store = RedbEngine::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();

@@ -25,11 +25,7 @@ fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
 }
 
 fn entry(index: u64, key: &str, value: &str) -> Entry {
-    let log_id = LogId {
-        term: 1,
-        node_id: 1,
-        index,
-    };
+    let log_id = LogId::of(1, 1, index);
     let (key, value) = (key.to_owned(), value.to_owned());
     Entry {
         log_id,

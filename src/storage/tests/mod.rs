@@ -110,11 +110,7 @@ pub(super) fn try_open(engine: Engine, dir: &Path) -> Result<Arc<dyn StateMachin
 }
 
 pub(super) fn at(index: u64) -> LogId {
-    LogId {
-        term: 3,
-        node_id: 1,
-        index,
-    }
+    LogId::of(3, 1, index)
 }
 
 pub(super) fn entry(index: u64, request: Request) -> Entry {

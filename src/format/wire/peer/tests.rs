@@ -59,11 +59,7 @@ const VOTE: Vote = Vote {
     node_id: 2,
     committed: true,
 };
-const AT: LogId = LogId {
-    term: 5,
-    node_id: 2,
-    index: 7,
-};
+const AT: LogId = LogId::of(5, 2, 7);
 
 /// One line for each message. Each message must round-trip.
 fn lines<T>(name: &str, messages: &[T]) -> String

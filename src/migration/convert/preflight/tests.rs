@@ -15,6 +15,16 @@ use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::{Control, NoObserver};
 use crate::statefile::reader::tests::{some_leaves, sorted};
 
+fn to_sqlite(target: &Path, extra_bytes: u64) -> PlannedWrites<'_> {
+    PlannedWrites {
+        target,
+        kind: Kind::Sqlite,
+        backup: None,
+        extra_bytes,
+        files_to_retire: &[],
+    }
+}
+
 /// Bytes that SQLite makes of so many rows, written in key order as a copy is.
 fn written(rows: u64, key: usize, value: usize) -> u64 {
     let dir = tempfile::tempdir().unwrap();
@@ -80,13 +90,7 @@ fn remembered_idempotent_writes_count_for_what_they_take() {
     drop(table);
     write.commit().unwrap();
     drop(database);
-    let planned = PlannedWrites {
-        target: &target,
-        kind: Kind::Sqlite,
-        backup: None,
-        extra_bytes: 0,
-        files_to_retire: &[],
-    };
+    let planned = to_sqlite(&target, 0);
     let source = Source::open(&source, Arc::default()).unwrap();
     let (needed, problems) = measure(&source, planned).unwrap();
     assert!(problems.is_empty(), "{problems:?}");
@@ -101,13 +105,7 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     std::fs::write(&redb, vec![1; 1 << 20]).unwrap();
-    let planned = PlannedWrites {
-        target: &target,
-        kind: Kind::Sqlite,
-        backup: None,
-        extra_bytes: 0,
-        files_to_retire: &[],
-    };
+    let planned = to_sqlite(&target, 0);
     let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
     // Nobody writes to it, so that it takes no memory.
     let huge = String::from_utf8(vec![0; most]).unwrap();
@@ -148,13 +146,7 @@ fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
     let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
     for (extra_bytes, has_room) in [(0, true), (1 << 60, false)] {
-        let planned = PlannedWrites {
-            target: &target,
-            kind: Kind::Sqlite,
-            backup: None,
-            extra_bytes,
-            files_to_retire: &[],
-        };
+        let planned = to_sqlite(&target, extra_bytes);
         let mut source = sorted(&path).unwrap();
         assert_eq!(
             check_rows(&mut source, planned).unwrap().is_empty(),
@@ -170,13 +162,7 @@ fn sorted_rows_need_their_space_beside_that_of_the_copy() {
     let dir = tempfile::tempdir().unwrap();
     let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
-    let planned = PlannedWrites {
-        target: &target,
-        kind: Kind::Sqlite,
-        backup: None,
-        extra_bytes: 0,
-        files_to_retire: &[],
-    };
+    let planned = to_sqlite(&target, 0);
     let mut source = sorted(&path).unwrap();
     let (with, sorting) = (
         estimate_written_bytes(&source, planned),
@@ -191,13 +177,7 @@ fn sorted_rows_need_their_space_beside_that_of_the_copy() {
 fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
-    let planned = PlannedWrites {
-        target: &target,
-        kind: Kind::Sqlite,
-        backup: None,
-        extra_bytes: 0,
-        files_to_retire: &[],
-    };
+    let planned = to_sqlite(&target, 0);
     let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Far too many, whatever others remove meanwhile.
@@ -314,13 +294,7 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
 fn a_dry_run_leaves_room_for_the_idempotent_writes_that_the_file_may_hold() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
-    let planned = PlannedWrites {
-        target: &target,
-        kind: Kind::Sqlite,
-        backup: None,
-        extra_bytes: 0,
-        files_to_retire: &[],
-    };
+    let planned = to_sqlite(&target, 0);
     let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Only a dry run that lacks room says how much it needs.

@@ -9,11 +9,7 @@ use crate::os::exit::Exit;
 use crate::raft::Tcp;
 
 fn id(term: u64, index: u64) -> LogId {
-    LogId {
-        term,
-        node_id: 1,
-        index,
-    }
+    LogId::of(term, 1, index)
 }
 
 fn checked(

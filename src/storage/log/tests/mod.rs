@@ -16,11 +16,7 @@ use super::*;
 use crate::format::entry::{Payload, Request};
 
 fn id(term: u64, index: u64) -> LogId {
-    LogId {
-        term,
-        node_id: 1,
-        index,
-    }
+    LogId::of(term, 1, index)
 }
 
 /// An entry whose value names its term too.
