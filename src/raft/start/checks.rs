@@ -145,16 +145,13 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
 /// The commands that replace the files in `dir` by a new cluster with the state machine `from`.
 /// The directory itself stays: it may be a mount point, or a link to another disk.
 fn restore_in_place_of(dir: &Path, from: &Path, options: &NodeOptions) -> String {
-    let absolute = |path| std::path::absolute(path).unwrap_or_else(|_| Path::to_owned(path));
-    let (dir, mut from) = (absolute(dir), absolute(from));
-    let aside = durable::unused_name(dir.join("set-aside"));
-    if durable::parent(&from) == dir {
-        from = aside.join(from.file_name().unwrap_or_default());
-    }
-    let restore = restore_into(&dir, &from, options);
-    let [dir, aside] = [&dir, &aside].map(|path| shell_quote::path(path));
-    let set_aside = format!("find -H {dir} -maxdepth 1 -type f -exec mv -t {aside} {{}} +");
-    format!("mkdir {aside} && {set_aside} && {restore}")
+    const OWN_FILES: &str = "\\( -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name recoveries.jsonl \\)";
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let [old, new] = ["set-aside", "restored"].map(|name| durable::unused_name(dir.join(name)));
+    let restore = restore_into(&new, from, options);
+    let [dir, old, new] = [&dir, &old, &new].map(|path| shell_quote::path(path));
+    let set_aside = format!("find -H {dir} -maxdepth 1 {OWN_FILES} -exec mv -t {old} {{}} +");
+    format!("{restore} && mkdir {old} && {set_aside} && mv {new}/* {dir} && rmdir {new}")
 }
 
 /// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.

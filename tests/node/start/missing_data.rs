@@ -204,13 +204,14 @@ fn the_data_comes_back_to_the_disk_that_its_directory_is_a_link_to() {
         &dir,
         "rm state-machine.db* && cd .. && mv node-1 disk && ln -s disk node-1",
     );
+    shell(&dir, "touch config.toml");
     recover(&dir);
-    assert!(dir.with_file_name("disk").join(S).exists());
+    assert!(dir.with_file_name("disk").join(S).exists() && dir.join("config.toml").exists());
 }
 
 #[test]
 fn a_packed_backup_is_a_sign_of_data() {
-    for name in ["aspen.db.gz", "data.tar.zst"] {
+    for name in ["aspen.db.gz", "aspen-backup.tar.zst"] {
         let dir = scratch();
         std::fs::write(dir.join(name), "packed").unwrap();
         assert!(refusal(node_on(&dir)).contains(name));

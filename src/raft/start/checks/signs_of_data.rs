@@ -16,14 +16,13 @@ const MAX_NAMES: usize = 200;
 /// The most paths in a message.
 const MAX_LISTED: usize = 12;
 /// A file that has one of these in its name comes from a node, or is a packed backup.
-const NAME_PARTS: [&str; 7] = [
+const NAME_PARTS: [&str; 6] = [
     "state-machine",
     "raft-log",
     "memory-snapshot",
     names::HISTORY,
     ".db.",
-    ".tar",
-    ".tgz",
+    "backup.tar",
 ];
 
 /// What was found.

@@ -113,7 +113,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     let at = dir.display();
     let expected = |peer: &str| {
         format!(
-            "aspenctl restore --from {at}/set-aside/state-machine.db --data-dir {at} --node-id 2{peer}"
+            "aspenctl restore --from {at}/state-machine.db --data-dir {at}/restored --node-id 2{peer} && "
         )
     };
     for (listen, member, peer) in [
@@ -126,7 +126,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
         ("0.0.0.0:7000", None, ""),
     ] {
         let command = command(listen, member);
-        assert!(command.ends_with(&expected(peer)), "{command}");
+        assert!(command.starts_with(&expected(peer)), "{command}");
     }
 }
 
