@@ -75,11 +75,14 @@ impl HttpSocket {
     }
 }
 
-/// Leaves `socket` to the next process, if `node` is alone. The clients of a cluster need the
+/// Whether the clients of `node` should wait for its next process. Those of a cluster need the
 /// refusal: it sends them to another node.
-pub(super) fn pass_on(socket: OwnedFd, node: &Node, notify: &Notify) {
+pub(super) fn is_alone(node: &Node) -> bool {
     let status = node.status();
-    if status.members.len() == 1 && status.membership == "voter" {
-        notify.store(NAME, &socket);
-    }
+    status.members.len() == 1 && status.membership == "voter"
+}
+
+/// Leaves `socket` to the next process.
+pub(super) fn pass_on(socket: &OwnedFd, notify: &Notify) {
+    notify.store(NAME, socket);
 }

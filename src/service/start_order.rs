@@ -227,8 +227,11 @@ impl Lifecycle {
         let Some(node) = served? else {
             return Ok(());
         };
-        http_socket::pass_on(for_next_process, &node, &self.notify);
+        let for_next_process = http_socket::is_alone(&node).then_some(for_next_process);
         stop::stop(node, drain, server).await?;
+        if let Some(socket) = for_next_process {
+            http_socket::pass_on(&socket, &self.notify);
+        }
         let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(
             target: "aspen::service::start_order",

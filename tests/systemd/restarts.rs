@@ -4,8 +4,8 @@ use common::rig::cluster::Cluster;
 use common::rig::node::{HEALTH, Node, SERVES};
 use common::rig::{Machine, Network};
 
-/// Succeeds and prints nothing if the port refuses connections.
-const REFUSES: &str = "curl -sm 60 http://127.0.0.1:8080/livez || test $? = 7";
+/// Succeeds if the port refuses connections.
+const REFUSES: &str = "curl -sm 1 -w '%{exitcode}' http://127.0.0.1:8080/livez | grep -qx 7";
 /// Prints the addresses that listen on 8080 and the next ports, in hexadecimal.
 const LISTENING: &str = r#"awk '$4 == "0A" && $2 ~ /:1F9/ {print $2}' /proc/net/tcp"#;
 /// Makes a start wait for as long as /run/hold exists.
@@ -55,12 +55,12 @@ fn a_start_that_takes_long_answers_those_who_wait_with_its_progress() {
 fn a_node_that_is_stopped_or_fails_to_start_refuses_connections() {
     let Some(node) = running() else { return };
     node.ok("systemctl restart aspen-node; systemctl stop aspen-node");
-    assert_eq!(node.ok(REFUSES), "");
+    node.wait_until(REFUSES);
     node.ok("systemctl start aspen-node");
     // systemd goes on trying after this failure, and would keep its store meanwhile.
-    node.drop_in("RestartPreventExitStatus=\nEnvironment=ASPEN_NODE_ID=none");
+    node.drop_in("RestartPreventExitStatus=\nRestartSec=1h\nEnvironment=ASPEN_NODE_ID=none");
     assert!(!node.run("systemctl restart aspen-node").status.success());
-    assert_eq!(node.ok(REFUSES), "");
+    node.wait_until(REFUSES);
 }
 
 #[test]
