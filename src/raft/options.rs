@@ -25,7 +25,7 @@ pub struct NodeOptions {
     pub peer_listen: SocketAddr,
     /// How nodes authenticate each other. With `None`, connections are not encrypted.
     pub protection: Option<Protection>,
-    /// How long a leader may be silent. `election_timing` derives the other times from it.
+    /// How long a leader may be silent. `timing` derives the other times from it.
     pub election_timeout: Duration,
     /// How often a leader sends heartbeats.
     pub heartbeat: Duration,
@@ -34,7 +34,7 @@ pub struct NodeOptions {
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
     pub log_keep: u64,
-    /// How many rounds of reads may run at once, for each kind of read (see `reads`).
+    /// How many rounds of reads may run at once, for each kind of read (see `read_batcher`).
     pub readers: usize,
     /// How other nodes are reached.
     pub transport: Arc<dyn Transport>,

@@ -2,7 +2,7 @@
 //!
 //! redb returns rows in key order, and on disk their pages lie anywhere. Reading them one by one is
 //! 15 to 100 times slower than reading the file in sequence. So the walk over the branches
-//! (`redb_tree`) records where all leaves of a table are, and the leaves are then read in file
+//! (`tree`) records where all leaves of a table are, and the leaves are then read in file
 //! order.
 //!
 //! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take
@@ -48,7 +48,7 @@ pub struct Leaves {
     file_bytes: u64,
     /// The layout of the leaves, which is the same for all of them.
     tree: Option<Tree>,
-    /// The depth of the first leaf. `redb_tree` assumes that each page at this depth is a leaf.
+    /// The depth of the first leaf. `tree` assumes that each page at this depth is a leaf.
     depth: Option<u8>,
     /// The first page of each leaf.
     first_pages: PageSet,

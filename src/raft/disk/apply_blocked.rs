@@ -24,7 +24,7 @@ pub(crate) struct ApplyCondition {
     pub(crate) health: HealthChannel,
     /// Counts the batches of entries that are applied.
     pub(crate) applying: WorkCounter,
-    /// Counts the read transactions that `reads` runs.
+    /// Counts the read transactions that `read_batcher` runs.
     pub(crate) reading: WorkCounter,
     pub(crate) run: RunState,
 }

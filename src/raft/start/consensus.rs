@@ -206,7 +206,7 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
         max_payload_entries: 4096,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // The monitor in `raft::disk_stall` enables elections later.
+        // The monitor in `tasks::disk_stall` enables elections later.
         enable_elect: false,
         // Only a node that is alone may continue to lead in its old term after a restart. Any other
         // leader may have sent entries to followers, and then lost them in a crash. In the old

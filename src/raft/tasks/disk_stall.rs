@@ -14,7 +14,7 @@
 //!   durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. A wait
-//!   for space or for a lock has its own message (`disk_health`).
+//!   for space or for a lock has its own message (`disk::health`).
 //! - Two other problems are only reported: syncs that are too slow for an election
 //!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
 //!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need

@@ -79,7 +79,7 @@ async fn watch_membership(leader: &LeaderClient) {
         }
         if metrics.state == ServerState::Leader {
             // Leading admits this process. That is safe, because a majority elected it: a node with
-            // peers never resumes its leadership after a restart (`start_consensus`).
+            // peers never resumes its leadership after a restart (`start::consensus`).
             peers.local().leader_contact.record_own_leadership();
             let is_joint = membership.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
