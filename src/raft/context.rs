@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::disk::write_gate::WriteGate;
 use super::network::Peers;
+use super::store::purge_floor::PurgeFloor;
 use super::store::state_machine::Raft;
 
 /// The handles that most parts of a running node need; cheap to clone.
@@ -13,5 +14,6 @@ pub(super) struct Context {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) gate: Arc<WriteGate>,
+    pub(super) floor: PurgeFloor,
     pub(super) election_timeout: Duration,
 }

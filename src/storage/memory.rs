@@ -171,6 +171,10 @@ impl StateMachine for Memory {
         "memory"
     }
 
+    fn relies_on_log(&self) -> bool {
+        true
+    }
+
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
         let state = self.state.read();
         pagination::values(keys, |key| {

@@ -187,6 +187,12 @@ pub trait StateMachine: Send + Sync {
     /// When the disk fails or is full.
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
 
+    /// Whether applied entries are durable in the Raft log alone, whatever
+    /// [`persist`](Self::persist) does. Does not access the disk.
+    fn relies_on_log(&self) -> bool {
+        false
+    }
+
     /// Writes the live data into the empty file at `to`, as a closed SQLite database, whatever the
     /// engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
     /// applied state of the snapshot.

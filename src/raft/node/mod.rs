@@ -127,7 +127,7 @@ impl Node {
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
         let gate = write_gate(dir, &log, &state_machine, &options).await?;
         let store = LogStore::new(log, options.id);
-        let votes = store.votes();
+        let (votes, floor) = (store.votes(), store.floor.clone());
         let comparison = ComparisonState::new(&state_machine);
         let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
@@ -153,6 +153,7 @@ impl Node {
             raft: raft.clone(),
             peers: peers.clone(),
             gate: Arc::clone(&gate),
+            floor,
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
@@ -171,8 +172,7 @@ impl Node {
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let membership_watcher = membership_watcher::start(&client, &state_machine);
-        let (backend, keep) = (state_machine.backend(), options.log_keep);
-        let compaction = log_compaction::start(&context, backend, keep, &snapshot_files);
+        let compaction = log_compaction::start(&context, options.log_keep, &snapshot_files);
         let change_reporter = report_cluster_changes::start(&context);
         let comparing = periodic_comparison::start(&context, &comparison, options.compare);
         let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
@@ -435,6 +435,7 @@ fn raft_adapter(
         condition: Arc::clone(&gate.condition),
         log: gate.log.clone(),
         durable: store.durable(),
+        floor: store.floor.clone(),
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
         copy: dir.copy_path(),

@@ -285,9 +285,14 @@ impl Startup {
             false => None,
         };
         let mut adapter = self.adapter;
+        let (floor, applied) = (adapter.floor.clone(), adapter.state_machine.applied());
+        if applied.last_applied > opened.log.bounds().last {
+            // A snapshot was installed, and a crash came before its purge. openraft repeats that.
+            floor.raise(applied.last_applied);
+        }
         adapter.replay().await.map_err(StartError::raft)?;
         let condition = Arc::clone(&adapter.condition);
-        let is_durable = adapter.state_machine.backend() != "memory";
+        let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
             .map_err(StartError::raft)?;
@@ -306,7 +311,7 @@ impl Startup {
         }
         let founded = opened.recorded.as_ref().and_then(|it| it.since);
         if let Some(founded) = founded.filter(|_| is_durable) {
-            log_compaction::purge_old_cluster_entries(&raft, &opened.log, founded).await?;
+            log_compaction::purge_old_cluster_entries(&raft, &opened.log, &floor, founded).await?;
         }
         Ok(raft)
     }

@@ -1,6 +1,7 @@
-//! openraft's view of the Raft log: it translates types and decides nothing, with one exception.
+//! openraft's view of the Raft log: it translates types and decides nothing, with two exceptions.
+//! One is `purge`, which stops at the [`PurgeFloor`].
 //!
-//! The exception is `save_vote`. openraft blocks during this call, and its documentation requires
+//! The other is `save_vote`. openraft blocks during this call, and its documentation requires
 //! the vote to be durable afterwards. If the call waited for a hung disk, the node could neither
 //! learn of a new leader nor report its own state. So there are two cases:
 //!
@@ -20,6 +21,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
 
+use super::purge_floor::PurgeFloor;
 use crate::format::entry::Entry;
 use crate::os::blocking_pool::blocking;
 use crate::raft::disk::vote_durability::Votes;
@@ -46,6 +48,7 @@ pub(crate) struct LogStore {
     log: Log,
     durable: watch::Sender<Durable>,
     votes: Votes,
+    pub(crate) floor: PurgeFloor,
 }
 
 /// The index after the last durable entry; `None` when the log has failed.
@@ -60,6 +63,7 @@ impl LogStore {
             log,
             durable,
             votes: Votes::default(),
+            floor: PurgeFloor::default(),
         }
     }
 
@@ -230,6 +234,12 @@ impl RaftLogStorage<Types> for LogStore {
 
     /// Does not wait: an entry that is still there after a crash is purged again.
     async fn purge(&mut self, upto: LogIdOf<Types>) -> io::Result<()> {
+        if !self.floor.allows(upto.index) {
+            return Err(io::Error::other(format!(
+                "the Raft log was to be purged up to {upto}, which the state machine does not hold \
+                 durably; nothing was purged"
+            )));
+        }
         let report_failure = |result: io::Result<()>| {
             if let Err(error) = result {
                 tracing::error!(
@@ -286,6 +296,21 @@ mod tests {
                 while writer.write() {}
             }
         }
+    }
+
+    #[tokio::test]
+    async fn nothing_above_the_floor_is_purged() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Log::open(&dir.path().join("raft-log.redb"), None).unwrap();
+        let mut store = LogStore::new(log.clone(), 1);
+        let at = |index| crate::format::raft_metadata::LogId::of(1, 1, index);
+        assert!(store.purge(from_log_id(at(0))).await.is_err());
+        store.floor.raise(Some(at(7)));
+        store.floor.raise(None);
+        assert!(store.purge(from_log_id(at(8))).await.is_err());
+        assert_eq!(log.bounds().last_purged, None);
+        store.purge(from_log_id(at(7))).await.unwrap();
+        assert_eq!(log.bounds().last_purged, Some(at(7)));
     }
 
     /// Regression: a node with a hung disk blocked while it saved a vote for another node. It did

@@ -4,4 +4,5 @@
 pub(crate) mod digest_at_index;
 pub(crate) mod log_storage;
 pub(crate) mod outgoing_snapshots;
+pub(crate) mod purge_floor;
 pub(crate) mod state_machine;

@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::digest_at_index::Barrier;
 use super::log_storage::Durable;
+use super::purge_floor::PurgeFloor;
 use crate::format::entry::{Entry, Outcome};
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::raft::disk::apply_blocked::ApplyCondition;
@@ -69,6 +70,7 @@ pub(crate) struct RaftAdapter {
     pub(crate) log: Log,
     /// How far `log` is durable.
     pub(crate) durable: watch::Receiver<Durable>,
+    pub(crate) floor: PurgeFloor,
     /// Applies entries.
     pub(crate) worker: Worker,
     /// Pauses applying while `digest_at_index` opens a view of the data at a given entry.
@@ -169,18 +171,6 @@ impl RaftAdapter {
     }
 }
 
-/// Persists `machine`, and returns its snapshot metadata for openraft; `None` if nothing was
-/// applied. The memory engine persists nothing.
-fn persist(
-    machine: &dyn StateMachine,
-    condition: &ApplyCondition,
-) -> io::Result<Option<RaftSnapshotMeta>> {
-    // Read this first: everything that is applied now is durable after `persist`.
-    let applied = machine.applied();
-    condition.retry_while_blocked(|| machine.persist())?;
-    meta_if_applied(&applied)
-}
-
 /// The snapshot metadata of `applied` for openraft; `None` if nothing was applied.
 fn meta_if_applied(applied: &Applied) -> io::Result<Option<RaftSnapshotMeta>> {
     match applied.last_applied {
@@ -241,6 +231,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         Builder {
             state_machine: Arc::clone(&self.state_machine),
             condition: Arc::clone(&self.condition),
+            floor: self.floor.clone(),
         }
     }
 
@@ -251,7 +242,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         meta: &RaftSnapshotMeta,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let (copy, log) = (self.copy.clone(), self.log.clone());
+        let (copy, log, floor) = (self.copy.clone(), self.log.clone(), self.floor.clone());
         let position = meta.last_log_id.as_ref().map(to_log_id);
         self.blocking(move |machine, condition| {
             let file = match data {
@@ -267,9 +258,9 @@ impl RaftStateMachine<Types> for RaftAdapter {
             if let Some(position) = position {
                 records::record_installing(&log, position).map_err(io::Error::other)?;
             }
-            condition
-                .retry_while_blocked(|| machine.install_snapshot(&file))
-                .map(|_| ())
+            let installed = condition.retry_while_blocked(|| machine.install_snapshot(&file))?;
+            floor.raise(installed.last_applied);
+            Ok(())
         })
         .await
     }
@@ -280,7 +271,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
         // this only to send a snapshot to a member. Those calls skip the sync: they run between two
         // batches of entries, so a slow sync would delay writes.
         let meta = match self.condition.run.started.load(Ordering::Relaxed) {
-            false => self.blocking(persist).await?,
+            false => self.get_snapshot_builder().await.persist().await?,
             true => meta_if_applied(&self.state_machine.applied())?,
         };
         Ok(meta.map(|meta| live_snapshot(meta, &self.state_machine)))
@@ -288,20 +279,35 @@ impl RaftStateMachine<Types> for RaftAdapter {
 }
 
 /// Makes the applied entries durable. It works in the blocking pool, so applying continues.
+#[derive(Clone)]
 pub(crate) struct Builder {
     state_machine: Arc<dyn StateMachine>,
     condition: Arc<ApplyCondition>,
+    floor: PurgeFloor,
+}
+
+impl Builder {
+    /// Persists the state machine, and returns its snapshot metadata for openraft; `None` if
+    /// nothing was applied. Only the floor says how much of it is durable.
+    async fn persist(self) -> io::Result<Option<RaftSnapshotMeta>> {
+        let persisting = blocking(move || {
+            // Read this first, so that `persist` covers it.
+            let applied = self.state_machine.applied();
+            let persist = || self.state_machine.persist();
+            self.floor
+                .raise(self.condition.retry_while_blocked(persist)?);
+            meta_if_applied(&applied)
+        });
+        persisting.await.map_err(io::Error::other)?
+    }
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
-        let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let began = Instant::now();
-        let meta = blocking(move || persist(machine.as_ref(), &condition))
-            .await
-            .map_err(io::Error::other)??;
+        let meta = self.clone().persist().await?;
         counters::SNAPSHOTS_MADE.observe(began.elapsed());
         Ok(live_snapshot(meta.unwrap_or_default(), &self.state_machine))
     }

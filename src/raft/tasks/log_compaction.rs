@@ -14,6 +14,7 @@ use crate::raft::RequestError;
 use crate::raft::context::Context;
 use crate::raft::start_error::StartError;
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::raft::store::purge_floor::PurgeFloor;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::types::Types;
 use crate::storage::log::Log;
@@ -37,39 +38,36 @@ const SLACK: u64 = 4;
 const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
 /// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
-/// is low. An in-memory state machine is rebuilt from the whole log at the next start, so its log
-/// is never purged.
-pub(crate) fn start(
-    context: &Context,
-    backend: &'static str,
-    keep: u64,
-    snapshots: &Arc<SnapshotFiles>,
-) -> AbortHandle {
-    let Context { raft, gate, .. } = context.clone();
+/// is low. Nothing is purged while the state machine relies on the log.
+pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>) -> AbortHandle {
+    let Context {
+        raft, gate, floor, ..
+    } = context.clone();
     let snapshots = Arc::clone(snapshots);
     let task = tokio::spawn(async move {
-        if backend == "memory" {
-            return;
-        }
         let mut changes = raft.data_metrics();
         loop {
             sleep(BUSY_INTERVAL).await;
             if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
                 return;
             }
+            if gate.state_machine.relies_on_log() {
+                continue;
+            }
             let keep = match snapshots.is_sending() {
                 true => keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
                 false => keep,
             };
             let _purging = snapshots.purging.lock().await;
-            purge_if_large(&raft, &gate.log, keep.min(gate.space.most_for_log())).await;
+            let keep = keep.min(gate.space.most_for_log());
+            purge_if_large(&raft, &gate.log, &floor, keep).await;
         }
     });
     task.abort_handle()
 }
 
 /// Purges the entries before the last `keep` bytes, once that is worthwhile.
-async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
+async fn purge_if_large(raft: &Raft, log: &Log, floor: &PurgeFloor, keep: u64) {
     let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
     if log.index_for_last(keep + keep / SLACK) <= first {
         return;
@@ -78,12 +76,22 @@ async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
         return;
     };
     // The two calls to openraft fail only if the node is stopping.
-    if snapshot_up_to(raft, Some(upto)).await.is_ok() {
-        let covered = raft.metrics().borrow_watched().snapshot;
-        let upto = covered.index().map_or(upto, |covered| covered.min(upto));
+    if raise_floor(raft, floor, upto).await.is_ok() {
         tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
         let _ = raft.trigger().purge_log(upto).await;
     }
+}
+
+/// Returns once the entries up to `index` may be purged.
+async fn raise_floor(raft: &Raft, floor: &PurgeFloor, index: u64) -> Result<(), RequestError> {
+    snapshot_up_to(raft, Some(index)).await?;
+    // That snapshot may be from a time when the state machine relied on the log.
+    while !floor.allows(index) {
+        let triggered = raft.trigger().snapshot().await;
+        triggered.map_err(|_| RequestError::Stopping)?;
+        sleep(BUSY_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Returns once a snapshot covers `index` at least.
@@ -110,6 +118,7 @@ pub(crate) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
 pub(crate) async fn purge_old_cluster_entries(
     raft: &Raft,
     log: &Log,
+    floor: &PurgeFloor,
     founded: u64,
 ) -> Result<(), StartError> {
     let applied = raft.metrics().borrow_watched().last_applied.index();
@@ -119,7 +128,7 @@ pub(crate) async fn purge_old_cluster_entries(
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }
-    let covered = snapshot_up_to(raft, Some(founded)).await;
+    let covered = raise_floor(raft, floor, founded).await;
     covered.map_err(StartError::raft)?;
     let asked = raft.trigger().purge_log(founded).await;
     asked.map_err(StartError::raft)?;

@@ -7,6 +7,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
 use crate::config::settings::Backend;
+use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
@@ -31,7 +32,10 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
         let file = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
         let log = LogStore::new(file.clone(), 1);
         let state_machine = fresh(&dir, self.0);
+        // The suite purges entries that no state machine has.
+        log.floor.raise(Some(LogId::of(0, 0, u64::MAX)));
         let machine = RaftAdapter {
+            floor: log.floor.clone(),
             barrier: Arc::default(),
             state_machine,
             condition: Arc::new(ApplyCondition::new(HealthChannel::new(
