@@ -19,7 +19,7 @@ pub(super) const BRANCH: u8 = 2;
 /// Bytes before the arrays of a leaf.
 const LEAF_HEADER_BYTES: usize = 4;
 /// Bytes before the arrays of a branch.
-pub(super) const BRANCH_HEADER_BYTES: usize = 8;
+const BRANCH_HEADER_BYTES: usize = 8;
 /// Bytes that a branch stores for each child: its checksum and its page number.
 const CHILD_BYTES: usize = 16 + 8;
 
@@ -108,16 +108,31 @@ pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let last = count(page).checked_sub(1)?;
     let end = match *page.first()? {
         LEAF => values_end(page, tree, last + 1)?,
-        BRANCH => {
-            let children_end = BRANCH_HEADER_BYTES + CHILD_BYTES * (last + 2);
-            match tree.key {
-                Some(width) => width.checked_mul(last + 1)?.checked_add(children_end)?,
-                None => read_offset(page, children_end + 4 * last)?,
-            }
-        }
+        BRANCH => separators_end(page, tree, last + 1)?,
         _ => return None,
     };
     page.get(..end)
+}
+
+/// Where the first `n` keys of a branch end.
+fn separators_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
+    let children_end = BRANCH_HEADER_BYTES + CHILD_BYTES * (count(page) + 1);
+    match tree.key {
+        Some(width) => width.checked_mul(n)?.checked_add(children_end),
+        None if n == 0 => Some(children_end + offsets_bytes(page, None)),
+        None => read_offset(page, children_end + 4 * (n - 1)),
+    }
+}
+
+/// The `n`-th key of a branch. No key of child `n` is greater, and all of the next child are.
+pub(super) fn separator(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
+    page.get(separators_end(page, tree, n)?..separators_end(page, tree, n + 1)?)
+}
+
+/// The page number and the checksum of the `n`-th child of a branch.
+pub(super) fn child(page: &[u8], n: usize) -> Option<(u64, u128)> {
+    let numbers = BRANCH_HEADER_BYTES + 16 * (count(page) + 1);
+    read_u64(page, numbers + 8 * n).zip(read_checksum(page, BRANCH_HEADER_BYTES + 16 * n))
 }
 
 /// The size of a leaf's array of end offsets, for its keys or its values. The size is 0 if they
@@ -161,7 +176,7 @@ pub(crate) fn count(page: &[u8]) -> usize {
     usize::from(u16::from_le_bytes(count.unwrap_or_default()))
 }
 
-fn read_offset(page: &[u8], at: usize) -> Option<usize> {
+pub(super) fn read_offset(page: &[u8], at: usize) -> Option<usize> {
     let bytes = page.get(at..at.checked_add(4)?)?.try_into().ok()?;
     usize::try_from(u32::from_le_bytes(bytes)).ok()
 }

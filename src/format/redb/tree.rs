@@ -25,8 +25,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::leaves::Leaves;
 use super::page::{
-    BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,
-    checksummed_part, count, key, read_checksum, read_u64, value,
+    BRANCH, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind, checksummed_part, child,
+    count, key, read_checksum, read_offset, read_u64, value,
 };
 use crate::os::buffer;
 
@@ -168,8 +168,7 @@ pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
         Some(&BRANCH) => count(page) + 1,
         _ => 0,
     };
-    let numbers = BRANCH_HEADER_BYTES + 16 * children;
-    (0..children).filter_map(move |child| read_u64(page, numbers + 8 * child))
+    (0..children).filter_map(|n| Some(child(page, n)?.0))
 }
 
 /// Bytes of the longest page that `page` refers to; 0 if it is not a branch.
@@ -200,14 +199,7 @@ pub fn walk_to_leaves(
     }
 }
 
-fn walk_trees(
-    commit: &Commit,
-    layout: Layout,
-    scope: Scope,
-    deferred: Option<&mut Leaves>,
-    read: ReadAt<'_>,
-    prefetch: &dyn Fn(u64, u64),
-) -> Result<Option<u64>, TreeError> {
+pub(super) fn require_layout(layout: Layout) -> Result<(), TreeError> {
     let length = layout.file_bytes;
     if layout.page_bytes != PAGE_BYTES || length > MAX_FILE_BYTES {
         let page_bytes = layout.page_bytes;
@@ -216,9 +208,21 @@ fn walk_trees(
     if !layout.has_standard_regions() {
         return Err(TreeError::Regions);
     }
+    Ok(())
+}
+
+fn walk_trees(
+    commit: &Commit,
+    layout: Layout,
+    scope: Scope,
+    deferred: Option<&mut Leaves>,
+    read: ReadAt<'_>,
+    prefetch: &dyn Fn(u64, u64),
+) -> Result<Option<u64>, TreeError> {
+    require_layout(layout)?;
     let mut walk = Walk {
         layout,
-        seen: PageSet::new(length),
+        seen: PageSet::new(layout.file_bytes),
         pending: Vec::new(),
         deferred,
         must_be_own: scope == Scope::OwnTables,
@@ -349,14 +353,10 @@ impl Walk<'_> {
             return Ok(());
         }
         if page.first() == Some(&BRANCH) {
-            let children = count(page) + 1;
             // Pushed from the last to the first, so that `pop` visits them in their order.
-            for child in (0..children).rev() {
-                let checksum = read_checksum(page, BRANCH_HEADER_BYTES + 16 * child);
-                let number = read_u64(page, BRANCH_HEADER_BYTES + 16 * children + 8 * child);
-                let (Some(checksum), Some(number)) = (checksum, number) else {
-                    return Err(malformed("ends before its children"));
-                };
+            for n in (0..=count(page)).rev() {
+                let (number, checksum) =
+                    child(page, n).ok_or_else(|| malformed("ends before its children"))?;
                 self.push(number, checksum, from.depth + 1, from.tree)?;
             }
             return Ok(());
@@ -437,7 +437,7 @@ impl Walk<'_> {
 
 /// The tree of a table: `None` if the definition is invalid, `Some(None)` if the table is empty.
 #[allow(clippy::option_option)]
-fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>> {
+pub(super) fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>> {
     // Type, number of rows, whether there is a root, the root, and the widths.
     let (kind, rest) = definition.split_first()?;
     let (has_root, rest) = rest.get(8..)?.split_first()?;
@@ -462,6 +462,15 @@ fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>>
         _ => return None,
     };
     Some((*has_root != 0).then_some((root, tree)))
+}
+
+/// The names of the key's and the value's type; `None` unless it defines an ordinary table.
+pub(super) fn types_of_table(definition: &[u8]) -> Option<[String; 2]> {
+    // After the widths: two alignments, the length of the first type, and both types. Each type is
+    // a byte for its origin, and its name.
+    let types = definition.strip_prefix(&[TABLE])?.get(27 + ROOT_BYTES..)?;
+    let (key, value) = types.get(4..)?.split_at_checked(read_offset(types, 0)?)?;
+    Some([key.get(1..)?, value.get(1..)?].map(|name| String::from_utf8_lossy(name).into_owned()))
 }
 
 /// The tree of a multimap's values, unless they are inline.

@@ -1,0 +1,241 @@
+//! Lookups and ordered scans in a redb file of format 2 or 3, without redb, and without a check of
+//! the whole file beforehand.
+//!
+//! The header has the checksum of the root, and each page has those of its children. Every page is
+//! compared with that checksum whenever it is read, and only the part that it covers is used. So an
+//! answer, "no such key" included, is that of the commit as it was written, or an error.
+//!
+//! Invariants: no path has more than [`MAX_DEPTH`] pages; the keys of a scan are strictly ordered,
+//! so it visits no leaf twice; nothing is cached, so threads share a table without a lock.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::{ControlFlow, Range};
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::header::{Commit, Layout, ROOT_BYTES};
+use super::page::{self, BRANCH, Tree, ValueKind, read_checksum, read_u64};
+use super::tree::{MAX_DEPTH, TreeError, require_layout, tree_of_table, types_of_table};
+use crate::os::buffer;
+
+/// Which rows a scan visits.
+#[derive(Clone, Copy)]
+pub(crate) enum Direction<'a> {
+    /// Those from this key on, in order.
+    From(&'a [u8]),
+    /// All, the last one first.
+    Backwards,
+}
+
+/// Receives a key and its value.
+pub(crate) type BytesSink<'a, B> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<B>;
+
+/// One table of one commit. Its keys are text, or numbers if their width is fixed.
+pub(crate) struct CheckedTable {
+    file: Arc<File>,
+    layout: Layout,
+    /// `None` if the table is empty.
+    root: Option<([u8; ROOT_BYTES], Tree)>,
+    /// redb's names of the types of keys and values; `None` for a multimap.
+    pub(crate) types: Option<[String; 2]>,
+}
+
+/// The user's tables in `commit`, by name.
+pub(crate) fn tables(
+    file: File,
+    layout: Layout,
+    commit: &Commit,
+) -> Result<BTreeMap<String, CheckedTable>, TreeError> {
+    require_layout(layout)?;
+    let file = Arc::new(file);
+    let table = |root, types| CheckedTable {
+        file: Arc::clone(&file),
+        layout,
+        root,
+        types,
+    };
+    let definitions = Tree {
+        key: None,
+        value: None,
+        value_kind: ValueKind::Rows,
+    };
+    let definitions = table(commit.user_root().map(|root| (root, definitions)), None);
+    let mut tables = BTreeMap::new();
+    let invalid = definitions.scan(Direction::From(b""), &mut |name, definition| {
+        let Some(root) = tree_of_table(definition) else {
+            return ControlFlow::Break(TreeError::Foreign);
+        };
+        let root = root.map(|(root, tree)| (*root, tree));
+        let name = String::from_utf8_lossy(name).into_owned();
+        tables.insert(name, table(root, types_of_table(definition)));
+        ControlFlow::Continue(())
+    })?;
+    invalid.map_or(Ok(tables), Err)
+}
+
+impl CheckedTable {
+    pub(crate) fn rows(&self) -> u64 {
+        let rows = self.root.and_then(|(root, _)| read_u64(&root, 24));
+        rows.unwrap_or(0)
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TreeError> {
+        let Some(mut page) = self.read_root()? else {
+            return Ok(None);
+        };
+        while page.is_branch() {
+            page = self.read_child(&page, page.first_from(key)?)?;
+        }
+        let n = page.first_from(key)?;
+        match n < page.slots() && page.key(n)? == key {
+            true => Ok(Some(page.value(n)?.to_vec())),
+            false => Ok(None),
+        }
+    }
+
+    /// Hands rows to `sink`. If that ends the scan, returns its reason.
+    pub(crate) fn scan<B>(
+        &self,
+        direction: Direction<'_>,
+        sink: BytesSink<'_, B>,
+    ) -> Result<Option<B>, TreeError> {
+        let with_slots = |page: CheckedPage| -> Result<(Range<usize>, _), TreeError> {
+            match direction {
+                Direction::From(key) => Ok((page.first_from(key)?..page.slots(), page)),
+                Direction::Backwards => Ok((0..page.slots(), page)),
+            }
+        };
+        let mut path = Vec::from_iter(self.read_root()?.map(with_slots).transpose()?);
+        let (mut previous, mut empty_leaves) = (None::<Vec<u8>>, 0);
+        while let Some((slots, page)) = path.last_mut() {
+            let (next, order) = match direction {
+                Direction::From(_) => (slots.next(), Ordering::Less),
+                Direction::Backwards => (slots.next_back(), Ordering::Greater),
+            };
+            match next {
+                None => drop(path.pop()),
+                Some(n) if page.is_branch() => {
+                    let child = with_slots(self.read_child(page, n)?)?;
+                    // Only the first leaf can end before the first key.
+                    empty_leaves += u8::from(child.0.is_empty());
+                    if empty_leaves > 1 {
+                        return Err(page.malformed("has keys out of order"));
+                    }
+                    path.push(child);
+                }
+                Some(n) => {
+                    let key = page.key(n)?;
+                    if previous.is_some_and(|previous| page.compare(&previous, key) != order) {
+                        return Err(page.malformed("has keys out of order"));
+                    }
+                    previous = Some(key.to_vec());
+                    if let ControlFlow::Break(why) = sink(key, page.value(n)?) {
+                        return Ok(Some(why));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_root(&self) -> Result<Option<CheckedPage>, TreeError> {
+        let read = |(root, tree): &([u8; ROOT_BYTES], Tree)| {
+            let reference = read_u64(root, 0).zip(read_checksum(root, 8));
+            self.read(reference.unwrap_or_default(), *tree, 1)
+        };
+        self.root.as_ref().map(read).transpose()
+    }
+
+    fn read_child(&self, branch: &CheckedPage, n: usize) -> Result<CheckedPage, TreeError> {
+        let child = page::child(&branch.bytes, n);
+        let child = child.ok_or_else(|| branch.malformed("ends before its children"))?;
+        self.read(child, branch.tree, branch.depth + 1)
+    }
+
+    fn read(
+        &self,
+        (number, checksum): (u64, u128),
+        tree: Tree,
+        depth: u8,
+    ) -> Result<CheckedPage, TreeError> {
+        let place = self.layout.locate(number);
+        let (at, length) = place.ok_or(TreeError::OutsideFile(number))?;
+        if depth > MAX_DEPTH {
+            return Err(TreeError::TooDeep(at));
+        }
+        let mut bytes = Vec::new();
+        buffer::resize(&mut bytes, length.try_into().map_err(io::Error::other)?)?;
+        self.file.read_exact_at(&mut bytes, at)?;
+        let covered = page::checksummed_part(&bytes, tree);
+        let covered = covered.filter(|covered| xxh3_128(covered) == checksum);
+        bytes.truncate(covered.ok_or(TreeError::Checksum(at))?.len());
+        Ok(CheckedPage {
+            at,
+            bytes,
+            tree,
+            depth,
+        })
+    }
+}
+
+/// The part of a page that has matched its checksum.
+struct CheckedPage {
+    at: u64,
+    bytes: Vec<u8>,
+    tree: Tree,
+    depth: u8,
+}
+
+impl CheckedPage {
+    fn is_branch(&self) -> bool {
+        self.bytes.first() == Some(&BRANCH)
+    }
+
+    /// The number of rows of a leaf, or of children of a branch.
+    fn slots(&self) -> usize {
+        page::count(&self.bytes) + usize::from(self.is_branch())
+    }
+
+    fn key(&self, n: usize) -> Result<&[u8], TreeError> {
+        let key = match self.is_branch() {
+            true => page::separator(&self.bytes, self.tree, n),
+            false => page::key(&self.bytes, self.tree, n),
+        };
+        key.ok_or_else(|| self.malformed("has a key that lies outside the page"))
+    }
+
+    fn value(&self, n: usize) -> Result<&[u8], TreeError> {
+        let value = page::value(&self.bytes, self.tree, n);
+        value.ok_or_else(|| self.malformed("has a value that lies outside the page"))
+    }
+
+    /// The first slot that can hold `key` or a later one.
+    fn first_from(&self, key: &[u8]) -> Result<usize, TreeError> {
+        let (mut low, mut high) = (0, page::count(&self.bytes));
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.compare(self.key(middle)?, key) {
+                Ordering::Less => low = middle + 1,
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    fn compare(&self, a: &[u8], b: &[u8]) -> Ordering {
+        match self.tree.key {
+            // Numbers are little-endian.
+            Some(_) => a.iter().rev().cmp(b.iter().rev()),
+            None => a.cmp(b),
+        }
+    }
+
+    fn malformed(&self, what: &'static str) -> TreeError {
+        TreeError::Malformed { at: self.at, what }
+    }
+}

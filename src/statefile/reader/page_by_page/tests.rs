@@ -1,0 +1,152 @@
+//! redb itself is the judge.
+#![allow(clippy::unwrap_used)]
+
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use common::fixture;
+use proptest::prelude::*;
+
+use super::*;
+use crate::statefile::reader::tests::scan;
+
+fn open(path: &Path, role: FileRole) -> Result<Source, SourceError> {
+    LockedSource::lock(path, Arc::default())?.open_page_by_page(role)
+}
+
+fn by_redb(path: &Path, role: FileRole) -> Result<Source, SourceError> {
+    let mut source = Source::open(path, Arc::default())?;
+    source.check_integrity(role).map(|()| source)
+}
+
+fn content(source: Source) -> Result<impl PartialEq, SourceError> {
+    let mut records = Vec::new();
+    source.scan_idempotency(&mut |index, key, record| {
+        records.push((index, key.to_owned(), record.to_vec()));
+        Ok(())
+    })?;
+    Ok((source.rows()?, source.metadata()?, scan(&source)?, records))
+}
+
+fn entries(source: &Source, which: EntryScan) -> Vec<(u64, Vec<u8>)> {
+    let mut entries = Vec::new();
+    let scanned = source.scan_entries(which, &mut |index, entry| {
+        entries.push((index, entry.to_vec()));
+        Ok(())
+    });
+    scanned.map(|()| entries).unwrap()
+}
+
+#[test]
+fn every_stored_file_is_read_or_refused_as_redb_does() {
+    let sets = ["golden", "legacy"].into_iter().chain(fixture::RELEASES);
+    let (mut read, mut refused) = (0, 0);
+    for fixture in sets.flat_map(fixture::all) {
+        let (dir, name) = (fixture.unpack(), &fixture.name);
+        let path = dir.join("state-machine.redb");
+        if path.exists() {
+            let [ours, judge] = [open, by_redb].map(|open| open(&path, FileRole::StateMachine));
+            let [ours, judge] = [ours, judge].map(|source| source.and_then(content).ok());
+            assert!(ours == judge, "{name}");
+            *(if ours.is_some() {
+                &mut read
+            } else {
+                &mut refused
+            }) += 1;
+        }
+        let path = dir.join("raft-log.redb");
+        if let Ok(judge) = by_redb(&path, FileRole::RaftLog) {
+            let ours = open(&path, FileRole::RaftLog).unwrap();
+            assert_eq!(ours.log_records().unwrap(), judge.log_records().unwrap());
+            let starts = [0, 255, 256, 1000, u64::MAX].map(EntryScan::From);
+            for which in starts.into_iter().chain([EntryScan::Backwards]) {
+                assert!(entries(&ours, which) == entries(&judge, which), "{name}");
+            }
+        }
+    }
+    assert!(read > 60 && refused > 10, "{read} {refused}");
+}
+
+#[test]
+fn a_flipped_bit_gives_an_error_or_the_right_answer() {
+    for name in ["ordinary-redb-2.6-clean", "ordinary-redb-4.6-clean"] {
+        let dir = fixture::one("golden", name).unpack();
+        let path = dir.join("state-machine.redb");
+        let rows = scan(&by_redb(&path, FileRole::StateMachine).unwrap()).unwrap();
+        let bytes = std::fs::read(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+        let used = (0..bytes.len()).filter(|at| !matches!(bytes[*at], 0 | 255));
+        let used = Vec::from_iter(used);
+        let mut noticed = 0;
+        for at in (0..320).chain(used.iter().copied().step_by(used.len() / 300)) {
+            let flipped = bytes[at] ^ (1 << (at % 8));
+            file.write_all_at(&[flipped], at as u64).unwrap();
+            if let Ok(source) = open(&path, FileRole::StateMachine) {
+                if let Ok(found) = scan(&source) {
+                    assert!(found == rows, "{name} at {at}");
+                } else {
+                    noticed += 1;
+                    for (key, value) in rows.iter().step_by(7) {
+                        let found = source.get(key).ok();
+                        assert!(found.is_none_or(|found| found.as_ref() == Some(value)));
+                    }
+                }
+            }
+            file.write_all_at(&bytes[at..=at], at as u64).unwrap();
+        }
+        assert!(noticed > 10, "{name}: {noticed}");
+    }
+}
+
+/// Sets and removes keys with one release of redb.
+macro_rules! write_with {
+    ($redb:ident, $path:expr, $changes:expr) => {{
+        let database = $redb::Database::create($path).unwrap();
+        let write = database.begin_write().unwrap();
+        let meta = $redb::TableDefinition::<&str, &[u8]>::new(tables::META);
+        write.open_table(meta).unwrap();
+        let pairs = $redb::TableDefinition::<&str, &str>::new(tables::KV);
+        let mut pairs = write.open_table(pairs).unwrap();
+        for (key, length) in $changes {
+            match length {
+                Some(length) => pairs.insert(&**key, &*"v".repeat(*length)).unwrap(),
+                None => pairs.remove(&**key).unwrap(),
+            };
+        }
+        drop(pairs);
+        write.commit().unwrap();
+    }};
+}
+
+/// Long keys make deep trees.
+fn key() -> impl Strategy<Value = String> {
+    let padding = prop::sample::select(&[0, 900][..]);
+    (padding, "[ab\0é]{0,4}").prop_map(|(padding, end)| "a".repeat(padding) + &end)
+}
+
+proptest! {
+    #![proptest_config(common::seed::cases(16))]
+
+    #[test]
+    fn lookups_and_scans_from_any_key_agree_with_redb(
+        changes in prop::collection::vec((key(), prop::option::weighted(0.8, 0..6000_usize)), 0..400),
+        asked in prop::collection::vec(key(), 30),
+    ) {
+        let dir = fixture::quick_scratch();
+        write_with!(redb2, dir.join("2"), &changes);
+        write_with!(redb, dir.join("3"), &changes);
+        for path in [dir.join("2"), dir.join("3")] {
+            let judge = by_redb(&path, FileRole::StateMachine).unwrap();
+            let (rows, ours) = (scan(&judge).unwrap(), CheckedPairs::of(&judge).unwrap());
+            for key in &asked {
+                prop_assert_eq!(ours.get(key).unwrap(), judge.get(key).unwrap());
+                let mut found = Vec::new();
+                ours.scan(key, &mut |key, value| {
+                    found.push((key.to_owned(), value.to_owned()));
+                    Ok(())
+                }).unwrap();
+                prop_assert!(found == rows[rows.partition_point(|row| row.0 < *key)..]);
+            }
+        }
+    }
+}
