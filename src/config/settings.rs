@@ -118,6 +118,16 @@ choice! {
 }
 
 choice! {
+    /// When a node that has to migrate begins to serve.
+    MigrationMode {
+        /// After the migration.
+        Offline = "offline",
+        /// At once.
+        Live = "live",
+    }
+}
+
+choice! {
     /// The format of the text log.
     LogFormat {
         /// The journal if standard error is connected to it, else text.
@@ -161,7 +171,10 @@ impl Settings {
                 self.cluster.needs_a_restart_for(&newer.cluster),
             ),
             ("[raft]", self.raft != newer.raft),
-            ("[migration]", self.migration != newer.migration),
+            (
+                "[migration]",
+                self.migration.needs_a_restart_for(&newer.migration),
+            ),
             ("log.format", self.log.format != newer.log.format),
             ("log.file", self.log.file != newer.log.file),
         ];
@@ -384,6 +397,21 @@ pub struct MigrationSettings {
     pub keep_backups: u32,
     /// How much of a migration's result is compared with its source.
     pub verify: Verify,
+    /// Whether the node serves during a migration.
+    pub mode: MigrationMode,
+    /// The share of the time in which a live migration copies.
+    pub share_percent: u8,
+}
+
+impl MigrationSettings {
+    fn needs_a_restart_for(&self, newer: &Self) -> bool {
+        let share_percent = self.share_percent;
+        *self
+            != Self {
+                share_percent,
+                ..*newer
+            }
+    }
 }
 
 /// `[log]`

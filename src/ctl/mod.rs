@@ -21,7 +21,7 @@ use serde_json::json;
 
 use self::commands::{
     backup, cluster, compare_members, import, keys, maintenance, restore, rolling_restart,
-    verify_backup,
+    verify_backup, wait_migration,
 };
 use self::connection::client::Client;
 use self::error::CtlError;
@@ -157,6 +157,10 @@ enum CtlCommand {
     /// If a check fails, aspenctl stops. Run it again to continue with the remaining nodes.
     #[command(after_help = MIGRATE_EXAMPLE)]
     RollingMigrate(rolling_restart::RollingOptions),
+    /// Wait until every endpoint has migrated to SQLite; exit 75 if a live migration fails
+    ///
+    /// It shows the progress on a terminal, and waits as long as it takes, or for --timeout.
+    WaitMigration(wait_migration::WaitOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
         /// The file; - is standard input
@@ -300,6 +304,9 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
         CtlCommand::Backup(options) => backup::backup(&client()?, options, json),
         CtlCommand::RollingRestart(options) => rolling_restart::restart(&client()?, options, json),
         CtlCommand::RollingMigrate(options) => rolling_restart::migrate(&client()?, options, json),
+        CtlCommand::WaitMigration(options) => {
+            wait_migration::wait(&client()?, options, connection.timeout, json)
+        }
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),

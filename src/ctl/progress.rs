@@ -1,6 +1,6 @@
 //! Progress bars, shown on standard error if that is a terminal.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::migration::progress::{MigrationEvent, Observer, Phase};
 
@@ -17,6 +17,11 @@ fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
 pub(super) fn bytes(length: Option<u64>) -> ProgressBar {
     let bar = length.map_or_else(ProgressBar::no_length, ProgressBar::new);
     styled(bar, BYTES_TEMPLATE)
+}
+
+/// A progress bar from 0 to 100, with a message. It disappears when it is dropped.
+pub(super) fn percent() -> ProgressBar {
+    styled(ProgressBar::new(100), "{bar:20} {wide_msg}").with_finish(ProgressFinish::AndClear)
 }
 
 /// A counter for an unknown number of keys.

@@ -227,7 +227,7 @@ impl fmt::Display for Never {
 }
 
 /// What applying an entry did.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
     /// The entry was applied. For a delete or a batch, `deleted` counts the removed keys.
     Done {

@@ -94,6 +94,11 @@ impl DataDir {
         self.0.join(RESTORING)
     }
 
+    /// Exists while the state machine lacks the writes since a live migration began.
+    pub(crate) fn live_migration_unfinished(&self) -> PathBuf {
+        self.0.join("live-migration-unfinished")
+    }
+
     /// The state machine of each engine, and the Raft log.
     pub(crate) fn data_files(&self) -> [PathBuf; 4] {
         [
@@ -173,11 +178,17 @@ impl DataDir {
         temporary(&self.0.join("received.db"))
     }
 
+    /// Where a live migration keeps the changes that it serves until its switch.
+    pub(crate) fn changes_path(&self) -> PathBuf {
+        temporary(&self.0.join("changes.db"))
+    }
+
     /// Every temporary file that an interrupted run of Aspen's programs can have left behind.
     #[must_use]
     pub fn possible_leftovers(&self) -> Vec<PathBuf> {
         let mut all = with_companions(&temporary(&self.sqlite())).to_vec();
         all.extend([temporary(&self.redb()), temporary_backup(&self.redb())]);
+        all.extend(with_companions(&self.changes_path()));
         all.extend(self.possible_leftovers_of_memory_engine());
         all
     }

@@ -14,6 +14,7 @@ use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
+use crate::format::wire::api::answers::LiveMigration;
 use crate::migration::history::Record;
 use crate::raft::{Member, Node, RaftStatus};
 
@@ -121,6 +122,7 @@ struct SharedAppState {
     started: Instant,
     phase: RwLock<NodePhase>,
     migration: OnceLock<Record>,
+    live_migration: RwLock<Option<LiveMigration>>,
     backup_kind: OnceLock<BackupKind>,
     addresses: OnceLock<BTreeMap<u64, String>>,
     description: OnceLock<Bytes>,
@@ -136,6 +138,7 @@ impl Default for SharedAppState {
             started: Instant::now(),
             phase: RwLock::default(),
             migration: OnceLock::new(),
+            live_migration: RwLock::default(),
             backup_kind: OnceLock::new(),
             addresses: OnceLock::new(),
             description: OnceLock::new(),
@@ -162,6 +165,21 @@ impl AppState {
     /// call has an effect.
     pub fn set_migration(&self, record: Record) {
         let _ = self.0.migration.set(record);
+    }
+
+    pub(crate) fn set_live_migration(&self, migration: Option<LiveMigration>) {
+        *self.0.live_migration.write() = migration;
+    }
+
+    /// The live migration, until it is done.
+    pub(crate) fn live_migration(&self) -> Option<LiveMigration> {
+        self.0.live_migration.read().clone()
+    }
+
+    /// Clears the error of a live migration, which makes it try again. Returns whether it had one.
+    pub(super) fn retry_live_migration(&self) -> bool {
+        let mut migration = self.0.live_migration.write();
+        migration.as_mut().and_then(|it| it.error.take()).is_some()
     }
 
     /// Sets how a migration would back up its source, for `/admin/migration`. Only the first call

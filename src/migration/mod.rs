@@ -31,6 +31,8 @@
 //! and state machine. So a start that fails or is stopped during that work has changed neither
 //! file. Between the renames of steps 6 and 7, stop requests are ignored.
 //!
+//! [`live`] does the same steps in another order, so that the node can serve meanwhile.
+//!
 //! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
 
 pub mod backup;
@@ -38,6 +40,7 @@ pub mod convert;
 pub(crate) mod decide;
 pub mod history;
 pub(crate) mod legacy;
+pub mod live;
 pub mod original_file;
 pub mod progress;
 
@@ -177,7 +180,23 @@ pub fn prepare_keeping(
     log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
-    let dir = locked.dir();
+    let (decision, inventory) = clean_up_and_decide(locked.dir(), options, control)?;
+    carry_out(
+        decision,
+        locked.dir(),
+        &inventory,
+        options,
+        log_keep,
+        control,
+    )
+}
+
+/// Does steps 1 to 3. A decision to refuse is an error.
+fn clean_up_and_decide(
+    dir: &DataDir,
+    options: &MigrationOptions,
+    control: &Control<'_>,
+) -> Result<(Decision, Inventory), MigrationError> {
     if options.backend != Backend::Memory {
         remove_leftovers::undo_partial_retire(dir)?;
     }
@@ -196,6 +215,18 @@ pub fn prepare_keeping(
         let event = MigrationEvent::CompanionsLeft(&inventory.orphans);
         control.observer.event(&event);
     }
+    Ok((decision, inventory))
+}
+
+/// Does steps 4 to 10.
+fn carry_out(
+    decision: Decision,
+    dir: &DataDir,
+    inventory: &Inventory,
+    options: &MigrationOptions,
+    log_keep: u64,
+    control: &Control<'_>,
+) -> Result<Prepared, MigrationError> {
     control.observer.event(&MigrationEvent::Decided(&decision));
     if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
         && let Some(config) = options.config_file.as_deref()
@@ -213,7 +244,7 @@ pub fn prepare_keeping(
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
         break_database_hard_links(&dir.sqlite(), control)?;
     }
-    let mut prepared = execute(decision, dir, &inventory, log, options, control)?;
+    let mut prepared = execute(decision, dir, inventory, log, options, control)?;
     break_hard_link(&dir.raft_log(), control)?;
     if let (StorageLocation::Sqlite(path), Some(record)) =
         (&prepared.storage, prepared.record.take())
@@ -234,11 +265,7 @@ fn execute(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let run = MigrationRun {
-        info: RunInfo::now(&options.program),
-        options,
-        control,
-    };
+    let run = MigrationRun::new(options, control);
     let (log, standalone_log) = match decision {
         Decision::Migrate | Decision::UpgradeRedb => (log, None),
         _ => (None, log),
@@ -293,6 +320,14 @@ struct MigrationRun<'a> {
 }
 
 impl<'a> MigrationRun<'a> {
+    fn new(options: &'a MigrationOptions, control: &'a Control<'a>) -> Self {
+        Self {
+            info: RunInfo::now(&options.program),
+            options,
+            control,
+        }
+    }
+
     /// Copies `redb` into `sqlite`, then retires `redb`.
     fn migrate(
         &self,

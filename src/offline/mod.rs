@@ -25,7 +25,7 @@ use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
-use crate::migration::{MigrationError, survey_log};
+use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;
 use crate::os::{system_resources, threads};
 use crate::statefile::reader::{Source, SourceError, identify};
@@ -136,6 +136,9 @@ fn convert_files(
     let dir = durable::parent(target);
     if !durable::is_dir(dir) {
         return Err(OfflineError::NoDirectory(dir.to_owned()));
+    }
+    if arguments.for_legacy || !durable::is_same_dir(dir, durable::parent(source)) {
+        live::require_finished(source).map_err(MigrationError::from)?;
     }
     output.begin(identity.kind, target_kind);
     let control = Control {

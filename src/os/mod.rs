@@ -8,3 +8,4 @@ pub mod panics;
 pub mod system_resources;
 pub mod systemd_notify;
 pub mod threads;
+pub(crate) mod throttle;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 
 use super::exit::Exit;
+use super::throttle::Throttle;
 
 /// How long work may take to end by itself after a stop request. The documentation promises an exit
 /// within 2 s, and this leaves 200 ms for the exit itself.
@@ -89,9 +90,13 @@ pub fn start_in<'scope, T: Send + 'scope>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'scope,
 ) -> Result<ScopedJoinHandle<'scope, T>, NoThread> {
+    let throttle = Throttle::current();
     let thread = Builder::new()
         .name(name.to_owned())
-        .spawn_scoped(scope, || without_signals(work));
+        .spawn_scoped(scope, || {
+            throttle.into_iter().for_each(Throttle::adopt);
+            without_signals(work)
+        });
     thread.map_err(|source| NoThread { name, source })
 }
 
@@ -124,7 +129,7 @@ pub fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
 
 /// [`STOP_WITHIN`], unless a test overrides it with `ASPEN_TEST_STOP_WITHIN_MS`. The override lets
 /// a test check how work ends by itself, even on a busy machine.
-fn stop_within() -> Duration {
+pub(crate) fn stop_within() -> Duration {
     #[cfg(debug_assertions)]
     if let Some(limit) = std::env::var("ASPEN_TEST_STOP_WITHIN_MS")
         .ok()

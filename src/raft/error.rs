@@ -68,10 +68,13 @@ pub enum CommandError {
 }
 
 /// Logs why the state machine failed, and returns the error for the client. A closed state machine
-/// is not logged: it only means that the node stops.
+/// is not logged: it only means that the node stops. Nor is one that migrates.
 pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
     if matches!(error, StorageError::Closed) {
         return RequestError::Stopping;
+    }
+    if matches!(error, StorageError::Migrating) {
+        return RequestError::Storage(Arc::new(error));
     }
     tracing::error!(
         target: "aspen::raft::reads",

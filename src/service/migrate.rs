@@ -12,11 +12,13 @@ use super::signals::{Signal, Signals};
 use super::status_reporter::Reporter;
 use super::{Lifecycle, PROGRAM};
 use crate::config::Loaded;
+use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
 use crate::fs::{durable, names};
 use crate::http::NodePhase;
+use crate::migration::live::{self, Begun};
 use crate::migration::progress::Control;
-use crate::migration::{self, MigrationError, MigrationOptions, Prepared};
+use crate::migration::{self, MigrationError, MigrationOptions};
 use crate::os::threads;
 use crate::raft::missing_state::{self, Beginning};
 use crate::raft::{self, MigrationProgress, NodeOptions};
@@ -29,7 +31,7 @@ impl Lifecycle {
         &mut self,
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
-    ) -> Result<Option<Prepared>, NodeError> {
+    ) -> Result<Option<Begun>, NodeError> {
         let (configuration, node) = (Arc::clone(&self.configuration), self.node_options());
         let reporter = Arc::new(Reporter::new(
             self.notify.clone(),
@@ -72,10 +74,12 @@ impl Lifecycle {
         };
         // The channel fails only if the migration's thread panicked. The panic is logged already.
         match result.map_err(|_| NodeError::Bug)? {
-            Ok(prepared) => {
-                reporter.completed(&prepared);
+            Ok(begun) => {
+                if let Begun::Prepared(prepared) = &begun {
+                    reporter.completed(prepared);
+                }
                 // A stop that came too late to stop the migration still stops the node.
-                Ok(Some(prepared).filter(|_| !self.stop.load(Ordering::Relaxed)))
+                Ok(Some(begun).filter(|_| !self.stop.load(Ordering::Relaxed)))
             }
             Err(NodeError::Migration(error)) if error.is_stop() => {
                 reporter.interrupted();
@@ -89,22 +93,35 @@ impl Lifecycle {
     }
 }
 
-/// Runs [`migration::prepare`], unless that would make an empty store in place of missing data.
-fn prepare(
-    locked: &LockedDir,
-    loaded: &Loaded,
-    node: &NodeOptions,
-    control: &Control<'_>,
-) -> Result<Prepared, NodeError> {
-    let (dir, settings) = (locked.dir(), &loaded.settings);
-    let options = MigrationOptions {
+pub(super) fn options(loaded: &Loaded) -> MigrationOptions {
+    let settings = &loaded.settings;
+    MigrationOptions {
         backend: settings.cluster.storage_backend,
         backup: settings.migration.backup,
         keep_backups: settings.migration.keep_backups,
         verify: settings.migration.verify,
         config_file: file_that_names_own_data(loaded).map(Path::to_owned),
         program: PROGRAM.to_owned(),
-    };
+    }
+}
+
+/// Runs [`migration::prepare`], unless that would make an empty store in place of missing data.
+fn prepare(
+    locked: &LockedDir,
+    loaded: &Loaded,
+    node: &NodeOptions,
+    control: &Control<'_>,
+) -> Result<Begun, NodeError> {
+    let (dir, options) = (locked.dir(), options(loaded));
+    if !durable::exists(&dir.raft_log()) {
+        let whole = live::require_finished(&dir.redb()).and(live::require_finished(&dir.sqlite()));
+        whole.map_err(|why| {
+            NodeError::StateMissing(format!(
+                "{} is missing, and {why}",
+                dir.raft_log().display()
+            ))
+        })?;
+    }
     // A relative path leads elsewhere if the node is not started in the directory of its file.
     let file = loaded.file.as_deref();
     let beside_file = file.map(|file| durable::parent(file).join(dir.path()));
@@ -114,7 +131,13 @@ fn prepare(
         Beginning::Refused(why) => return Err(NodeError::StateMissing(why)),
         beginning => beginning,
     };
-    let prepared = migration::prepare_keeping(locked, &options, node.log_keep, control)?;
+    let begun = match loaded.settings.migration.mode {
+        MigrationMode::Live => live::begin(locked, &options, node.log_keep, control)?,
+        MigrationMode::Offline => {
+            let prepared = migration::prepare_keeping(locked, &options, node.log_keep, control)?;
+            Begun::Prepared(prepared.into())
+        }
+    };
     log_beginning(&beginning, dir.path());
     // The permission holds for one start. It must not cover a later loss.
     let marker = dir.path().join(names::START_EMPTY);
@@ -122,11 +145,12 @@ fn prepare(
         let removed = durable::remove(&marker).and_then(|_| durable::fsync_parent(&marker));
         removed.map_err(MigrationError::from)?;
     }
-    if let Some(file) = file.filter(|_| prepared.migrated_now && options.config_file.is_none()) {
+    let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
+    if let Some(file) = file.filter(|_| migrates && options.config_file.is_none()) {
         let file = file.display();
         tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
     }
-    Ok(prepared)
+    Ok(begun)
 }
 
 fn log_beginning(beginning: &Beginning, dir: &Path) {

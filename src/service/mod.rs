@@ -1,9 +1,9 @@
 //! `aspen-node`: the node's lifecycle.
 //!
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
-//! - `http_socket`, `migrate`, `serve`, `stop`: steps 3, 4, 7 and 8.
+//! - `http_socket`, `migrate`, `serve`, `stop`: steps 3, 4, 7 and 8. `live_migration` runs beside 7.
 //! - `arguments`, `check_manual_start`, `reload`: the command line and the configuration.
-//! - `status_reporter`, `migration_messages`, `log_replay`: what a start reports.
+//! - `status_reporter`, `migration_progress`, `migration_messages`, `log_replay`: what is reported.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
 //!
@@ -13,9 +13,11 @@ mod arguments;
 mod check_manual_start;
 mod error;
 mod http_socket;
+mod live_migration;
 mod log_replay;
 mod migrate;
 mod migration_messages;
+mod migration_progress;
 mod reload;
 mod serve;
 mod signals;
@@ -54,6 +56,8 @@ struct Lifecycle {
     began: Instant,
     /// The phase in which a migration failed.
     failed_in: Option<&'static str>,
+    /// Closes when the thread of a live migration ends.
+    live_migration_ended: Option<tokio::sync::oneshot::Receiver<()>>,
 }
 
 impl Lifecycle {
@@ -66,6 +70,7 @@ impl Lifecycle {
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
+            live_migration_ended: None,
         }
     }
 

@@ -11,6 +11,7 @@ use crate::config::Loaded;
 use crate::config::settings::{ClusterSettings, HttpSettings, Protection, Settings};
 use crate::http::ListenerAccess;
 use crate::net::certificate;
+use crate::os::throttle::Throttle;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 
@@ -20,6 +21,8 @@ pub(super) struct Configuration {
     pub(super) loaded: Loaded,
     pub(super) access: ListenerAccess,
     pub(super) log: telemetry::LoggingHandle,
+    /// Of a live migration.
+    pub(super) throttle: Throttle,
     /// Whether the file has ever set a value. Locked during a reload, so that the newest
     /// configuration is applied last.
     pub(super) file_had_values: Mutex<bool>,
@@ -56,6 +59,7 @@ impl Configuration {
             );
             return vec![why];
         }
+        self.throttle.set(loaded.settings.migration.share_percent);
         let http = self.reload_tls_and_auth(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
         let log_file = match self.loaded.settings.log.file {

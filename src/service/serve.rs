@@ -10,6 +10,7 @@ use super::error::NodeError;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, reload};
 use crate::fs::lock::LockedDir;
+use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
 use crate::raft::Node;
 use crate::storage::StateMachine;
@@ -30,7 +31,7 @@ impl Lifecycle {
     pub(super) async fn serve_until_stopped(
         &mut self,
         locked: &Arc<LockedDir>,
-        ready_line: &str,
+        (url, mut status): (&str, String),
         (node, state_machine): (&Node, &Arc<dyn StateMachine>),
         signals: &mut Signals,
         server: &mut JoinHandle<std::io::Result<()>>,
@@ -56,7 +57,6 @@ impl Lifecycle {
         for ticks in [&mut watchdog_pings, &mut status_checks] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
-        let mut status = ready_line.to_owned();
         let mut data_loss = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
         loop {
@@ -64,7 +64,7 @@ impl Lifecycle {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
                 _ = status_checks.tick() => {
                     self.notify.retry();
-                    let new_status = status_line(ready_line, node);
+                    let new_status = status_line(url, node, &self.app_state);
                     if new_status != status {
                         self.notify.status(&new_status);
                         status = new_status;
@@ -77,7 +77,7 @@ impl Lifecycle {
                         self.begin_stop(cause);
                         return Ok(());
                     }
-                    Signal::Reload => self.reload_serving(node, ready_line),
+                    Signal::Reload => self.reload_serving(node, url),
                 },
                 () = self.app_state.stop_requested() => {
                     self.begin_stop("POST /admin/shutdown");
@@ -97,10 +97,11 @@ impl Lifecycle {
     /// Like [`reload`](Self::reload), and also notifies the service manager. Errors stay in the
     /// status, because operators look for them there. The next reload, or a change of
     /// [`status_line`], replaces them.
-    fn reload_serving(&self, node: &Node, ready_line: &str) {
+    fn reload_serving(&self, node: &Node, url: &str) {
         self.notify.reloading("Reloading");
         let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
-        let (notify, ready_line) = (self.notify.clone(), ready_line.to_owned());
+        let (notify, url) = (self.notify.clone(), url.to_owned());
+        let app_state = self.app_state.clone();
         tokio::spawn(async move {
             let node_to_reload = node.clone();
             let errors = blocking(move || {
@@ -110,7 +111,7 @@ impl Lifecycle {
             });
             let errors = errors.await;
             // Read the status after the reload: the node may have been barred or removed meanwhile.
-            let line = status_line(&ready_line, &node);
+            let line = status_line(&url, &node, &app_state);
             let status = match errors {
                 Ok(errors) if errors.is_empty() => line,
                 Ok(errors) => format!("{line}; not reloaded: {}", errors.join(" ")),
@@ -123,12 +124,14 @@ impl Lifecycle {
 
 /// The line that `systemctl status` shows. It says if the node is barred or removed. The other
 /// members report such a node only as unreachable, so the operator needs this line for the reason.
-fn status_line(ready_line: &str, node: &Node) -> String {
+fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
+    let migration = app_state.live_migration();
+    let migration = migration.map_or(String::new(), |it| format!("; {it}"));
     let status = node.status();
     match (status.barred, status.membership) {
         (Some(why), _) => format!("Barred from its cluster: {why}"),
         (None, "removed") => "Not a member of its cluster".to_owned(),
-        _ => ready_line.to_owned(),
+        _ => format!("Ready: {} on {url}{migration}", status.backend),
     }
 }
 

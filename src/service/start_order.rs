@@ -4,7 +4,7 @@
 //! 2. Take the data-directory lock.
 //! 3. Bind or inherit the HTTP listener; until the node is ready, `/health` answers 503 with
 //!    progress.
-//! 4. Migrate what has to be migrated.
+//! 4. Migrate what has to be migrated. A live migration only begins here, and goes on beside step 7.
 //! 5. Open storage.
 //! 6. Start consensus, which replays the Raft log; send `READY=1`.
 //! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
@@ -39,12 +39,14 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::http::{self, ListenerAccess, NodePhase, TlsError};
+use crate::migration::live::Begun;
 use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
+use crate::os::throttle::Throttle;
 use crate::os::{system_resources, threads};
 use crate::raft::{self, Node, Presence};
-use crate::storage::{self, StateMachine, StorageError};
+use crate::storage::{self, LiveEngine, StateMachine};
 use crate::telemetry::{self, Chain, TelemetryError, events};
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
@@ -101,6 +103,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
     let configuration = Configuration {
         arguments: arguments.clone(),
         file_had_values: Mutex::new(loaded.has_file_values()),
+        throttle: Throttle::new(loaded.settings.migration.share_percent),
         loaded,
         access,
         log,
@@ -224,6 +227,7 @@ impl Lifecycle {
             Ok(Some(node)) => NodePhase::Draining(node.clone()),
             Ok(None) | Err(_) => NodePhase::Stopping,
         });
+        self.end_live_migration().await;
         let Some(node) = served? else {
             return Ok(());
         };
@@ -250,10 +254,12 @@ impl Lifecycle {
         signals: &mut Signals,
         server: &mut tokio::task::JoinHandle<std::io::Result<()>>,
     ) -> Result<Option<Node>, NodeError> {
-        let Some(prepared) = self.migrate(locked, signals).await? else {
+        let Some(begun) = self.migrate(locked, signals).await? else {
             return Ok(None);
         };
-        if let Some(record) = &prepared.record {
+        if let Begun::Prepared(prepared) = &begun
+            && let Some(record) = &prepared.record
+        {
             self.app_state.set_migration(record.clone());
         }
         self.app_state
@@ -261,17 +267,8 @@ impl Lifecycle {
         let members = self.settings().cluster.initial_members.iter();
         let addresses = members.map(|(id, member)| (*id, member.http.clone()));
         self.app_state.set_addresses(addresses.collect());
-        let pool_size = self.settings().cluster.sqlite.pool_size;
-        self.watchdog.step("open");
-        let opened = blocking(move || {
-            let state_machine = storage::open(&prepared, pool_size)?;
-            let last_applied = state_machine.applied().last_applied;
-            Ok::<_, StorageError>((state_machine, last_applied))
-        });
-        let (state_machine, last_applied) = opened.await.map_err(|_| NodeError::Bug)??;
+        let (state_machine, live) = self.open_storage(begun, locked.dir().clone()).await?;
         let backend = state_machine.backend();
-        events::storage_initialized(backend);
-        events::state_machine_loaded(last_applied.map(|id| id.index));
         if self.settings().cluster.storage_backend == Backend::Redb {
             tracing::warn!(
                 target: "aspen::service::start_order",
@@ -286,6 +283,8 @@ impl Lifecycle {
         else {
             return Ok(None);
         };
+        self.start_live_migration(locked, (&node, &state_machine), live)
+            .await?;
         signals.mark_serving();
         self.watchdog.end();
         self.app_state.set(NodePhase::Serving(node.clone()));
@@ -299,7 +298,8 @@ impl Lifecycle {
             ASPEN_DURATION_MS = milliseconds,
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
-        let ready = format!("Ready: {backend} on {scheme}://{address}");
+        let url = format!("{scheme}://{address}");
+        let ready = format!("Ready: {backend} on {url}");
         // Flush the text log before `READY=1`. An error here is a panic, which is logged already.
         let _ = blocking(telemetry::flush_unless_stuck).await;
         self.notify.ready(&ready);
@@ -307,9 +307,36 @@ impl Lifecycle {
         // and missed a rotation, so reopen the log file now.
         let configuration = Arc::clone(&self.configuration);
         let _ = blocking(move || configuration.reopen_log()).await;
-        self.serve_until_stopped(locked, &ready, (&node, &state_machine), signals, server)
-            .await?;
+        self.serve_until_stopped(
+            locked,
+            (&url, ready),
+            (&node, &state_machine),
+            signals,
+            server,
+        )
+        .await?;
         Ok(Some(node))
+    }
+
+    /// Step 5. Returns the state machine a second time if it is to be migrated while it serves.
+    async fn open_storage(
+        &self,
+        begun: Begun,
+        dir: DataDir,
+    ) -> Result<(Arc<dyn StateMachine>, Option<Arc<LiveEngine>>), NodeError> {
+        let pool_size = self.settings().cluster.sqlite.pool_size;
+        self.watchdog.step("open");
+        let opened = blocking(move || match begun {
+            Begun::Prepared(prepared) => storage::open(&prepared, pool_size).map(|it| (it, None)),
+            Begun::Live(source) => {
+                let live = Arc::new(LiveEngine::open(*source, &dir, pool_size)?);
+                Ok((Arc::clone(&live) as _, Some(live)))
+            }
+        });
+        let (state_machine, live) = opened.await.map_err(|_| NodeError::Bug)??;
+        events::storage_initialized(state_machine.backend());
+        events::state_machine_loaded(state_machine.applied().last_applied.map(|id| id.index));
+        Ok((state_machine, live))
     }
 
     /// Starts consensus, which replays the entries that the state machine lost in a crash. Returns

@@ -1,14 +1,17 @@
 //! Reports a migration's progress to the service manager, the start's watchdog, `/health` and
 //! `/metrics`, and the journal or the text log.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::migration_messages::log;
+use super::migration_progress::{
+    INSPECT, PhaseProgress, ReporterState, describe, fraction, seconds_left,
+};
 use super::start_watchdog::StartWatchdog;
+use crate::format::wire::api::answers::LiveMigration;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::{self, AppState};
@@ -20,119 +23,13 @@ use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The progress, in percent, from which the remaining time is reported. Earlier estimates are
-/// unreliable.
-const MIN_ESTIMATE_PERCENT: f64 = 5.0;
-/// The name that is reported as the phase until the first [`Phase`] begins.
-const INSPECT: &str = "inspect";
+/// The share of the catch-up in a live migration. The true one depends on the load.
+const CATCH_UP_PERCENT: f64 = 10.0;
 
-#[derive(Clone, Copy)]
-struct PhaseProgress {
-    done: u64,
-    total: u64,
-    since: Instant,
-    ended: Option<Instant>,
-}
-
-#[derive(Default)]
-struct ReporterState {
-    work: BTreeMap<Phase, PhaseProgress>,
-    reported_at: Option<Instant>,
-    /// The size of the state machine's redb file; 0 if that file is not being migrated.
-    redb_bytes: u64,
-    /// The size of the Raft log; 0 if the Raft log is not being migrated.
-    log_bytes: u64,
-    /// The files that are being migrated, as shown to operators.
-    files: Vec<http::KeptFile>,
-}
-
-impl ReporterState {
-    /// The name of the earliest phase that has begun and is not finished. It is [`INSPECT`] if none
-    /// has begun, and "publish" if all that have begun are finished, even if more will follow.
-    fn phase(&self) -> &'static str {
-        let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
-        match unfinished {
-            Some((phase, _)) => phase.name(),
-            None if self.work.is_empty() => INSPECT,
-            None => "publish",
-        }
-    }
-
-    /// Records that a phase has begun, unless that is already recorded. Returns its progress.
-    fn begin_phase(&mut self, phase: Phase, total: u64) -> &mut PhaseProgress {
-        self.work.entry(phase).or_insert(PhaseProgress {
-            done: 0,
-            total,
-            since: Instant::now(),
-            ended: None,
-        })
-    }
-
-    /// Notes a file that is kept as a backup.
-    fn add_file(&mut self, file: &Path, bytes: u64) {
-        self.files.push(http::KeptFile {
-            name: file_name(file),
-            bytes,
-            backup: None,
-        });
-    }
-
-    /// Notes under which name a file is kept.
-    fn set_backup(&mut self, file: &Path, backup: &Path) {
-        let file = file_name(file);
-        let mut files = self.files.iter_mut();
-        if let Some(kept) = files.find(|kept| kept.name == file) {
-            kept.backup = Some(file_name(backup));
-        }
-    }
-
-    /// All phases of this migration, in their order.
-    fn steps(&self) -> Vec<http::Step> {
-        let is_included = |phase: &Phase| match phase.is_log_phase() {
-            true => self.log_bytes > 0,
-            false => self.redb_bytes > 0,
-        };
-        let step = |phase: Phase| {
-            let work = self.work.get(&phase);
-            let took = work.map(|work| work.ended.unwrap_or_else(Instant::now) - work.since);
-            http::Step {
-                name: phase.name(),
-                state: match work {
-                    None => "to_come",
-                    Some(work) if work.ended.is_some() => "done",
-                    Some(_) => "under_way",
-                },
-                done: work.map_or(0, |work| work.done),
-                total: work.map_or(0, |work| work.total),
-                seconds: took.unwrap_or_default().as_secs_f64(),
-            }
-        };
-        Phase::ALL
-            .into_iter()
-            .filter(is_included)
-            .map(step)
-            .collect()
-    }
-
-    /// The overall progress in percent, with each file weighted by its size.
-    fn percent(&self) -> f64 {
-        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a percentage
-        let log_share = self.log_bytes as f64 / (self.log_bytes + self.redb_bytes).max(1) as f64;
-        let done = self.work.iter().map(|(phase, work)| {
-            let weight = match phase.is_log_phase() {
-                true => log_share,
-                false => 1.0 - log_share,
-            };
-            weight * phase.percent() * fraction(work)
-        });
-        done.sum()
-    }
-}
-
-/// Observes the migration during one start.
+/// Observes one attempt at a migration.
 pub(super) struct Reporter {
-    notify: Notify,
-    watchdog: StartWatchdog,
+    /// Those who wait for the start; `None` while the node serves.
+    start: Option<(Notify, StartWatchdog)>,
     app_state: AppState,
     dir: PathBuf,
     redb: PathBuf,
@@ -151,8 +48,15 @@ impl Reporter {
     ) -> Self {
         watchdog.step(INSPECT);
         Self {
-            notify,
-            watchdog,
+            start: Some((notify, watchdog)),
+            ..Self::live(app_state, dir)
+        }
+    }
+
+    /// For a migration behind a node that serves.
+    pub(super) fn live(app_state: AppState, dir: &DataDir) -> Self {
+        Self {
+            start: None,
             app_state,
             dir: dir.path().to_owned(),
             redb: dir.redb(),
@@ -171,15 +75,19 @@ impl Reporter {
     /// Logs that the migration was stopped on request.
     pub(super) fn interrupted(&self) {
         let source = match self.state.lock().redb_bytes {
-            0 => &self.log,
+            0 if self.start.is_some() => &self.log,
             _ => &self.redb,
+        };
+        let outlook = match self.start {
+            Some(_) => "the data is as it was, and the next start begins again",
+            None => "the Raft log has every write, and the next start finishes the migration",
         };
         tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_INTERRUPTED,
             ASPEN_SOURCE = %source.display(),
             ASPEN_PHASE = self.phase(),
-            "The migration of {} was stopped; the data is as it was, and the next start begins again",
+            "The migration of {} was stopped; {outlook}",
             source.display()
         );
     }
@@ -243,15 +151,45 @@ impl Reporter {
         }
     }
 
+    /// The copy of a live migration has this `part` of the writes that came since it was begun.
+    pub(super) fn catching_up(&self, part: f64) {
+        let mut state = self.state.lock();
+        let since = *state.catching_up.get_or_insert_with(Instant::now);
+        let percent = 100.0 - CATCH_UP_PERCENT * (1.0 - part);
+        self.report_live(
+            state.phase(),
+            percent,
+            seconds_left(since.elapsed(), 100.0 * part),
+        );
+    }
+
+    /// Publishes the progress of a live migration, and logs each tenth of it.
+    fn report_live(&self, phase: &'static str, percent: f64, seconds_left: Option<u64>) {
+        let now = LiveMigration {
+            phase: phase.into(),
+            percent: percent.clamp(0.0, 99.0) as u8,
+            seconds_left,
+            error: None,
+        };
+        let before = self.app_state.live_migration().unwrap_or_default();
+        if now.percent / 10 > before.percent / 10 && self.began.elapsed() > INTERVAL {
+            tracing::info!(target: "aspen::migration", "Serving, and {now}");
+        }
+        self.app_state.set_live_migration(Some(now));
+    }
+
     fn report_inspecting(&self) {
+        let Some((notify, watchdog)) = &self.start else {
+            return self.report_live(INSPECT, 0.0, None);
+        };
         self.app_state
             .set(http::NodePhase::Migrating(http::Progress {
                 phase: INSPECT,
                 files: self.state.lock().files.clone(),
                 ..http::Progress::default()
             }));
-        self.notify.status("Migrating: inspecting the data");
-        self.watchdog.progress(INSPECT);
+        notify.status("Migrating: inspecting the data");
+        watchdog.progress(INSPECT);
     }
 
     /// Reports the progress to `/health`, the service manager and the watchdog.
@@ -271,19 +209,23 @@ impl Reporter {
         // The overall estimate is too low if the earlier phases were fast and this one is slow. So
         // estimate this phase alone too, and report the larger value.
         let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
+        let seconds_left = overall.map(|overall| overall.max(for_phase.unwrap_or_default()));
+        let Some((notify, watchdog)) = &self.start else {
+            let percent = state.percent() * (1.0 - CATCH_UP_PERCENT / 100.0);
+            return self.report_live(phase.name(), percent, seconds_left);
+        };
         self.app_state
             .set(http::NodePhase::Migrating(http::Progress {
                 phase: phase.name(),
                 percent,
-                seconds_left: overall.map(|overall| overall.max(for_phase.unwrap_or_default())),
+                seconds_left,
                 done: work.done,
                 total: work.total,
                 steps: state.steps(),
                 files: state.files.clone(),
             }));
-        self.notify
-            .status(&format!("Migrating {percent} %: {}", describe(phase, work)));
-        self.watchdog.progress(state.phase());
+        notify.status(&format!("Migrating {percent} %: {}", describe(phase, work)));
+        watchdog.progress(state.phase());
     }
 
     fn log_finished(phase: Phase, work: &PhaseProgress) {
@@ -304,43 +246,6 @@ impl Reporter {
             phase.name()
         );
     }
-}
-
-/// The last part of a path.
-fn file_name(path: &Path) -> String {
-    let name = path.file_name().unwrap_or(path.as_os_str());
-    name.to_string_lossy().into_owned()
-}
-
-/// Estimates the remaining seconds, given that `percent` of the work needed the time `took`.
-fn seconds_left(took: Duration, percent: f64) -> Option<u64> {
-    let rest = took.as_secs_f64() * (100.0 - percent) / percent;
-    let rest = Duration::try_from_secs_f64(rest).ok();
-    rest.filter(|_| percent >= MIN_ESTIMATE_PERCENT)
-        .map(|rest| rest.as_secs())
-}
-
-fn fraction(work: &PhaseProgress) -> f64 {
-    match (work.ended, work.total) {
-        (Some(_), _) => 1.0,
-        (_, 0) => 0.0,
-        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a fraction
-        (_, total) => (work.done as f64 / total as f64).min(1.0),
-    }
-}
-
-/// Describes the progress of a phase, such as `copy, 1234567 of 4000000 keys, 1900000 keys/s`.
-fn describe(phase: Phase, work: &PhaseProgress) -> String {
-    let (unit, size): (_, u64) = match phase.unit() {
-        Unit::Keys => ("keys", 1),
-        Unit::Entries => ("entries", 1),
-        Unit::Bytes => ("MiB", 1 << 20),
-    };
-    let seconds = work.since.elapsed().as_secs_f64().max(0.001);
-    #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a rate
-    let rate = work.done as f64 / seconds / size as f64;
-    let (name, done, total) = (phase.name(), work.done / size, work.total / size);
-    format!("{name}, {done} of {total} {unit}, {rate:.0} {unit}/s")
 }
 
 impl Observer for Reporter {
@@ -371,7 +276,9 @@ impl Observer for Reporter {
             }
             event => log(event, &self.dir),
         }
-        self.watchdog.step(self.phase());
+        if let Some((_, watchdog)) = &self.start {
+            watchdog.step(self.phase());
+        }
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
@@ -396,17 +303,6 @@ impl Observer for Reporter {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    #[test]
-    fn the_remaining_time_is_estimated_only_after_enough_progress() {
-        let took = Duration::from_secs(60);
-        assert_eq!(seconds_left(took, 0.0), None);
-        assert_eq!(seconds_left(took, 4.9), None);
-        assert_eq!(seconds_left(took, 20.0), Some(240));
-        assert_eq!(seconds_left(took, 100.0), Some(0));
-        // The sum of the fractions can be slightly above 100.
-        assert_eq!(seconds_left(took, 100.1), None);
-    }
 
     /// Regression test: until the first progress report, `/health` and `/metrics` showed an empty
     /// name.

@@ -11,7 +11,7 @@ use super::progress_and_cancel::CopyControl;
 use super::reader::{Source, SourceError, StopScan};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
-use crate::os::threads;
+use crate::os::{threads, throttle};
 
 /// A batch is sent when it holds this many bytes: large enough that passing it between threads
 /// costs almost nothing, small enough to stay in the processor's cache.
@@ -51,6 +51,7 @@ impl Feed {
     pub fn advance(&mut self) -> bool {
         self.row += 1;
         while self.row >= self.batch.len() {
+            throttle::rest();
             let next = self.peeked.take();
             let Some((table, next)) = next.or_else(|| self.full.recv().ok()) else {
                 return false;
@@ -245,6 +246,7 @@ impl RowSender<'_> {
         if self.table == BatchContents::Pairs {
             self.pairs.batch(&self.batch);
         }
+        throttle::rest();
         let next = self.empty.try_recv().unwrap_or_default();
         let full = std::mem::replace(&mut self.batch, next);
         self.full.send((self.table, full)).map_err(|_| StopScan)?;

@@ -21,8 +21,8 @@ use parking_lot::RwLock;
 use crate::format::redb::header::{Header, Layout};
 use crate::format::redb::tree;
 use crate::fs::durable;
-use crate::os::buffer;
 use crate::os::system_resources::memory;
+use crate::os::{buffer, throttle};
 
 /// redb's page size.
 const PAGE: u64 = 4096;
@@ -110,6 +110,7 @@ impl Overlay {
         if self.0.stop.load(Ordering::Relaxed) {
             return Err(io::Error::other("stopped"));
         }
+        throttle::rest();
         let wanted = out.len() as u64;
         self.0.bytes_read.fetch_add(wanted, Ordering::Relaxed);
         self.0.largest_read.fetch_max(wanted, Ordering::Relaxed);
@@ -185,6 +186,7 @@ impl Overlay {
         {
             durable::read_ahead(&self.0.source, at, READ_AHEAD_BYTES);
             at += READ_AHEAD_BYTES;
+            throttle::rest();
         }
     }
 

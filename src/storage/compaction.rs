@@ -1,4 +1,4 @@
-//! The part of a compaction that the engines share.
+//! The part of a compaction that the engines share. A live migration catches up in the same way.
 //!
 //! 1. The engine copies its live data into a new file, while it serves.
 //! 2. The copy catches up: it gets the entries that were applied meanwhile, from the Raft log.

@@ -86,7 +86,7 @@ pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
 /// The space that a write may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Demand {
-    bytes: u64,
+    pub(super) bytes: u64,
     /// Whether it sets a key.
     pub(super) adds: bool,
 }

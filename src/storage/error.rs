@@ -148,9 +148,18 @@ pub enum StorageError {
         /// Bytes free.
         free: u64,
     },
-    /// The copy of a compaction cannot get the writes that came while it was made.
-    #[error("the compaction has changed nothing, because {0}; try again")]
+    /// A copy cannot get the writes that came while it was made.
+    #[error("the copy cannot catch up, and is not used, because {0}; try again")]
     Behind(String),
+    /// The operation must wait for the switch of a live migration.
+    #[error("this must wait until the node's live migration is done (aspenctl wait-migration)")]
+    Migrating,
+    /// The copy of a live migration has answered a write in another way than the node did.
+    #[error(
+        "the copy gives other results for the recent writes than clients got; check the machine's \
+         disk and memory. A restart continues with the verified copy and the Raft log"
+    )]
+    Diverged,
 }
 
 impl StorageError {
@@ -237,8 +246,13 @@ impl StorageError {
             Self::Durable(error) => error.exit(),
             Self::Source(error) => error.exit(),
             Self::Copy(error) => error.exit(),
-            Self::Locked { .. } | Self::Pinned { .. } | Self::Behind(_) => Exit::TemporaryFailure,
-            Self::ForeignSnapshot { .. } | Self::NoTable { .. } | Self::Record(_) => Exit::Data,
+            Self::Locked { .. } | Self::Pinned { .. } | Self::Behind(_) | Self::Migrating => {
+                Exit::TemporaryFailure
+            }
+            Self::ForeignSnapshot { .. }
+            | Self::NoTable { .. }
+            | Self::Record(_)
+            | Self::Diverged => Exit::Data,
             Self::Closed => Exit::Software,
         }
     }

@@ -1,5 +1,5 @@
 //! The node's storage: the Raft log ([`log`]) and the state machine behind it, which is SQLite,
-//! legacy redb, or memory.
+//! legacy redb, or memory; or a [`LiveEngine`], which goes from redb to SQLite while it serves.
 //!
 //! [`open`] accepts only the result of [`migration::prepare`](crate::migration::prepare), so that
 //! data which should have been migrated cannot be opened by mistake.
@@ -22,6 +22,7 @@ mod compaction;
 mod digest;
 pub(crate) mod enospc_retry;
 mod error;
+mod live;
 mod memory;
 mod pagination;
 mod redb;
@@ -38,6 +39,7 @@ use std::time::Duration;
 pub use self::compaction::ReadLog;
 use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
+pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
@@ -190,6 +192,12 @@ pub trait StateMachine: Send + Sync {
     /// Whether applied entries are durable in the Raft log alone, whatever
     /// [`persist`](Self::persist) does. Does not access the disk.
     fn relies_on_log(&self) -> bool {
+        self.is_migrating()
+    }
+
+    /// Whether a live migration has not switched yet. Until then, all that concerns the whole data
+    /// fails with [`StorageError::Migrating`]. Does not access the disk.
+    fn is_migrating(&self) -> bool {
         false
     }
 

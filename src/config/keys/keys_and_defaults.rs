@@ -9,7 +9,7 @@ use std::time::Duration;
 pub use super::value_types::SettingKind;
 use crate::config::settings::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
-    MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, Verify,
+    MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, MigrationMode, Verify,
 };
 
 /// The segment of a [`Key::path`] that stands for any member's id.
@@ -297,6 +297,20 @@ pub static KEYS: &[Key] = &[
     )
     .more("See [When members differ](troubleshooting.md#when-members-differ).")
     .with_default("86400"),
+    Key::new(
+        "migration.mode",
+        SettingKind::Choice(MigrationMode::NAMES),
+        "When a node that has to migrate serves: offline (afterwards), or live (at once).",
+    )
+    .more("See [Serving while migrating](live-migration.md).")
+    .with_default("offline"),
+    Key::new(
+        "migration.share_percent",
+        SettingKind::Integer(5..=100),
+        "The share of the time in which a live migration checks, copies and verifies.",
+    )
+    .more("Less leaves more to the clients, and takes longer. A reload applies it.")
+    .with_default("50"),
     Key::new(
         "migration.backup",
         SettingKind::Choice(BackupKind::NAMES),

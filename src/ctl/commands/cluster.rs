@@ -11,7 +11,7 @@ use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::answers::{Leader, Member, Members};
+use crate::format::wire::api::answers::{Leader, LiveMigration, Member, Members};
 use crate::format::wire::api::requests::{Lead, NewMember, Role};
 
 /// Whether a node reports that it is ready; `false` also if it does not answer.
@@ -90,6 +90,11 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         for problem in &problems {
             output::line(&format!("! {problem}"))?;
         }
+        for (id, node) in &survey.nodes {
+            if let Some(running @ LiveMigration { error: None, .. }) = &node.status.live_migration {
+                output::line(&format!("(node {id} is {running})"))?;
+            }
+        }
         for node in &unasked {
             output::line(&format!("({node})"))?;
         }
@@ -146,6 +151,8 @@ struct MemberRow {
     ready: Option<bool>,
     version: Option<String>,
     backend: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    live_migration: Option<LiveMigration>,
     last_applied: Option<u64>,
     lag: Option<u64>,
     last_heard_ms: Option<u64>,
@@ -172,6 +179,7 @@ fn row(
         ready: node.map(|(_, ready)| ready),
         version: status.map(|status| status.version.clone()),
         backend: status.map(|status| status.storage.backend.clone()),
+        live_migration: status.and_then(|status| status.live_migration.clone()),
         last_applied: status.and_then(|status| status.last_applied),
         lag: member.and_then(|member| member.lag),
         last_heard_ms: member.and_then(|member| member.last_heard_ms),
@@ -207,6 +215,8 @@ fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<S
     ];
     let reported = reported.into_iter().flatten();
     problems.extend(reported.map(|problem| format!("reports: {problem}")));
+    let failed = status.live_migration.iter().filter(|it| it.error.is_some());
+    problems.extend(failed.map(|failed| format!("reports: {failed}")));
     if let Some(bytes) = status
         .storage
         .wal_bytes

@@ -20,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Posts to `target` on every endpoint, and prints the fields of the answers.
 pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
-    on_every_endpoint(client, json, |endpoint| {
+    on_every_endpoint(client.answering()?, json, |endpoint| {
         let done: BTreeMap<String, Value> =
             client.ask_long(endpoint, HttpRequest::post(target, None))?;
         if !json {
@@ -36,7 +36,7 @@ pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, Ctl
 /// Compacts the state machine of every endpoint, and names the members that this leaves out.
 pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
     let (mut members, mut asked) = (BTreeSet::new(), BTreeSet::new());
-    on_every_endpoint(client, json, |endpoint| {
+    on_every_endpoint(client.answering()?, json, |endpoint| {
         let status = status_of(client, endpoint)?;
         members.extend(status.members.iter().map(|member| member.id));
         asked.insert(status.node_id);
@@ -87,12 +87,11 @@ fn compact_with_progress(client: &Client, endpoint: &str) -> Result<Compacted, C
 
 /// Does `work` on each endpoint, and fails at the end unless it was done on all. With `json`,
 /// prints the first result, and all of them under `nodes`.
-fn on_every_endpoint<T: Serialize>(
-    client: &Client,
+pub(super) fn on_every_endpoint<T: Serialize>(
+    (endpoints, mut failures): (Vec<String>, Vec<CtlError>),
     json: bool,
     mut work: impl FnMut(&str) -> Result<T, CtlError>,
 ) -> Result<bool, CtlError> {
-    let (endpoints, mut failures) = client.answering()?;
     let mut nodes = Vec::new();
     for endpoint in endpoints {
         match work(&endpoint) {
@@ -105,7 +104,7 @@ fn on_every_endpoint<T: Serialize>(
     };
     if !failures.is_empty() {
         let why: Vec<_> = failures.iter().map(CtlError::node_message).collect();
-        let (done, all, why) = (nodes.len(), client.endpoints().len(), why.join("; "));
+        let (done, all, why) = (nodes.len(), nodes.len() + why.len(), why.join("; "));
         return Err(CtlError::Partial {
             message: format!("done on {done} of {all} nodes only: {why}"),
             exit: CtlError::most_informative(failures).exit(),

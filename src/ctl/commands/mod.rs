@@ -10,3 +10,4 @@ pub(crate) mod maintenance;
 pub(crate) mod restore;
 pub(crate) mod rolling_restart;
 pub(crate) mod verify_backup;
+pub(super) mod wait_migration;

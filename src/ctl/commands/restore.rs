@@ -32,6 +32,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, Converted, convert};
 use crate::migration::history::{RunInfo, Verified};
+use crate::migration::live;
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
@@ -159,6 +160,7 @@ fn copy_backup(
         extra_bytes: 0,
         run_info,
     };
+    live::require_finished(request.source)?;
     Ok(convert(&request, control)?)
 }
 

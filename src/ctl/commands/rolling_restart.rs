@@ -19,6 +19,7 @@ use serde_json::json;
 
 use super::cluster::is_ready;
 use super::compare_members::compare;
+use super::wait_migration::until_settled;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
@@ -214,6 +215,8 @@ impl<'a> Rolling<'a> {
     fn dry_run_all(&self) -> Result<Vec<String>, CtlError> {
         let (mut remaining, mut problems) = (Vec::new(), Vec::new());
         for endpoint in &self.endpoints {
+            // An earlier run may have begun a live migration.
+            until_settled(self.client, endpoint, None)?;
             let asked = self
                 .client
                 .ask_long(endpoint, HttpRequest::get("/admin/migration"));
@@ -328,7 +331,7 @@ impl<'a> Rolling<'a> {
         })?;
         self.print("  back");
         if self.migrates {
-            self.require_migrated(endpoint)?;
+            self.require_migrated(id, endpoint)?;
         }
         done.push(id);
         match self.migrates {
@@ -358,9 +361,9 @@ impl<'a> Rolling<'a> {
         Ok(())
     }
 
-    fn require_migrated(&self, endpoint: &str) -> Result<(), CtlError> {
-        let status = status_of(self.client, endpoint)?;
-        let (id, backend) = (status.node_id, &status.storage.backend);
+    /// A live migration may take as long as it needs, as an offline one may in the restart command.
+    fn require_migrated(&self, id: u64, endpoint: &str) -> Result<(), CtlError> {
+        let backend = until_settled(self.client, endpoint, None)?;
         match backend.as_str() {
             "sqlite" => Ok(()),
             _ => Err(CtlError::Transient(format!(

@@ -25,7 +25,7 @@ use utoipa::ToSchema;
 
 use super::openapi::{PublicErrors, PublicQueryErrors};
 use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::answers::{Check, Checks, Ready};
+use crate::format::wire::api::answers::{Check, Checks, LiveMigration, Ready};
 use crate::http::messages::error::{ApiError, RETRY_AFTER};
 use crate::http::messages::{build_answer, input};
 use crate::http::{AppState, KeptFile, NodePhase, Progress, Step};
@@ -62,6 +62,9 @@ pub(crate) struct Health {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>)]
     last_applied: Option<Option<u64>>,
+    /// Only until a live migration has switched to SQLite.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    migration: Option<LiveMigration>,
     /// The current phase of a migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     phase: Option<&'static str>,
@@ -115,18 +118,27 @@ impl Standing {
 
 /// Whether the node is healthy, its engine, and its last applied entry.
 #[utoipa::path(get, path = "/health", tag = "health", responses(
-    (status = 200, description = "Healthy", body = Health,
+    (status = 200, description = "Healthy, or degraded only by a live migration that has failed", body = Health,
         example = json!({"status": "healthy", "storage": "sqlite", "last_applied": 1234})),
     (status = 503, description = "Degraded, unhealthy, or migrating", body = Health,
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
     PublicErrors,
 ))]
 pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiError> {
-    let health = match app.phase() {
-        NodePhase::Serving(_) => serving(&app.status().await?),
+    let mut health = match app.phase() {
+        NodePhase::Serving(_) => Health {
+            // Read first, so that an answer never has redb without the migration.
+            migration: app.live_migration(),
+            ..serving(&app.status().await?)
+        },
         phase => not_serving(phase),
     };
-    Ok(probe_answer(health.status == Standing::Healthy, &health))
+    let is_ok = health.status == Standing::Healthy;
+    // Still 200: all members may fail for one reason, and a load balancer must not drop them.
+    if health.migration.iter().any(|it| it.error.is_some()) {
+        health.status = health.status.max(Standing::Degraded);
+    }
+    Ok(probe_answer(is_ok, &health))
 }
 
 /// Whether the process answers at all.

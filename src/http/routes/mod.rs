@@ -59,7 +59,10 @@ pub(super) fn router(app: AppState) -> Router {
         .routes(route(routes!(admin::members::remove), false))
         .routes(route(routes!(backup::backup, backup::kept), false))
         .routes(route(routes!(admin::digest), false))
-        .routes(route(routes!(admin::migration::check), false))
+        .routes(route(
+            routes!(admin::migration::check, admin::migration::retry),
+            false,
+        ))
         .split_for_parts();
     app.set_description(openapi::finish(description));
     let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, false);

@@ -19,13 +19,15 @@ use crate::telemetry::recent_events::{RecentEvent, recent};
 #[utoipa::path(get, path = "/status", tag = "node",
     responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
 pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiError> {
-    let status = app.status().await?;
+    // In this order, an answer never has redb without the migration that is replacing it.
+    let (live_migration, status) = (app.live_migration(), app.status().await?);
     let seconds = app.uptime().as_secs_f64();
     let mut body = body(status, VERSION, seconds, app.migration());
     let node = app.node()?;
     for member in &mut body.members {
         member.http = app.address(&node, member);
     }
+    body.live_migration = live_migration;
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_answer::json(StatusCode::OK, &body))
@@ -77,6 +79,7 @@ fn body(
         members_differ: status.difference,
         failed: status.failed,
         migration: migration.cloned().map(self::migration),
+        live_migration: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
         requests: answers::RecentRequests::default(),

@@ -22,6 +22,7 @@ use crate::format::Kind;
 use crate::fs::durable::{self, COPY_CHUNK, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
+use crate::os::throttle;
 use crate::statefile::reader::{Identity, identify};
 
 /// The guide's `date +%Y%m%d-%H%M%S`, in UTC.
@@ -275,6 +276,7 @@ fn copy_or_link(
     }
     let (mut done, total) = (0, metadata.map_or(0, |metadata| metadata.len()));
     let made = durable::copy(file, &target, &temporary, &mut |bytes| {
+        throttle::rest();
         done += bytes;
         control.observer.work(Phase::Backup, done, total);
         match stopped() {

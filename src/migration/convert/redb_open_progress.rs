@@ -20,12 +20,23 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// takes as long as the integrity check.
 pub(crate) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
-    let probe = ProgressProbe {
-        overlay: locked.overlay(),
-        interrupter: None,
-        total: bytes_to_read(locked.identity(), locked.file()),
-    };
-    with_progress(probe, control, || locked.open())
+    with_progress(ProgressProbe::of(&locked), control, || locked.open())
+}
+
+/// Locks the source, and opens it with [`LockedSource::open_page_by_page`].
+pub(crate) fn open_page_by_page(
+    path: &Path,
+    role: FileRole,
+    control: &Control<'_>,
+) -> Result<Source, SourceError> {
+    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
+    if role == FileRole::RaftLog || locked.identity().closed_cleanly {
+        // Reading ahead would only keep the disk from the few pages that are needed.
+        return locked.open_page_by_page(role);
+    }
+    with_progress(ProgressProbe::of(&locked), control, || {
+        locked.open_page_by_page(role)
+    })
 }
 
 /// Verifies the source's own checksums, and that its content fits the role `role`.
@@ -73,6 +84,16 @@ struct ProgressProbe {
     interrupter: Option<rusqlite::InterruptHandle>,
     /// The estimate of [`bytes_to_read`].
     total: u64,
+}
+
+impl ProgressProbe {
+    fn of(locked: &LockedSource) -> Self {
+        Self {
+            overlay: locked.overlay(),
+            interrupter: None,
+            total: bytes_to_read(locked.identity(), locked.file()),
+        }
+    }
 }
 
 /// Does `work` while another thread reports the bytes that redb has read, and a third thread asks

@@ -25,10 +25,12 @@ pub(super) struct LogTail {
     pub(super) bytes: u64,
 }
 
-/// Reads and checks the metadata, and the last entries that hold at least `keep` bytes.
+/// Reads and checks the metadata, and the last entries that hold at least `keep` bytes. Those
+/// after the index `counted` come on top.
 pub(super) fn read(
     source: &Source,
     keep: u64,
+    counted: u64,
     control: &Control<'_>,
 ) -> Result<LogTail, MigrationError> {
     let damaged = |error| RaftLogError::Record {
@@ -44,7 +46,7 @@ pub(super) fn read(
         .get(LAST_PURGED)
         .and_then(|bytes| raft_metadata::position(LAST_PURGED, bytes).ok());
     let (mut last, mut total) = (None, source.entries()?);
-    if let Some((cut, kept)) = last_left_out(source, keep, control)?
+    if let Some((cut, kept)) = last_left_out(source, keep, counted, control)?
         && purged.is_none_or(|purged| purged.index < cut.index)
     {
         let record = raft_metadata::encode_position(LAST_PURGED, cut).map_err(damaged)?;
@@ -78,10 +80,11 @@ pub(super) fn read(
     })
 }
 
-/// The entry before the last `keep` bytes of the log, and how many entries follow it.
+/// The entry before the last `keep` bytes up to `counted`, and how many entries follow it.
 fn last_left_out(
     source: &Source,
     keep: u64,
+    counted: u64,
     control: &Control<'_>,
 ) -> Result<Option<(LogId, u64)>, MigrationError> {
     if source.identity().length <= keep {
@@ -94,7 +97,10 @@ fn last_left_out(
             found = Some(check_entry(source.path(), None, index, entry));
             return Err(StopScan);
         }
-        (bytes, kept) = (bytes + entry.len() as u64, kept + 1);
+        kept += 1;
+        if index <= counted {
+            bytes += entry.len() as u64;
+        }
         // The scan that follows reports the stop.
         report_or_stop(Phase::LogRead, kept, total, control).map_err(|_| StopScan)
     })?;

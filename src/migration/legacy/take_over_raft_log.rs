@@ -69,22 +69,48 @@ pub(crate) fn examine(
     keep: u64,
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
+    examine_with(path, backup, control, |control| {
+        let mut source = redb_open_progress::open(path, control)?;
+        let original = Original::of(&source)?;
+        redb_open_progress::check(&mut source, FileRole::RaftLog, control)?;
+        Ok((read(&source, keep, u64::MAX, control)?, original, source))
+    })
+}
+
+/// Like [`examine`], but reads and checks only what is to be taken over: the entries after `applied`,
+/// and `keep` bytes before them.
+pub(crate) fn examine_end(
+    path: &Path,
+    backup: BackupKind,
+    keep: u64,
+    applied: Option<LogId>,
+    control: &Control<'_>,
+) -> Result<LegacyLog, MigrationError> {
+    let examined = examine_with(path, backup, control, |control| {
+        let source = redb_open_progress::open_page_by_page(path, FileRole::RaftLog, control)?;
+        let (original, applied) = (Original::of(&source)?, applied.map_or(0, |id| id.index));
+        Ok((read(&source, keep, applied, control)?, original, source))
+    });
+    // The full check can tell a torn commit from other damage, and has the advice for it.
+    examined.or_else(|_| examine(path, backup, keep, control))
+}
+
+fn examine_with(
+    path: &Path,
+    backup: BackupKind,
+    control: &Control<'_>,
+    open: impl FnOnce(&Control<'_>) -> Result<(LogTail, Original, Source), MigrationError>,
+) -> Result<LegacyLog, MigrationError> {
     let began = Instant::now();
-    let observer_for_log = LogPhaseObserver(control.observer);
-    let control: Control<'_> = control.reporting_to(&observer_for_log);
-    let examined = (|| {
-        let mut source = redb_open_progress::open(path, &control)?;
-        let original = Arc::new(Original::of(&source)?);
-        redb_open_progress::check(&mut source, FileRole::RaftLog, &control)?;
-        Ok(LegacyLog {
-            tail: read(&source, keep, &control)?,
-            source,
-            original,
-            backup,
-            examination_time: began.elapsed(),
-        })
-    })();
-    examined.map_err(|error: MigrationError| error.normalize(path, 0))
+    let opened = open(&control.reporting_to(&LogPhaseObserver(control.observer)));
+    let (tail, original, source) = opened.map_err(|error| error.normalize(path, 0))?;
+    Ok(LegacyLog {
+        tail,
+        source,
+        original: Arc::new(original),
+        backup,
+        examination_time: began.elapsed(),
+    })
 }
 
 impl LegacyLog {
@@ -107,7 +133,7 @@ impl LegacyLog {
         match applied() {
             Some(id) if id.index >= self.tail.first && has_entry(&self.source, id)? => {}
             _ => {
-                self.tail = read(&self.source, u64::MAX, control)?;
+                self.tail = read(&self.source, u64::MAX, u64::MAX, control)?;
                 self.require_replaceable()?;
             }
         }

@@ -47,7 +47,7 @@ use crate::fs::durable;
 use crate::os::blocking_pool::blocking;
 use crate::raft::store::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
-use crate::storage::{self, Applied};
+use crate::storage::{self, Applied, StateMachine, StorageError};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// How long a transfer may make no progress before it is given up. openraft then begins a new one.
@@ -60,6 +60,7 @@ const WRITEBACK_BYTES: u64 = 8 << 20;
 pub(crate) struct Receiver {
     raft: Raft,
     local: Arc<LocalNode>,
+    state_machine: Arc<dyn StateMachine>,
     path: PathBuf,
     partial: Arc<Mutex<Option<Partial>>>,
 }
@@ -80,10 +81,16 @@ type PartialGuard = OwnedMutexGuard<Option<Partial>>;
 
 impl Receiver {
     /// `path` is where the file is kept until it is installed.
-    pub(crate) fn new(raft: Raft, local: Arc<LocalNode>, path: PathBuf) -> Self {
+    pub(crate) fn new(
+        raft: Raft,
+        local: Arc<LocalNode>,
+        state_machine: Arc<dyn StateMachine>,
+        path: PathBuf,
+    ) -> Self {
         Self {
             raft,
             local,
+            state_machine,
             path,
             partial: Arc::default(),
         }
@@ -180,6 +187,10 @@ async fn receive_and_install(
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
     if let Some(vote) = check_offer(receiver, from, &head)? {
         return send_answer(answers, SnapshotAnswer::Done(vote)).await;
+    }
+    // openraft cannot be refused later: it would end the node.
+    if receiver.state_machine.is_migrating() {
+        return Err(Status::unavailable(StorageError::Migrating.to_string()));
     }
     let busy = |_| Status::unavailable("another snapshot is being received");
     let guard = Arc::clone(&receiver.partial)

@@ -124,6 +124,7 @@ impl Node {
         peer: String,
         voter: bool,
     ) -> Result<Members, CommandError> {
+        self.prepare_for_new_member().await?;
         self.change_members(Command::SetMember { id, peer, voter })
             .await
     }
@@ -166,6 +167,7 @@ impl Node {
         &self,
         backup: BackupKind,
     ) -> Result<Option<LiveDryRun>, RequestError> {
+        self.require_switched()?;
         if self.0.state_machine.backend() != "redb" {
             return Ok(None);
         }

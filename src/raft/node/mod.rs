@@ -3,6 +3,7 @@
 
 mod admin_commands;
 mod compact;
+mod live_migration;
 mod status;
 mod stop;
 
@@ -157,7 +158,8 @@ impl Node {
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
-        let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received_path());
+        let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&state_machine));
+        let receiver = Receiver::new(raft.clone(), local, machine, dir.received_path());
         let service = Arc::new(Service {
             disk_usage: DiskUsageReader::of(&gate),
             comparison: comparison.clone(),
@@ -251,6 +253,7 @@ impl Node {
     /// When the node is stopping. Also when the state machine is blocked for too long, by another
     /// process's lock or by a stalled disk.
     pub async fn snapshot(&self) -> Result<SnapshotDone, RequestError> {
+        self.require_switched()?;
         let raft = &self.0.context.raft;
         let applied = self.last_applied();
         tokio::select! {

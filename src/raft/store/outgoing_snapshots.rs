@@ -98,6 +98,9 @@ impl SnapshotFiles {
         &self,
         mark: fn(&File) -> io::Result<()>,
     ) -> Result<SnapshotFile, StorageError> {
+        if self.state_machine.is_migrating() {
+            return Err(StorageError::Migrating);
+        }
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);
         // The thread keeps the path locked, even if the caller no longer waits for the result.

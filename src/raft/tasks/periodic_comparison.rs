@@ -306,7 +306,9 @@ impl ComparisonState {
                     (data, digest_duration)
                 }
                 // `Closed` means that the node is stopping.
-                Ok(None) | Err(StorageError::Closed) => (DigestReply::NotThere, Duration::ZERO),
+                Ok(None) | Err(StorageError::Closed | StorageError::Migrating) => {
+                    (DigestReply::NotThere, Duration::ZERO)
+                }
                 Err(error) => {
                     tracing::error!(
                         target: "aspen::raft::periodic_comparison",

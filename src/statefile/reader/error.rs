@@ -151,6 +151,20 @@ pub enum SourceError {
     /// A stop was requested.
     #[error("stopped")]
     Stopped,
+    /// It is to be used without its Raft log, although a live migration is unfinished.
+    #[error(
+        "{} lacks the writes since its live migration began: only the Raft log has them. Start the \
+         node on both files, and let the migration finish (aspenctl wait-migration). Only to give \
+         these writes up: rm {}",
+        path.display(),
+        shell_quote::path(marker)
+    )]
+    BehindItsLog {
+        /// The source.
+        path: PathBuf,
+        /// The file that says so.
+        marker: PathBuf,
+    },
 }
 
 /// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them
@@ -216,6 +230,7 @@ impl SourceError {
             | Self::InUse(path)
             | Self::Changed(path)
             | Self::HotJournal { path, .. }
+            | Self::BehindItsLog { path, .. }
             | Self::Read { path, .. }
             | Self::NotADatabase { path, .. }
             | Self::Header { path, .. }

@@ -21,6 +21,7 @@ use super::TargetError;
 use crate::format::sqlite;
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::with_large_writes;
+use crate::os::throttle;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
@@ -30,8 +31,8 @@ use crate::statefile::reader::Metadata;
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
 /// Bytes at the end of the file where SQLite may still have pages to write: twice its page cache.
 pub(crate) const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
-/// SQLite instructions between two checks of the stop flag: about a millisecond.
-const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;
+/// SQLite instructions between two checks of the stop flag: some hundred rows.
+const INSTRUCTIONS_PER_STOP_CHECK: c_int = 1_000;
 
 /// Makes the tables in the empty file `path` and fills them.
 pub(crate) fn build(
@@ -103,7 +104,10 @@ fn error_or_stopped(
 
 fn interrupt_on_stop(connection: &mut Connection, stop: &Arc<AtomicBool>) -> rusqlite::Result<()> {
     let stop = Arc::clone(stop);
-    let should_stop = move || stop.load(Ordering::Relaxed);
+    let should_stop = move || {
+        throttle::rest();
+        stop.load(Ordering::Relaxed)
+    };
     connection.progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(should_stop))
 }
 

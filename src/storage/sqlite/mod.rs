@@ -19,10 +19,10 @@ mod copy;
 mod detect_overwrite;
 mod digest;
 mod lock_holders;
-mod pool;
+pub(super) mod pool;
 mod snapshot;
 mod wal_monitor;
-mod write;
+pub(super) mod write;
 
 use std::fs::File;
 use std::ops::Bound;
@@ -57,7 +57,7 @@ use crate::os::threads;
 use crate::statefile::reader::Metadata;
 use crate::telemetry::{self, Chain, events};
 
-const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
+pub(super) const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
 /// multiple of the checkpoint threshold: 192 MiB at most. The pause grows to [`LONGEST_PAUSE`]
@@ -417,7 +417,7 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     )
 }
 
-fn in_read_transaction<T>(
+pub(super) fn in_read_transaction<T>(
     connection: &Connection,
     read: impl FnOnce() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {

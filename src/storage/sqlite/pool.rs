@@ -15,7 +15,7 @@ use crate::storage::StorageError;
 const CACHE_KIB: i64 = 2 * 1024;
 
 /// The read connections. A read waits while all are in use, or while the file is being exchanged.
-pub(super) struct Pool {
+pub(crate) struct Pool {
     path: PathBuf,
     state: Mutex<PoolState>,
     returned: Condvar,
@@ -35,7 +35,7 @@ struct PoolState {
 impl Pool {
     /// # Errors
     /// When the file cannot be read.
-    pub(super) fn new(path: &Path, size: u32) -> Result<Self, StorageError> {
+    pub(crate) fn new(path: &Path, size: u32) -> Result<Self, StorageError> {
         let size = size.max(1);
         let state = PoolState {
             idle: (0..size).map(|_| open(path)).collect::<Result<_, _>>()?,
@@ -52,7 +52,7 @@ impl Pool {
     }
 
     /// Runs `work` with a connection that no other thread uses meanwhile. Waits until one is free.
-    pub(super) fn read<T>(
+    pub(crate) fn read<T>(
         &self,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T, StorageError> {

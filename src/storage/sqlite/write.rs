@@ -206,7 +206,7 @@ fn invalidate_index(index: &File) -> std::io::Result<bool> {
 /// The capacity of the writer's statement cache: its own statements and those of idempotent writes.
 const STATEMENT_CACHE_CAPACITY: usize = 32;
 
-struct Statements<'a> {
+pub(crate) struct Statements<'a> {
     connection: &'a Connection,
     get: CachedStatement<'a>,
     set: CachedStatement<'a>,
@@ -225,7 +225,7 @@ struct IdempotencyStatements<'a> {
 }
 
 impl<'a> Statements<'a> {
-    fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
+    pub(crate) fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
         Ok(Self {
             connection,
             get: connection.prepare_cached(super::GET)?,

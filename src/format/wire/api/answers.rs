@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use crate::format::raft_metadata::LogId;
 
+pub(crate) use super::live_migration::LiveMigration;
 pub(crate) use super::members::{Condition, Migrating};
 pub use super::members::{Member, Members};
 
@@ -178,6 +179,9 @@ pub(crate) struct Status {
     /// The migration that made the state machine; null if none did.
     #[schema(required)]
     pub(crate) migration: Option<Migration>,
+    /// Only until a live migration has switched to SQLite.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) live_migration: Option<LiveMigration>,
     /// Set on the node on which `aspenctl restore` or `aspenctl new-cluster` created this cluster;
     /// else null.
     #[schema(required)]

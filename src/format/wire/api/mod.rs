@@ -5,5 +5,6 @@
 //! 0.1.0 is an `Option` or has a default.
 
 pub(crate) mod answers;
+mod live_migration;
 mod members;
 pub(crate) mod requests;

@@ -1,14 +1,16 @@
-//! `GET /admin/migration`: a dry run while the node serves.
+//! `/admin/migration`: a dry run while the node serves, and another attempt at a live migration.
 
 use axum::extract::State;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 use crate::format::wire::api::answers::MigrationCheck;
 use crate::http::AppState;
 use crate::http::messages::build_answer;
 use crate::http::messages::error::ApiError;
-use crate::http::routes::openapi::StorageErrors;
+use crate::http::routes::openapi::{CommonErrors, StorageErrors};
 
 /// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
 /// writes nothing, and reports all problems. If the engine is not redb, there is nothing to
@@ -33,4 +35,20 @@ pub(crate) async fn check(
         problems: problems.iter().map(ToString::to_string).collect(),
     };
     Ok(build_answer::json(StatusCode::OK, &check))
+}
+
+/// The result of a request to try again.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Retried {
+    /// False if no live migration had failed; nothing was done then.
+    retried: bool,
+}
+
+/// Has a live migration that has failed try again. `/health` shows its progress.
+#[utoipa::path(post, path = "/admin/migration", tag = "storage",
+    responses((status = 200, description = "Whether it tries again", body = Retried), CommonErrors))]
+pub(crate) async fn retry(State(app): State<AppState>) -> Result<Response, ApiError> {
+    app.node()?;
+    let retried = app.retry_live_migration();
+    Ok(build_answer::json(StatusCode::OK, &Retried { retried }))
 }

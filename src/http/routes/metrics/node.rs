@@ -9,7 +9,7 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::http::{AppState, NodePhase, Progress};
+use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
 use crate::raft::RaftStatus;
 
@@ -32,7 +32,17 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
     let phases = one_of("phase", &PHASES, phase.name());
     aspen.register("node_phase", help, phases);
     if let NodePhase::Migrating(progress) = phase {
-        migrating(aspen, &progress);
+        migrating(
+            aspen,
+            progress.phase,
+            progress.percent,
+            progress.seconds_left,
+        );
+    } else if let Some(live) = app.live_migration() {
+        migrating(aspen, &live.phase, live.percent, live.seconds_left);
+        let failed = ConstGauge::new(u64::from(live.error.is_some()));
+        let help = "Whether the live migration has failed, and waits for an operator";
+        aspen.register("migration_failed", help, failed);
     }
     if let Some(record) = app.migration() {
         migrated(aspen, record);
@@ -60,11 +70,15 @@ fn one_of(label: &'static str, names: &[&str], current: &str) -> Labelled {
 }
 
 /// A migration that is under way.
-fn migrating(aspen: &mut Registry, progress: &Progress) {
-    let done = ConstGauge::new(f64::from(progress.percent) / 100.0);
+fn migrating(aspen: &mut Registry, step: &str, percent: u8, seconds_left: Option<u64>) {
+    if let Some(left) = seconds_left.map(ConstGauge::new) {
+        let help = "Estimated time until the migration ends";
+        aspen.register_with_unit("migration_remaining", help, Unit::Seconds, left);
+    }
+    let done = ConstGauge::new(f64::from(percent) / 100.0);
     let (name, help) = ("migration_progress", "Progress of the migration, 0 to 1");
     aspen.register_with_unit(name, help, Unit::Other("ratio".to_owned()), done);
-    let step = one_of("step", &[progress.phase], progress.phase);
+    let step = one_of("step", &[step], step);
     aspen.register("migration_step", "The current step of the migration", step);
 }
 

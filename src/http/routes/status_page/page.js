@@ -498,6 +498,10 @@ async function refresh() {
   const samples = parse(metrics);
   remember(samples, status);
   const messages = [];
+  const live = status.live_migration;
+  sawMigration ||= Boolean(live);
+  if (live?.error) messages.push(["The live migration has failed: " + live.error + ". The node serves on. To try again: `aspenctl wait-migration --retry`", "bad"]);
+  else if (live) messages.push(["This node migrates to SQLite while it serves: " + [live.phase, live.percent + " %", left(live.seconds_left)].filter(Boolean).join(", ") + ".", "warn"]);
   if (sawMigration && status.migration) {
     const { keys, seconds, backup } = status.migration;
     messages.push(["The migration is done: " + count(keys) + " keys copied and verified in " + time(seconds) + "." + (backup ? " The old data is kept as " + backup : ""), "good"]);
@@ -532,6 +536,7 @@ async function refresh() {
   members(status, all);
   events(status.events);
   record(status.migration);
+  $("record").parentElement.hidden = Boolean(live);
   checks(ready.checks || health.checks || {}, !advice);
   show("serving");
   $("forget").hidden = !sessionStorage.getItem(TOKEN);

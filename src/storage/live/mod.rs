@@ -1,0 +1,283 @@
+//! The state machine of a live migration: it serves from `layers` over the redb source until the
+//! SQLite copy has caught up, and from that copy afterwards.
+//!
+//! 1. The copy gets the entries since the source's last one from the Raft log, by the ordinary
+//!    `apply`. Nothing is taken from the layers, so the two sides check each other.
+//! 2. Between two batches, the copy gets the last entries. If both sides have the same `tally`, the
+//!    copy takes over: the switch.
+//!
+//! Invariants: until the switch, `persist` returns nothing, so the log keeps every entry. Locks are
+//! taken in the order of the fields.
+
+mod layers;
+mod tally;
+
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
+
+use self::layers::Layers;
+use self::tally::{Brake, Tally};
+use super::compaction::{Follower, ReadLog};
+use super::disk_reserve::PageGauge;
+use super::{
+    Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
+};
+use crate::format::entry::{Entry, Outcome};
+use crate::format::raft_metadata::LogId;
+use crate::fs::names::DataDir;
+use crate::migration::Prepared;
+use crate::migration::live::LiveSource;
+
+/// Writes wait for the copy once it lacks no more [work](Tally::work) than this: about 100 puts.
+const SWITCH_WORK: u64 = 1 << 20;
+
+/// A state machine that serves while it is migrated.
+pub struct LiveEngine {
+    /// The copy before the switch. After a failure, the next catch-up continues with it.
+    copy: Mutex<Option<Successor>>,
+    /// Held for a batch, and for the switch.
+    applying: Mutex<()>,
+    /// `None` after the switch, and once closed.
+    layers: RwLock<Option<Layers>>,
+    served: Mutex<Tally>,
+    brake: Mutex<Brake>,
+    /// The copy after the switch.
+    switched: Arc<OnceLock<Arc<dyn StateMachine>>>,
+    source_bytes: u64,
+    pool_size: u32,
+}
+
+struct Successor {
+    engine: Arc<dyn StateMachine>,
+    tally: Tally,
+}
+
+/// What a catch-up needs.
+#[derive(Clone, Copy)]
+pub struct CatchUp<'a> {
+    /// The node's Raft log.
+    pub log: ReadLog<'a>,
+    /// Ends it with [`StorageError::Closed`].
+    pub stop: &'a AtomicBool,
+    /// Receives the part of the writes so far that the copy has, from 0 to 1.
+    pub progress: &'a dyn Fn(f64),
+}
+
+impl LiveEngine {
+    /// Serves `source`. The copy will have at most `pool_size` read connections.
+    ///
+    /// # Errors
+    /// When the source is damaged, or the scratch file cannot be made.
+    pub fn open(source: LiveSource, dir: &DataDir, pool_size: u32) -> Result<Self, StorageError> {
+        Ok(Self {
+            served: Mutex::new(Tally::new(Applied::from(&source.source.metadata()?))),
+            source_bytes: source.source.identity().length,
+            layers: RwLock::new(Some(Layers::create(source, dir.changes_path())?)),
+            copy: Mutex::default(),
+            applying: Mutex::default(),
+            brake: Mutex::default(),
+            switched: Arc::default(),
+            pool_size,
+        })
+    }
+
+    /// Lets the `prepared` copy of the source catch up, switches to it, and makes it durable.
+    ///
+    /// # Errors
+    /// When the copy or the log fails, or the copy differs. The engine serves on, and the call may
+    /// be repeated.
+    pub fn switch_to(&self, prepared: &Prepared, how: CatchUp<'_>) -> Result<(), StorageError> {
+        if self.is_migrating() {
+            let switched = self.catch_up_and_switch(prepared, how);
+            *self.brake.lock() = Brake::default();
+            switched?;
+        }
+        self.persist()?;
+        self.discard_layers();
+        Ok(())
+    }
+
+    fn catch_up_and_switch(
+        &self,
+        prepared: &Prepared,
+        how: CatchUp<'_>,
+    ) -> Result<(), StorageError> {
+        let mut slot = self.copy.lock();
+        let copy = match &mut *slot {
+            _ if self.layers.read().is_none() => return Err(StorageError::Closed),
+            Some(copy) => copy,
+            None => {
+                let engine = super::open(prepared, self.pool_size)?;
+                let tally = Tally::new(engine.applied());
+                slot.insert(Successor { engine, tally })
+            }
+        };
+        let began = (Instant::now(), copy.tally.work);
+        while self.follow(copy, how, began)? > SWITCH_WORK {}
+        let _between_batches = self.applying.lock();
+        self.follow(copy, how, began)?;
+        if copy.tally != *self.served.lock() {
+            return Err(StorageError::Diverged);
+        }
+        self.switched.get_or_init(|| Arc::clone(&copy.engine));
+        *slot = None;
+        Ok(())
+    }
+
+    /// Gives the copy what the layers have now. Returns the work that they have got meanwhile.
+    fn follow(
+        &self,
+        copy: &mut Successor,
+        how: CatchUp<'_>,
+        (began, work_before): (Instant, u64),
+    ) -> Result<u64, StorageError> {
+        let goal = self.served.lock().clone();
+        let mut follower = Follower {
+            applied: copy.engine.applied(),
+            log: how.log,
+            stop: how.stop,
+        };
+        follower.catch_up(goal.applied.last_applied, |entries, _| {
+            copy.tally.add(entries, &copy.engine.apply(entries)?);
+            copy.engine.finish_apply();
+            let (done, all) = (copy.tally.work, self.served.lock().work);
+            self.brake
+                .lock()
+                .measure(done - work_before, began.elapsed());
+            (how.progress)(done as f64 / all.max(1) as f64);
+            Ok(())
+        })?;
+        Ok(self.served.lock().work - goal.work)
+    }
+
+    fn discard_layers(&self) {
+        let layers = self.layers.write().take();
+        layers.into_iter().for_each(Layers::discard);
+    }
+
+    /// Asks the side that serves. A read of the layers may outlast the switch: it began before every
+    /// write that it misses.
+    fn either<T>(
+        &self,
+        before: impl FnOnce(&Layers) -> Result<T, StorageError>,
+        after: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        if self.is_migrating()
+            && let Some(layers) = &*self.layers.read()
+        {
+            return before(layers);
+        }
+        after(self.sqlite().map_err(|_| StorageError::Closed)?)
+    }
+
+    fn sqlite(&self) -> Result<&dyn StateMachine, StorageError> {
+        let switched = self.switched.get().map(Arc::as_ref);
+        switched.ok_or(StorageError::Migrating)
+    }
+}
+
+impl StateMachine for LiveEngine {
+    fn backend(&self) -> &'static str {
+        self.sqlite().map_or("redb", StateMachine::backend)
+    }
+
+    fn is_migrating(&self) -> bool {
+        self.switched.get().is_none()
+    }
+
+    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
+        self.either(|layers| layers.get(keys), |sqlite| sqlite.get(keys))
+    }
+
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
+        self.either(|layers| layers.scan(range), |sqlite| sqlite.scan(range))
+    }
+
+    fn applied(&self) -> Applied {
+        let of_layers = |_| self.served.lock().applied.clone();
+        self.sqlite().map_or_else(of_layers, StateMachine::applied)
+    }
+
+    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+        let _applying = self.applying.lock();
+        let on_layers = |layers: &Layers| {
+            let outcomes = layers.apply(entries)?;
+            let work = self.served.lock().add(entries, &outcomes);
+            self.brake.lock().charge(work, Instant::now());
+            Ok(outcomes)
+        };
+        self.either(on_layers, |sqlite| sqlite.apply(entries))
+    }
+
+    fn finish_apply(&self) {
+        match self.sqlite() {
+            Ok(sqlite) => sqlite.finish_apply(),
+            Err(_) => self.layers.read().iter().for_each(Layers::shorten_wal),
+        }
+    }
+
+    fn require_own_content(&self) -> Result<(), StorageError> {
+        self.sqlite()
+            .map_or(Ok(()), StateMachine::require_own_content)
+    }
+
+    fn pause(&self) -> Duration {
+        let for_catch_up = |_| self.brake.lock().pause(Instant::now());
+        self.sqlite().map_or_else(for_catch_up, StateMachine::pause)
+    }
+
+    fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        self.sqlite().map_or(Ok(None), StateMachine::persist)
+    }
+
+    fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        self.sqlite()?.write_snapshot(to)
+    }
+
+    fn digest(
+        &self,
+        stop: &AtomicBool,
+        on_view_taken: &mut dyn FnMut(),
+    ) -> Result<StateDigests, StorageError> {
+        self.sqlite()?.digest(stop, on_view_taken)
+    }
+
+    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        self.sqlite()?.install_snapshot(from)
+    }
+
+    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
+        self.sqlite()?.checkpoint()
+    }
+
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
+        self.sqlite()?.compact(to, log)
+    }
+
+    fn sizes(&self) -> Sizes {
+        let (database, wal) = (self.source_bytes, None);
+        self.sqlite()
+            .map_or(Sizes { database, wal }, StateMachine::sizes)
+    }
+
+    fn reclaimable(&self) -> Option<u64> {
+        self.sqlite().ok()?.reclaimable()
+    }
+
+    fn page_gauge(&self) -> PageGauge {
+        let switched = Arc::downgrade(&self.switched);
+        let pages = move || Some(switched.upgrade()?.get()?.page_gauge()());
+        Box::new(move || pages().unwrap_or_default())
+    }
+
+    fn close(&self) -> Result<(), StorageError> {
+        let mut copy = self.copy.lock();
+        self.discard_layers();
+        copy.take().map_or(Ok(()), |copy| copy.engine.close())?;
+        self.sqlite().map_or(Ok(()), StateMachine::close)
+    }
+}
