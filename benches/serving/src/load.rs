@@ -201,6 +201,9 @@ pub(crate) async fn measure(
 
 /// Selects the histogram for each request while the load runs.
 pub(crate) struct Windows {
+    /// The mean time between two requests of a connection, if the rate is limited. A connection that
+    /// is late makes up for it.
+    pub(crate) interval: Option<Duration>,
     now: AtomicU8,
     count: u8,
     began: Instant,
@@ -216,6 +219,7 @@ impl Windows {
     /// Creates `count` windows. Window 0 is the current one.
     pub(crate) fn new(count: u8) -> Self {
         Self {
+            interval: None,
             now: AtomicU8::new(0),
             count,
             began: Instant::now(),
@@ -325,7 +329,12 @@ impl Connection {
         let mut all = vec![Latencies::default(); windows.count.into()];
         let mut random = Random(self.number);
         let mut put = (self.number + 1) * PUTS_OF_A_CONNECTION;
+        let mut due = Instant::now();
         loop {
+            if let Some(interval) = windows.interval {
+                due += interval.mul_f64((random.next() % 2000) as f64 / 1000.0);
+                tokio::time::sleep_until(due.into()).await;
+            }
             let window = windows.now();
             if window == Windows::ENDED {
                 return Ok(all);

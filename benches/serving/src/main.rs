@@ -4,6 +4,7 @@
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
 //!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
+//!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        of the comparison, default 3
@@ -33,6 +34,7 @@ mod encryption;
 mod import;
 mod join;
 mod little_memory;
+mod live;
 mod load;
 mod server;
 mod setting;
@@ -62,6 +64,7 @@ enum Scenario {
     Trace,
     Import,
     LittleMemory,
+    Live,
     Stalls,
 }
 
@@ -198,6 +201,7 @@ fn run() -> Result<()> {
             Scenario::Encryption => runtime.block_on(encryption::run(&bench))?,
             Scenario::Start => runtime.block_on(start::run(&bench))?,
             Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
+            Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,

@@ -35,7 +35,8 @@ struct Written {
 }
 
 #[derive(Deserialize)]
-struct Status {
+pub(crate) struct Status {
+    pub(crate) live_migration: Option<serde_json::Value>,
     role: String,
 }
 
@@ -67,9 +68,12 @@ impl Client {
     }
 
     pub(super) async fn leads(&mut self) -> Result<bool, Failure> {
+        Ok(self.status().await?.role == "leader")
+    }
+
+    pub(crate) async fn status(&mut self) -> Result<Status, Failure> {
         let response = self.call(Method::GET, "/status", Vec::new()).await?;
-        let status: Status = serde_json::from_slice(&succeeded(response).await?)?;
-        Ok(status.role == "leader")
+        Ok(serde_json::from_slice(&succeeded(response).await?)?)
     }
 
     /// Transfers leadership to node `id`, and returns once that node leads.

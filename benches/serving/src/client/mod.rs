@@ -16,8 +16,8 @@ use crate::server::Peer;
 /// Why a request failed; its text is all that matters.
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// How long a server may take until it serves; a large store is recovered.
-const READY_WITHIN: Duration = Duration::from_secs(120);
+/// How long a server may take until it serves; a large store is recovered or migrated.
+const READY_WITHIN: Duration = Duration::from_secs(600);
 
 /// One connection, kept alive.
 pub(crate) enum Client {

@@ -1,0 +1,242 @@
+//! A live migration of a legacy directory, beside the offline start on the same files. Every start
+//! begins with an empty page cache.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use crate::client::{Client, Failure, aspen};
+use crate::common::cgroup::Group;
+use crate::common::{Result, drop_caches, read_through, sync_disks};
+use crate::data::Shape;
+use crate::load::{Latencies, Load, Request, Windows, measure};
+use crate::server::{Peer, Server, Wrapping};
+use crate::{Bench, root, table};
+
+const FILES: [&str; 2] = ["state-machine.redb", "raft-log.redb"];
+const CONNECTIONS: u64 = 64;
+/// How long the node is measured without a migration, and how long it takes puts before a kill.
+const LOAD_TIME: Duration = Duration::from_secs(5);
+/// A source with more keys counts as large: its node gets little memory, and fewer cases.
+const MANY_KEYS: u64 = 1_000_000;
+const LITTLE_MEMORY_BYTES: u64 = 512 << 20;
+
+/// Measures and prints a table for each source.
+pub(crate) async fn run(bench: &Bench) -> Result<()> {
+    let sizes = match bench.keys {
+        Some(keys) => vec![keys],
+        None if bench.quick => vec![20_000],
+        None => vec![20_000, MANY_KEYS, 9_900_000],
+    };
+    for keys in sizes {
+        let case = Case {
+            bench,
+            legacy: make_source(bench, keys)?,
+            shape: Shape {
+                keys,
+                value_bytes: bench.value_bytes.unwrap_or(100),
+            },
+            group: match keys > MANY_KEYS {
+                true => Group::with_memory(LITTLE_MEMORY_BYTES)?,
+                false => Group::default(),
+            },
+        };
+        let gb = case.legacy.join(FILES[0]).metadata()?.len() as f64 / 1e9;
+        println!("\n## {} keys, {gb:.1} GB of redb\n", table::thousands(keys));
+        println!("| | | against the offline start, or the quiet node |\n|---|---|---|");
+        case.print().await?;
+    }
+    Ok(std::fs::remove_dir_all(bench.dir.join("live"))?)
+}
+
+/// The directory of a single legacy node. Later runs reuse it.
+fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
+    let name = format!("legacy-{keys}");
+    if bench.dir.join(&name).join("facts.json").exists() {
+        return Ok(bench.dir.join(name));
+    }
+    let (dir, logged) = (bench.empty_dir(&name)?, keys.min(MANY_KEYS));
+    let streams = if keys > MANY_KEYS {
+        " --streams 100"
+    } else {
+        ""
+    };
+    let words = format!(
+        "run --quiet --manifest-path tests/fixtures/generator/Cargo.toml --target-dir \
+         target/generator -- bench --rows {keys} --key-prefix key- --key-bytes 11 --value-bytes \
+         1010 --alone-with-log {logged}{streams} --out"
+    );
+    let mut generator = Command::new(env!("CARGO"));
+    generator.current_dir(root()).stdout(Stdio::null());
+    match generator.args(words.split(' ')).arg(&dir).status()? {
+        status if status.success() => Ok(dir),
+        status => Err(format!("the generator failed: {status}").into()),
+    }
+}
+
+struct Case<'a> {
+    bench: &'a Bench,
+    legacy: PathBuf,
+    /// The puts.
+    shape: Shape,
+    group: Group,
+}
+
+fn row(what: &str, seconds: f64, reference: f64) {
+    println!(
+        "| {what} | {} | {:.3} |",
+        table::time(seconds),
+        seconds / reference
+    );
+}
+
+impl Case<'_> {
+    async fn print(&self) -> Result<()> {
+        let (server, offline) = self.start(&self.fresh_dir()?, "offline").await?;
+        row("offline: first write and read", offline, offline);
+        let (servers, put) = ([&server], Request::Put);
+        let peak = measure(&servers, &servers, self.shape, put, CONNECTIONS, LOAD_TIME).await?;
+        let half = Some(peak.rate() / 2.0);
+        let (quiet, gap) = self.put(&server, half, Some(LOAD_TIME)).await?;
+        let quiet = quiet.percentile(99.0);
+        println!("| quiet: peak rate | {} | |", table::rate(peak.rate()));
+        row("quiet: p99 at half of it", quiet, quiet);
+        println!(
+            "| quiet: longest time without an answer | {} | |",
+            table::time(gap)
+        );
+        server.stop()?;
+
+        let is_large = self.shape.keys > MANY_KEYS;
+        let loads = [("half load", half), ("full load", None)];
+        for (load, rate) in loads.into_iter().take(if is_large { 1 } else { 2 }) {
+            let (server, first) = self.start(&self.fresh_dir()?, "live").await?;
+            row("live: first write and read", first, offline);
+            let began = Instant::now();
+            let (puts, gap) = self.put(&server, rate, None).await?;
+            let took = began.elapsed().as_secs_f64();
+            row(&format!("{load}: until the switch"), first + took, offline);
+            row(&format!("{load}: p99"), puts.percentile(99.0), quiet);
+            for (what, figure) in [
+                ("longest time without an answer", table::time(gap)),
+                ("puts a second", table::rate(puts.count() as f64 / took)),
+                ("failed puts", puts.failures.to_string()),
+                ("peak memory", table::mib(server.memory()?.peak)),
+            ] {
+                println!("| {load}: {what} | {figure} | |");
+            }
+            server.stop()?;
+        }
+
+        let dir = self.fresh_dir()?;
+        let (server, _) = self.start(&dir, "live").await?;
+        let time = LOAD_TIME.min(Duration::from_secs_f64(offline / 2.0));
+        let (puts, _) = self.put(&server, half, Some(time)).await?;
+        server.kill()?;
+        let what = format!("live, after a kill and {} puts", puts.count());
+        row(&what, self.start(&dir, "live").await?.1, offline);
+        if !is_large {
+            let (_, first) = self.start(&self.not_closed()?, "live").await?;
+            row("live, source not closed", first, offline);
+        }
+        Ok(())
+    }
+
+    /// Hard links are enough, because a migration never writes to its sources.
+    fn fresh_dir(&self) -> Result<PathBuf> {
+        let dir = self.bench.empty_dir("live")?;
+        std::fs::create_dir(dir.join("data"))?;
+        for name in FILES {
+            std::fs::hard_link(self.legacy.join(name), dir.join("data").join(name))?;
+        }
+        Ok(dir)
+    }
+
+    /// With the flags that a kill leaves in redb's header: recovery is required, and the last commit
+    /// had one phase.
+    fn not_closed(&self) -> Result<PathBuf> {
+        let dir = self.fresh_dir()?;
+        let source = dir.join("data").join(FILES[0]);
+        std::fs::remove_file(&source)?;
+        std::fs::copy(self.legacy.join(FILES[0]), &source)?;
+        let (file, mut flags) = (
+            std::fs::File::options()
+                .read(true)
+                .write(true)
+                .open(source)?,
+            [0],
+        );
+        file.read_exact_at(&mut flags, 9)?;
+        file.write_all_at(&[flags[0] & 1 | 2], 9)?;
+        Ok(dir)
+    }
+
+    /// Returns the seconds from exec until a write is acknowledged and a legacy key is read.
+    async fn start(&self, dir: &Path, mode: &str) -> Result<(Server, f64)> {
+        let facts = std::fs::read(self.legacy.join("facts.json"))?;
+        let facts: serde_json::Value = serde_json::from_slice(&facts)?;
+        let mut prefix = self.group.prefix();
+        prefix.extend(["env".into(), format!("ASPEN_MIGRATION__MODE={mode}").into()]);
+        let (programs, notify) = (&self.bench.programs, None);
+        sync_disks();
+        drop_caches()?;
+        // As after an installation.
+        read_through(&programs.node)?;
+        let began = Instant::now();
+        let server =
+            Server::start_wrapped(programs, Peer::Sqlite, dir, &Wrapping { prefix, notify })?;
+        let served = async {
+            let mut client = Client::connect_when_ready(server.peer, server.port).await?;
+            client.put(&self.shape.pair(0, 0)).await?;
+            let last = self.shape.keys - 1;
+            match client.get(&self.shape.key(last)).await? {
+                Some(value) if facts["last_value"] == value => Ok(()),
+                value => self.shape.check(last, value.as_deref()),
+            }
+        };
+        served.await.map_err(|error| server.with_output(error))?;
+        Ok((server, began.elapsed().as_secs_f64()))
+    }
+
+    /// Puts random keys at `rate`, or as fast as they are taken; for `time`, or until the switch.
+    /// Also returns the longest time without an answer.
+    async fn put(
+        &self,
+        server: &Server,
+        rate: Option<f64>,
+        time: Option<Duration>,
+    ) -> Result<(Latencies, f64)> {
+        let mut windows = Windows::new(1);
+        windows.interval = rate.map(|rate| Duration::from_secs_f64(CONNECTIONS as f64 / rate));
+        let windows = Arc::new(windows);
+        let shared = Arc::clone(&windows);
+        let mut load =
+            Load::start(&[server], self.shape, Request::Put, CONNECTIONS, shared).await?;
+        match time {
+            Some(time) => sleep(time).await,
+            None => until_switched(server)
+                .await
+                .map_err(|error| server.with_output(error))?,
+        }
+        let gap = windows.gap().as_secs_f64();
+        windows.end();
+        let puts = load.join(server).await?.remove(0);
+        puts.report_failures("puts");
+        Ok((puts, gap))
+    }
+}
+
+async fn until_switched(server: &Server) -> std::result::Result<(), Failure> {
+    let mut client = aspen::Client::connect(server.port).await?;
+    while let Some(migration) = client.status().await?.live_migration {
+        if let Some(error) = migration["error"].as_str() {
+            return Err(error.into());
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
