@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cargo run --example demo
+//! cargo run --example demo -- --live    # the node serves while it migrates
 //! ```
 //!
 //! Unpacks the data directory of a legacy node (`tests/fixtures/golden`), runs
@@ -22,19 +23,31 @@ use ruzstd::decoding::StreamingDecoder;
 
 const LEGACY: &[u8] = include_bytes!("../tests/fixtures/golden/alone-redb-2.6-clean.tar.zst");
 const CONFIG: &str = "[cluster]\nstorage_backend = \"sqlite\"  # was \"redb\"\n";
+/// The smallest share: this migration would otherwise be over before the first request.
+const LIVE: &str = "[migration]\nmode = \"live\"\nshare_percent = 5\n";
 /// A key that the legacy node wrote.
 const KEY: &str = "user/00169261cf68af73";
 
+/// Migrates the data of a legacy node in a temporary directory.
+#[derive(clap::Parser)]
+struct DemoArguments {
+    /// Serve while migrating
+    #[arg(long)]
+    live: bool,
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
+    let live = DemoArguments::parse().live;
+    let text = [CONFIG, if live { LIVE } else { "" }].concat();
     let dir = tempfile::tempdir()?;
     let (data, config) = (
         dir.path().join("alone-redb-2.6-clean"),
         dir.path().join("config.toml"),
     );
     unpack(LEGACY, dir.path())?;
-    std::fs::write(&config, CONFIG)?;
+    std::fs::write(&config, &text)?;
     show("What a legacy node left", &list(&data)?);
-    show("The configuration, one word of it changed", CONFIG);
+    show("The configuration", &text);
 
     // The node's default port may be taken. This one stays bound, so only the node can listen there.
     let reserved = tokio::net::TcpSocket::new_v4()?;
@@ -66,10 +79,14 @@ fn main() -> Result<(), Box<dyn Error>> {
             ("POST", "/api/kv/greeting", r#"{"value":"hello"}"#),
             ("GET", "/api/kv/greeting", ""),
         ] {
-            let answer = request(address, method, path, body)?;
-            let answer = answer.split("\r\n\r\n").nth(1).unwrap_or_default();
-            let title = format!("{method} http://{address}{path} {body}");
-            show(title.trim_end(), answer);
+            show_answer(address, method, path, body)?;
+        }
+        if live {
+            while request(address, "GET", "/health", "")?.contains(r#""error":null"#) {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            show_answer(address, "GET", "/health", "")?;
+            show_answer(address, "GET", "/api/kv/greeting", "")?;
         }
         show("The node is asked to stop", "");
         kill(nix::unistd::getpid(), Signal::SIGTERM)?;
@@ -121,6 +138,16 @@ fn request(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer)
+}
+
+fn show_answer(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io::Result<()> {
+    let answer = request(address, method, path, body)?;
+    let answer = answer.split("\r\n\r\n").nth(1).unwrap_or_default();
+    show(
+        format!("{method} http://{address}{path} {body}").trim_end(),
+        answer,
+    );
+    Ok(())
 }
 
 fn show(title: &str, text: &str) {

@@ -106,12 +106,14 @@ tests:
       - {series: 'aspen_tls_certificate_expiry_timestamp_seconds{job="aspen", instance="a:8080", listener="http"}', values: '100000x500'}
       - {series: 'aspen_backup_failures_total{job="aspen", instance="a:8080"}', values: '0+1x500'}
       - {series: 'aspen_logging_lost_lines_total{job="aspen", instance="a:8080"}', values: '0+1x500'}
+      - {series: 'aspen_migration_failed{job="aspen", instance="a:8080"}', values: '1x500'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 450m
         exp_samples:
           - {labels: '{alertname="AspenRestarts"}', value: 1}
           - {labels: '{alertname="AspenLogLinesLost"}', value: 1}
+          - {labels: '{alertname="AspenMigrationFailed"}', value: 1}
           - {labels: '{alertname="AspenNoLeader"}', value: 1}
           - {labels: '{alertname="AspenLeaderWithoutMajority"}', value: 1}
           - {labels: '{alertname="AspenLeaderChanges"}', value: 1}

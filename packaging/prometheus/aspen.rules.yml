@@ -34,7 +34,7 @@ groups:
 
       - alert: AspenMigrationStuck
         expr: >
-          aspen_node_phase{job="aspen", phase="migrating"} == 1
+          aspen_node_phase{job="aspen", phase=~"migrating|serving"} == 1
           and on (instance) changes(aspen_migration_progress_ratio{job="aspen"}[15m]) == 0
         for: 15m
         labels:
@@ -42,6 +42,15 @@ groups:
         annotations:
           summary: "The migration on {{ $labels.instance }} does not go on"
           description: "It stands at the same percentage for half an hour. Look at the disk: journalctl -k, iostat -x 1"
+
+      - alert: AspenMigrationFailed
+        expr: aspen_migration_failed{job="aspen"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The live migration on {{ $labels.instance }} has failed"
+          description: "The node serves, but makes no backup, and its Raft log grows. aspenctl status says why. Then: aspenctl wait-migration --retry"
 
       - alert: AspenNoLeader
         expr: aspen_raft_has_leader{job="aspen"} == 0

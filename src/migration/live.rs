@@ -89,6 +89,7 @@ pub fn convert(
     let decided = MigrationEvent::Decided(&Decision::Migrate);
     control.observer.event(&decided);
     let (dir, sqlite) = (locked.dir(), locked.dir().sqlite());
+    durable::hold_point("convert", &dir.redb());
     let record = MigrationRun::new(options, control).migrate(&dir.redb(), &sqlite, None)?;
     Ok(Prepared {
         record: Some(super::finish::finish(

@@ -11,6 +11,7 @@ use super::error::NodeError;
 use super::status_reporter::Reporter;
 use super::{Lifecycle, migrate};
 use crate::format::wire::api::answers::LiveMigration;
+use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::migration::progress::Control;
@@ -125,7 +126,10 @@ impl Background {
         let how = CatchUp {
             log: &|range, bytes| self.node.read_log(range, bytes),
             stop: &self.stop,
-            progress: &|part| reporter.catching_up(part),
+            progress: &|part| {
+                reporter.catching_up(part);
+                durable::hold_point("catch up", &self.locked.dir().sqlite());
+            },
         };
         self.engine.switch_to(copy, how)?;
         live::mark_unfinished(self.locked.dir(), false).map_err(MigrationError::from)?;

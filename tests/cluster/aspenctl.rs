@@ -28,7 +28,7 @@ use common::paths::ctl_program;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Runs `aspenctl` against the nodes `ids`, with `input` on its standard input.
-fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
+pub(super) fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(ctl_program());
     for id in ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));

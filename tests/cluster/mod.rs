@@ -4,6 +4,7 @@ mod aspenctl;
 mod emptied_founder;
 mod lagging_members;
 mod legacy_clusters;
+mod live_migration;
 mod members_differ;
 mod missing_raft_log;
 mod problem_reports;

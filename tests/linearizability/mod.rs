@@ -40,8 +40,8 @@ use crate::linearizability::faults::releases::{
 };
 use crate::linearizability::faults::{
     AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
-    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK, SPLIT,
-    TAMPER, TOGETHER, TRANSFER, UNPLUG,
+    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, MIGRATE_LIVE, PAUSE, RESTART, SLOW,
+    SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::linearizability::namespaces::in_a_network_of_its_own;
 use crate::linearizability::run::run;
@@ -205,7 +205,7 @@ fn three_nodes_whose_clocks_are_wrong_stay_linearizable() {
 fn legacy_nodes_that_migrate_under_load_stay_linearizable_and_keep_what_they_had() {
     let legacy = fixture::one("legacy", "plain");
     let testbed = Testbed::new(&["redb"; 4]).with_data(&legacy);
-    let others = run(testbed.up(), &[MIGRATE, KILL, PAUSE]);
+    let others = run(testbed.up(), &[MIGRATE_LIVE, MIGRATE, KILL, PAUSE]);
     let bytes = |(key, value): (String, String)| (key.into_bytes(), value.into_bytes());
     let rows = others.into_iter().map(bytes).collect();
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);

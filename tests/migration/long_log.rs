@@ -120,6 +120,20 @@ fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
 }
 
 #[test]
+fn a_live_start_takes_over_all_that_is_not_applied_and_a_short_tail_before_it() {
+    for unapplied in [0, 5] {
+        let dir = legacy(ADDED - unapplied, 0);
+        let live = node_on(&dir).env("ASPEN_MIGRATION__MODE", "live");
+        let log = live.start().ready_then_stop().log;
+        assert!(
+            log.contains(&format!("Took over {} ", KEPT + unapplied)),
+            "{log}"
+        );
+        serve(&dir, "sqlite");
+    }
+}
+
+#[test]
 fn after_a_migration_by_hand_only_the_end_is_taken_over() {
     let dir = legacy(ADDED, 0);
     assert_eq!(

@@ -12,6 +12,7 @@ mod full_disk;
 mod golden_files;
 mod guide;
 mod interruptions;
+mod live;
 mod long_keys;
 mod long_log;
 mod offline_tool;

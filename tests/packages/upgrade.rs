@@ -325,3 +325,21 @@ fn a_unit_that_hides_the_packaged_one_is_pointed_out() {
         "{output}"
     );
 }
+
+#[test]
+fn in_the_live_mode_an_upgrade_returns_while_the_node_migrates() {
+    let Some(host) = legacy() else { return };
+    host.write("/etc/aspen/config.toml", "[migration]\nmode = \"live\"\n");
+    host.write("/etc/hold", common::hold::COPY);
+    host.write(
+        DROP_IN,
+        "[Service]\nEnvironment=ASPEN_TEST_HOLD_FILE=/etc/hold\n",
+    );
+    for key in ["first", "second"] {
+        let output = host.dpkg("-i /root/this");
+        assert!(output.contains("aspenctl wait-migration"), "{output}");
+        host.ok(&format!("aspenctl put {key} kept"));
+    }
+    host.ok("rm /etc/hold && aspenctl wait-migration && aspenctl get first && aspenctl get second");
+    host.ok("grep -F '[cluster.migrated]' /etc/aspen/config.toml");
+}

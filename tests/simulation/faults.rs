@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use aspen::Backend;
 use aspen::raft::MAX_VOTERS;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
@@ -29,7 +30,7 @@ pub(crate) struct Fault {
     pub(crate) inject: fn(&mut World),
 }
 
-pub(crate) const FAULTS: [Fault; 16] = [
+pub(crate) const FAULTS: [Fault; 17] = [
     Fault {
         name: "killed",
         inject: |world| {
@@ -207,7 +208,39 @@ pub(crate) const FAULTS: [Fault; 16] = [
             replace(world, victim);
         },
     },
+    Fault {
+        name: "live migration",
+        inject: migrate_live,
+    },
 ];
+
+/// The nodes on redb migrate while they serve. Each loses power before its copy, and may after it.
+fn migrate_live(world: &mut World) {
+    let on_redb = |world: &World| {
+        let ids = world.ids().into_iter();
+        Vec::from_iter(ids.filter(|id| *world.machines[id].backend.lock() == Backend::Redb))
+    };
+    while on_redb(world).is_empty() {
+        let old = random_node(world);
+        replace(world, old);
+    }
+    let victims = on_redb(world);
+    for victim in &victims {
+        *world.machines[victim].backend.lock() = Backend::Sqlite;
+    }
+    for cuts_power in [false, true] {
+        down(world, &victims, cuts_power, 1..100);
+        pass(world, FAULT_MS);
+    }
+    for victim in victims {
+        world.execute(victim, Command::Copy, "a copy is never made");
+        pass(world, FAULT_MS);
+        match world.rng.random_ratio(1, 4) {
+            true => down(world, &[victim], true, FAULT_MS),
+            false => world.execute(victim, Command::Switch, "a node never switches"),
+        }
+    }
+}
 
 fn pass(world: &mut World, time: Range<u64>) {
     let time = world.rng.random_range(time);

@@ -10,10 +10,11 @@ use aspen::config::settings::{Backend, Protection, Secret};
 use aspen::format::entry::Request;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
+use aspen::migration::MigrationOptions;
+use aspen::migration::live::{self, Begun};
 use aspen::migration::progress::Control;
-use aspen::migration::{self, MigrationOptions};
 use aspen::raft::{self, CommandError, Consistency, Node};
-use aspen::storage::{self, StateDigests, StateMachine};
+use aspen::storage::{self, CatchUp, LiveEngine, StateDigests, StateMachine};
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -49,6 +50,10 @@ pub(crate) enum Command {
     Remove(u64),
     /// Shut down cleanly.
     Stop,
+    /// Make the copy of a live migration.
+    Copy,
+    /// Switch to that copy.
+    Switch,
     /// Read every key.
     ReadAll,
     /// Compute the digests of the node's data.
@@ -62,7 +67,8 @@ pub(crate) enum Command {
 pub(crate) struct Machine {
     pub(crate) id: u64,
     pub(crate) disk: SimulatedDisk,
-    backend: Backend,
+    /// Of its next start. From redb to SQLite, it migrates live.
+    pub(crate) backend: Mutex<Backend>,
     dir: Mutex<TempDir>,
     /// The members of the cluster that it forms, or none if it joins one.
     members: BTreeMap<u64, String>,
@@ -108,7 +114,7 @@ impl Machine {
         Arc::new(Self {
             id,
             disk,
-            backend,
+            backend: Mutex::new(backend),
             dir: Mutex::new(new_dir()),
             members,
             clients: Arc::clone(clients),
@@ -166,7 +172,19 @@ impl Machine {
     /// What a machine does from its start on.
     pub(crate) async fn run(self: Arc<Self>) -> turmoil::Result {
         let dir = DataDir::new(self.dir.lock().path());
-        let (_locked, state_machine) = self.open(&dir);
+        let locked = LockedDir::take(dir.clone(), "simulation")?;
+        let options = MigrationOptions {
+            backend: *self.backend.lock(),
+            ..MigrationOptions::new("simulation")
+        };
+        let (control, mut migrating, mut copy) = (Control::new(&NoObserver), None, None);
+        let state_machine: Arc<dyn StateMachine> =
+            match live::begin(&locked, &options, LOG_KEEP, &control)? {
+                Begun::Prepared(prepared) => storage::open(&prepared, 2)?,
+                Begun::Live(source) => migrating
+                    .insert(Arc::new(LiveEngine::open(*source, &dir, 2)?))
+                    .clone(),
+            };
         let node = Node::start(&dir, state_machine, self.options()).await?;
         self.state().node = Some(node.clone());
         for _ in 0..SERVED {
@@ -180,6 +198,22 @@ impl Machine {
             match command {
                 None => sleep(POLL_INTERVAL).await,
                 Some(Command::Stop) => break,
+                Some(Command::Copy) => {
+                    copy = Some(live::convert(&locked, &options, &control)?);
+                    self.state().done += 1;
+                }
+                Some(Command::Switch) => {
+                    let how = CatchUp {
+                        log: &|range, bytes| node.read_log(range, bytes),
+                        stop: &control.stop,
+                        progress: &|_| {},
+                    };
+                    migrating
+                        .take()
+                        .unwrap()
+                        .switch_to(&copy.take().unwrap(), how)?;
+                    self.state().done += 1;
+                }
                 Some(command) => {
                     self.carry_out(&node, command).await;
                     self.state().done += 1;
@@ -191,17 +225,6 @@ impl Machine {
         node.stop().await?;
         self.state().done += 1;
         Ok(())
-    }
-
-    fn open(&self, dir: &DataDir) -> (LockedDir, Arc<dyn StateMachine>) {
-        let locked = LockedDir::take(dir.clone(), "simulation").unwrap();
-        let options = MigrationOptions {
-            backend: self.backend,
-            ..MigrationOptions::new("simulation")
-        };
-        let control = Control::new(&NoObserver);
-        let prepared = migration::prepare(&locked, &options, &control).unwrap();
-        (locked, storage::open(&prepared, 2).unwrap())
     }
 
     fn options(&self) -> raft::NodeOptions {
@@ -253,7 +276,7 @@ impl Machine {
                 self.state().times = times;
             }
             Command::WriteEvenly => drop(tokio::spawn(Arc::clone(self).write_evenly())),
-            Command::Stop => {}
+            Command::Stop | Command::Copy | Command::Switch => {}
         }
     }
 

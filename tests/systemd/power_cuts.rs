@@ -81,3 +81,40 @@ fn the_power_of_all_nodes_is_cut_under_load_and_nothing_acknowledged_is_lost() {
         assert!(acknowledged > 0);
     });
 }
+
+#[test]
+#[cfg(debug_assertions)] // release builds cannot be held
+fn the_power_of_all_nodes_is_cut_during_a_live_migration_and_nothing_acknowledged_is_lost() {
+    use common::hold::{COPY, SYNC};
+    Network::run(|network| {
+        let cluster = Cluster::legacy(network);
+        IDS.into_iter().for_each(|id| cluster.configure_sqlite(id));
+        cluster.on_all(&format!(
+            "printf '%s\\n' ASPEN_MIGRATION__MODE=live ASPEN_RAFT__LOG_KEEP=1MiB \
+             ASPEN_TEST_HOLD_FILE=/etc/hold >/etc/default/aspen-node; printf '{COPY}' >/etc/hold; sync -f /"
+        ));
+        cluster.systemctl_all("start");
+        let mut writers = writers(6, 10_000);
+        for is_switched in [false, true] {
+            load(&mut writers, || {
+                write_for_a_while();
+                let mut status = "Ready: redb .*migrating";
+                if is_switched {
+                    // Not durable: the next start must be able to sync.
+                    cluster.on_all(&format!(
+                        "printf '{SYNC}' >/run/hold; ln -sf /run/hold /etc/hold"
+                    ));
+                    status = "Ready: sqlite";
+                }
+                for id in IDS {
+                    cluster[id].wait_until(&format!(
+                        "systemctl show -P StatusText aspen-node | grep -q '{status}'"
+                    ));
+                }
+                write_for_a_while();
+                cluster.cut_power(&IDS);
+            });
+            check(&cluster, &mut writers);
+        }
+    });
+}

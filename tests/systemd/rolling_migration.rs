@@ -239,3 +239,30 @@ fn a_cluster_is_shut_down_and_migrated_by_hand_all_at_once_and_started_again() {
         }
     });
 }
+
+#[test]
+fn a_rolling_migration_waits_for_the_switch_of_each_live_node() {
+    Network::run(|network| {
+        let cluster = Cluster::legacy(network);
+        cluster.systemctl_all("start");
+        IDS.into_iter()
+            .for_each(|id| cluster.wait_until_caught_up(id));
+        cluster.install_migrate_command();
+        cluster.on_all("printf '%s\\n' ASPEN_MIGRATION__MODE=live ASPEN_TEST_SLOW_MS_PER_STEP=150 >/etc/default/aspen-node");
+        let restart = format!(
+            "host={{host}}; {} node-${{host##*.}} migrate",
+            exec_prefix()
+        );
+        let mut command = Command::new(ctl_program());
+        command.args(IDS.map(|id| format!("--endpoint=http://{}", api(id))));
+        let run = finished(
+            &command
+                .args(["rolling-migrate", "--restart", &restart])
+                .output()
+                .unwrap(),
+        );
+        assert_eq!(run.code, 0, "{run:?}");
+        IDS.into_iter().for_each(|id| assert_migrated(&cluster, id));
+        assert_legacy_rows();
+    });
+}

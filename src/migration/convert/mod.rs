@@ -317,6 +317,7 @@ fn copy_and_verify(
     seconds.copy = copy_started.elapsed().as_secs_f64();
     observer.event(&MigrationEvent::Finished(Phase::Copy));
 
+    durable::hold_point("verify", temporary.path());
     let verify_started = Instant::now();
     observer.work(Phase::Verify, 0, rows);
     observer.event(&MigrationEvent::Verifying(request.verify != Verified::None));

@@ -4,6 +4,7 @@
 mod apply_and_read;
 mod digest;
 mod idempotency;
+mod live;
 mod model;
 mod rollback_journals;
 mod snapshots;

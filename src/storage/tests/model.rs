@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{Fixture, at, contents, digest, entry};
-use crate::format::entry::{Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request};
+use super::live::serve_live;
+use super::{Engine, Fixture, contents, digest, entry};
+use crate::format::entry::{Entry, Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request};
 use crate::format::idempotency::{MAX_BYTES, MAX_RECORDS};
-use crate::storage::Range;
+use crate::storage::{Range, StateMachine};
 
 type Pairs = BTreeMap<String, String>;
 
@@ -16,6 +17,7 @@ type Pairs = BTreeMap<String, String>;
 struct Model {
     pairs: Pairs,
     once: Vec<Once>,
+    log: Vec<Entry>,
 }
 
 struct Once {
@@ -25,8 +27,9 @@ struct Once {
 }
 
 /// Few keys, so that they meet; some beyond ASCII, one empty.
+const KEYS: &[&str] = &["", "a", "aa", "ab", "\u{e9}", "\u{10FFFF}", "z\0"];
+
 fn key() -> impl Strategy<Value = String> {
-    const KEYS: &[&str] = &["", "a", "aa", "ab", "\u{e9}", "\u{10FFFF}", "z\0"];
     prop::sample::select(KEYS).prop_map(str::to_owned)
 }
 
@@ -142,6 +145,36 @@ fn apply(model: &mut Pairs, request: &Request) -> Outcome {
     Outcome::Done { deleted: 0 }
 }
 
+impl Model {
+    /// Applies a batch to the model and to `store`, which must answer alike.
+    fn apply_to(&mut self, store: &dyn StateMachine, batch: &[Request]) {
+        let entries = (self.log.len() as u64..).zip(batch);
+        let (entries, wanted): (Vec<_>, Vec<_>) = entries
+            .map(|(index, request)| (entry(index, request.clone()), self.apply(index, request)))
+            .unzip();
+        assert_eq!(store.apply(&entries).unwrap(), wanted);
+        self.log.extend(entries);
+    }
+
+    fn assert_held_by(&self, store: &dyn StateMachine, range: &Range) {
+        assert_eq!(
+            store.applied().last_applied,
+            self.log.last().map(|last| last.log_id)
+        );
+        assert_eq!(contents(store), self.pairs);
+        let keys = Vec::from_iter(KEYS.iter().map(|key| (*key).to_owned()));
+        let values = keys.iter().map(|key| self.pairs.get(key).cloned());
+        assert_eq!(store.get(&keys).unwrap(), Vec::from_iter(values));
+        let mut wanted = Vec::from_iter(self.pairs.clone());
+        wanted
+            .retain(|(key, _)| key.starts_with(&range.prefix) && Some(key) > range.after.as_ref());
+        let page = store.scan(range).unwrap();
+        assert_eq!(page.more, wanted.len() > range.limit);
+        wanted.truncate(range.limit);
+        assert_eq!(page.pairs, wanted);
+    }
+}
+
 proptest! {
     #![proptest_config(common::seed::cases(24))]
 
@@ -152,37 +185,33 @@ proptest! {
         after in prop::option::of(key()),
         limit in 1_usize..5,
     ) {
-        let mut digests = Vec::new();
-        for mut fixture in Fixture::all() {
-            let (mut model, mut index) = (Model::default(), 0);
-            for batch in &batches {
-                let entries: Vec<_> = batch.iter().map(|request| {
-                    index += 1;
-                    entry(index, request.clone())
-                }).collect();
-                let wanted: Vec<_> = entries.iter().zip(batch)
-                    .map(|(entry, request)| model.apply(entry.log_id.index, request))
-                    .collect();
-                prop_assert_eq!(fixture.store.apply(&entries).unwrap(), wanted);
+        let range = Range { prefix, after, limit, max_bytes: usize::MAX };
+        let run = |model: &mut Model, store: &dyn StateMachine, batches: &[Vec<Request>]| {
+            for batch in batches {
+                model.apply_to(store, batch);
+                model.assert_held_by(store, &range);
             }
-            if fixture.engine != super::Engine::Memory {
+        };
+
+        // The live engine: some batches are in its source, and some come after its switch.
+        let (fixture, mut model) = (Fixture::new(Engine::Redb), Model::default());
+        let (old, new) = batches.split_at(batches.len() / 3);
+        let (during, afterwards) = new.split_at(new.len() - new.len() / 4);
+        run(&mut model, &*fixture.store, old);
+        let (live, switch) = serve_live(&fixture);
+        run(&mut model, &*live, during);
+        switch(&model.log).unwrap();
+        run(&mut model, &*live, afterwards);
+        let wanted = digest(&*live);
+        prop_assert_eq!(wanted.idempotency.rows, model.once.len() as u64);
+
+        for mut fixture in Fixture::all() {
+            run(&mut Model::default(), &*fixture.store, &batches);
+            if fixture.engine != Engine::Memory {
                 fixture.reopen();
             }
-            prop_assert_eq!(fixture.store.applied().last_applied, Some(at(index)));
-            prop_assert_eq!(&contents(&*fixture.store), &model.pairs);
-            let digest = digest(&*fixture.store);
-            prop_assert_eq!(digest.idempotency.rows, model.once.len() as u64);
-            digests.push(digest);
-            let range = Range { prefix: prefix.clone(), after: after.clone(), limit, max_bytes: usize::MAX };
-            let page = fixture.store.scan(&range).unwrap();
-            let mut wanted: Vec<_> = model.pairs.iter()
-                .filter(|(key, _)| key.starts_with(&prefix) && after.as_ref().is_none_or(|after| *key > after))
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect();
-            prop_assert_eq!(page.more, wanted.len() > limit);
-            wanted.truncate(limit);
-            prop_assert_eq!(page.pairs, wanted);
+            model.assert_held_by(&*fixture.store, &range);
+            prop_assert_eq!(digest(&*fixture.store), wanted);
         }
-        prop_assert!(digests.iter().all(|digest| *digest == digests[0]));
     }
 }

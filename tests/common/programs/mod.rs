@@ -1,6 +1,7 @@
 //! Finds, starts and watches Aspen's programs, without a service manager.
 
 pub mod cluster;
+pub mod hold;
 pub mod memory;
 pub mod node;
 pub mod operator;

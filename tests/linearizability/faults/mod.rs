@@ -7,6 +7,9 @@ pub(crate) mod releases;
 
 use std::time::{Duration, Instant};
 
+use common::client::until;
+use common::hold::{COPY, Hold, PUBLISH};
+use common::node::get;
 use nix::sys::signal::Signal;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -381,6 +384,35 @@ pub(crate) const MIGRATE: Fault = Fault {
         }
         testbed.change_engine(victim);
         testbed.start(victim);
+    },
+};
+
+/// A node migrates while it serves, and is killed on the way.
+pub(crate) const MIGRATE_LIVE: Fault = Fault {
+    name: "migrate live",
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        testbed.stop(victim);
+        testbed.change_engine(victim);
+        if testbed.slots[&victim].backend == "redb" {
+            testbed.change_engine(victim);
+        }
+        let hold = Hold::at([COPY, PUBLISH][rng.random_range(0..2)]);
+        let live = hold
+            .environment()
+            .map(|(name, value)| (name.to_owned(), value));
+        testbed.slots.get_mut(&victim).unwrap().environment = live.into();
+        testbed.start(victim);
+        std::thread::sleep(random_duration(rng));
+        testbed.kill(victim);
+        testbed.start(victim);
+        std::thread::sleep(random_duration(rng));
+        hold.release();
+        until(
+            || get(testbed.http(victim), "/health"),
+            |health| health.json().get("migration").is_none(),
+        );
+        testbed.slots.get_mut(&victim).unwrap().environment.clear();
     },
 };
 

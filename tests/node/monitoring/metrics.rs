@@ -228,7 +228,9 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     let scrape = until(scrape, |answer| answer.body.contains("_purged_index "));
     all.extend(names(&scrape.body));
     all.extend(names(&metrics_after_migration()));
-    all.extend(names(&metrics_during_migration()));
+    for mode in ["offline", "live"] {
+        all.extend(names(&metrics_during_migration(mode)));
+    }
     all
 }
 
@@ -258,11 +260,20 @@ fn metrics_after_migration() -> String {
 }
 
 #[cfg(debug_assertions)]
-fn metrics_during_migration() -> String {
+fn metrics_during_migration(mode: &str) -> String {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let address = common::node::reserved_address();
-    let mut node = copy.launch_slowly(address, 1000).start();
+    let mut launch = copy.launch_slowly(address, 1000);
+    if mode == "live" {
+        // The delay would also hold up the start, in the copy of the Raft log.
+        common::node::node_on(&copy.data())
+            .env("ASPEN_STORAGE_BACKEND", "redb")
+            .start()
+            .ready_then_stop();
+        launch = launch.env("ASPEN_MIGRATION__MODE", mode);
+    }
+    let mut node = launch.start();
     assert!(node.wait_for_notification(" %: copy, "));
     let text = metrics(address);
     node.stop().with(0);
@@ -271,7 +282,7 @@ fn metrics_during_migration() -> String {
 
 /// Release builds have no slow copies.
 #[cfg(not(debug_assertions))]
-fn metrics_during_migration() -> String {
+fn metrics_during_migration(_: &str) -> String {
     "aspen_migration_progress_ratio 0.5\n".to_owned()
 }
 

@@ -390,3 +390,22 @@ fn a_program_gets_json_at_the_root_and_a_browser_the_page_with_its_policy() {
     assert!(!page.body.contains(&address.port().to_string()));
     node.stop().with(0);
 }
+
+#[test]
+#[cfg(debug_assertions)] // release builds cannot be held
+fn the_page_of_a_serving_node_shows_its_live_migration() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let (scenario, hold) = (
+        Scenario::alone("sqlite"),
+        common::hold::Hold::at(common::hold::COPY),
+    );
+    let copy = scenario.copy();
+    let mut node = hold.obeyed_by(copy.launch()).start();
+    browser.navigate(&format!("http://{}/", node.ready()));
+    browser.wait_for_text(&["leader", "migrates to SQLite while it serves"]);
+    hold.release();
+    browser.wait_for_text(&["The migration is done: 1,234 keys", "Checksum"]);
+    browser.assert_no_errors();
+}

@@ -1,0 +1,57 @@
+//! The live engine switches only to a copy that has applied what it has.
+
+use super::*;
+use crate::fs::lock::LockedDir;
+use crate::fs::names::DataDir;
+use crate::migration::MigrationOptions;
+use crate::migration::live::{self, Begun};
+use crate::migration::progress::{Control, NoObserver};
+use crate::storage::{CatchUp, LiveEngine};
+
+/// Closes a fixture on redb, and serves its file. The function copies the file, and switches to the
+/// copy with the entries of a log.
+pub(super) fn serve_live(
+    fixture: &Fixture,
+) -> (
+    Arc<LiveEngine>,
+    impl Fn(&[Entry]) -> Result<(), StorageError> + use<>,
+) {
+    fixture.store.close().unwrap();
+    let locked = LockedDir::take(DataDir::new(fixture.dir.path()), "test").unwrap();
+    let (options, control) = (MigrationOptions::new("test"), Control::new(&NoObserver));
+    let Begun::Live(source) = live::begin(&locked, &options, 0, &control).unwrap() else {
+        unreachable!("the fixture is on redb");
+    };
+    let engine = Arc::new(LiveEngine::open(*source, locked.dir(), 2).unwrap());
+    (Arc::clone(&engine), move |log: &[Entry]| {
+        let how = CatchUp {
+            log: &|range, _| {
+                let entries = log.iter().filter(|it| range.contains(&it.log_id.index));
+                Ok(entries.take(5).cloned().collect())
+            },
+            stop: &control.stop,
+            progress: &|_| {},
+        };
+        engine.switch_to(&live::convert(&locked, &options, &control).unwrap(), how)
+    })
+}
+
+#[test]
+fn a_copy_that_skips_repeats_or_misjudges_an_entry_is_not_used() {
+    let delete = |key: &str| entry(3, Request::Delete { key: key.into() });
+    let [a, b, c] = [set(2, "a", "1"), delete("old"), set(4, "c", "1")];
+    for log in [
+        vec![&a, &c],
+        vec![&a, &a, &b, &c],
+        vec![&a, &delete("other"), &c],
+    ] {
+        let fixture = Fixture::new(Engine::Redb);
+        fixture.store.apply(&[set(1, "old", "1")]).unwrap();
+        let (engine, switch) = serve_live(&fixture);
+        engine.apply(&[&a, &b, &c].map(Entry::clone)).unwrap();
+        let switched = switch(&Vec::from_iter(log.into_iter().cloned()));
+        assert!(matches!(switched, Err(StorageError::Diverged)));
+        assert_eq!(engine.persist().unwrap(), None);
+        assert!(contents(&*engine).into_keys().eq(["a", "c"]));
+    }
+}

@@ -1,0 +1,135 @@
+//! A migration that fails leaves a node that serves, says why, and can try again.
+
+use std::os::unix::fs::FileExt as _;
+
+use common::disk::{Disk, is_root};
+
+use super::*;
+
+fn assert_fails(address: SocketAddr, why: &str) {
+    let waited = ctl_at(address, "wait-migration");
+    assert!(waited.code == 75 && waited.err.contains(why), "{waited:?}");
+    let reported = ctl_at(address, "status");
+    assert!(
+        reported.code == 1 && reported.out.contains(why),
+        "{reported:?}"
+    );
+    assert!(
+        get(address, "/metrics")
+            .body
+            .contains("aspen_migration_failed 1")
+    );
+}
+
+fn assert_retry_succeeds(dir: &Path, node: Node, address: SocketAddr) {
+    assert_changed(address);
+    assert_eq!(healthy(address).json()["status"], "degraded");
+    put(address, "meanwhile", "kept");
+    let retried = ctl_at(address, "wait-migration --retry");
+    assert_eq!(retried.code, 0, "{retried:?}");
+    assert_changed(address);
+    assert_eq!(value(address, "meanwhile").as_deref(), Some("kept"));
+    assert!(
+        node.stop()
+            .with(0)
+            .log
+            .contains("the live migration has failed")
+    );
+    assert_migrated(dir);
+}
+
+/// Flips a bit wherever `file` has `text`.
+fn damage(file: &Path, text: &[u8]) {
+    let bytes = std::fs::read(file).unwrap();
+    let file = std::fs::File::options().write(true).open(file).unwrap();
+    for at in (0..bytes.len()).filter(|at| bytes[*at] == text[0] && bytes[*at..].starts_with(text))
+    {
+        file.write_all_at(&[text[0] ^ 1], at as u64).unwrap();
+    }
+}
+
+#[test]
+fn a_copy_that_fails_its_verification_is_made_again_on_request() {
+    let dir = legacy().unpack();
+    let (hold, node, address) = changed(&dir);
+    hold.run_to(VERIFY);
+    damage(&dir.join("state-machine.db.aspen-tmp"), OLD_KEY.as_bytes());
+    hold.release();
+    assert_fails(address, "mismatch");
+    assert_retry_succeeds(&dir, node, address);
+}
+
+#[test]
+fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
+    if !is_root("a live migration on a full disk") {
+        return;
+    }
+    for step in [COPY, VERIFY, PUBLISH, CATCH_UP] {
+        let (disk, unpacked) = (Disk::tmpfs(96 << 20), legacy().unpack());
+        let dir = disk.path().join("data");
+        std::fs::create_dir(&dir).unwrap();
+        for name in listing(&unpacked) {
+            std::fs::copy(unpacked.join(&name), dir.join(&name)).unwrap();
+        }
+        let (hold, node, address) = changed(&dir);
+        hold.run_to(step);
+        put(address, "later", &"y".repeat(500_000));
+        disk.fill();
+        hold.release();
+        assert_fails(address, "space");
+        assert_changed(address);
+        disk.free_up();
+        assert_retry_succeeds(&dir, node, address);
+    }
+}
+
+#[test]
+fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_nothing() {
+    let (dir, good) = (legacy().unpack(), legacy().unpack());
+    let rows = read::legacy_tables(&legacy().unpack().join(R)).0;
+    let (key, old) = rows.iter().filter(|row| row.1.len() > 20).nth(500).unwrap();
+    let [key, old] = [key, old].map(|bytes| str::from_utf8(bytes).unwrap());
+    let (hold, path) = (
+        Hold::at("convert state-machine.redb"),
+        format!("/api/kv/{key}"),
+    );
+    let mut node = launch(&dir, &hold).start();
+    let address = node.ready();
+    damage(&dir.join(R), old.as_bytes());
+    hold.release();
+    change(address);
+    assert_fails(address, "is damaged");
+    for target in [&path, &format!("/api/kv?prefix={key}")] {
+        let answer = common::client::ask_with_retry(address, "GET", target, None);
+        assert_eq!(answer.error_code(), "storage_failed");
+    }
+    // The write is in the log, and cannot be decided. So the node cannot go on.
+    let if_absent = json!({"value": "wrong", "expect": null});
+    let answer = common::client::Client::new(address).ask("POST", &path, Some(&if_absent));
+    assert!(answer.ok().is_none_or(|answer| answer.status >= 500));
+    let ended = node.end();
+    assert!(
+        ended.log.lines().last().unwrap().contains("is damaged"),
+        "{ended:?}"
+    );
+
+    std::fs::remove_file(dir.join(R)).unwrap();
+    std::fs::copy(good.join(R), dir.join(R)).unwrap();
+    let mut node = launch(&dir, &hold).start();
+    let address = node.ready();
+    until_switched(address);
+    assert_changed(address);
+    assert_eq!(value(address, key).as_deref(), Some(old));
+}
+
+#[test]
+fn a_node_whose_source_is_removed_ends() {
+    let dir = legacy().unpack();
+    let hold = Hold::at(COPY);
+    let mut node = launch(&dir, &hold)
+        .env("ASPEN_TEST_STOP_WITHIN_MS", "0")
+        .start();
+    node.ready();
+    std::fs::remove_file(dir.join(R)).unwrap();
+    node.end().with(66);
+}

@@ -1,0 +1,73 @@
+//! From an unfinished migration, every way keeps all writes, or refuses.
+
+use common::convert;
+
+use super::*;
+
+#[test]
+fn the_state_machine_is_not_used_without_its_log() {
+    let (dir, other) = (stopped_midway(), fixture::scratch());
+    let (source, target) = (dir.join(R), other.display());
+    for refused in [
+        convert(&source, &other.join(R), &["--for-legacy"]),
+        convert(&source, &other.join(S), &[]),
+        ctl(&format!(
+            "restore --node-id=1 --from={} --data-dir={target}",
+            source.display()
+        )),
+    ] {
+        assert!(
+            refused.code == 65 && refused.err.contains(MARKER),
+            "{refused:?}"
+        );
+    }
+    std::fs::remove_file(dir.join("raft-log.redb")).unwrap();
+    assert!(node_on(&dir).start().end().with(65).log.contains(MARKER));
+}
+
+#[test]
+fn a_start_on_redb_has_every_write_and_opens_the_way_to_the_legacy_release() {
+    let (dir, other) = (stopped_midway(), fixture::scratch());
+    let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb").start();
+    assert_changed(node.ready());
+    node.stop().with(0);
+    assert_eq!(
+        convert(&dir.join(R), &other.join(R), &["--for-legacy"]).code,
+        0
+    );
+    assert_eq!(read::legacy_tables(&other.join(R)).0[&b"new"[..]], b"kept");
+}
+
+#[test]
+fn a_migration_by_hand_in_the_directory_has_every_write() {
+    let dir = stopped_midway();
+    assert_eq!(convert(&dir.join(R), &dir.join(S), &[]).code, 0);
+    let mut node = node_on(&dir).start();
+    assert_changed(node.ready());
+    assert!(!dir.join(MARKER).exists());
+}
+
+#[test]
+fn a_new_cluster_has_every_write_and_adds_no_member_while_its_log_has_the_old_one() {
+    let (dir, hold) = (stopped_midway(), Hold::at(COPY));
+    let founded = ctl(&format!("new-cluster --yes --data-dir={}", dir.display()));
+    assert_eq!(founded.code, 0, "{founded:?}");
+    let [own, peer] = [(); 2].map(|()| common::node::reserved_address().to_string());
+    let launch = launch(&dir, &hold).env("ASPEN_CLUSTER__PEER_LISTEN", own);
+    let mut node = launch.env("ASPEN_RAFT__LOG_KEEP", "64MiB").start();
+    let address = node.ready();
+    assert_changed(address);
+    let add = || {
+        ask(
+            address,
+            "POST",
+            "/admin/members",
+            Some(&json!({"id": 2, "peer": peer})),
+        )
+    };
+    assert!(add().body.contains("wait-migration"), "{:?}", add());
+    hold.release();
+    until_switched(address);
+    add();
+    assert!(status(address)["last_purged"].as_u64() > Some(1234));
+}
