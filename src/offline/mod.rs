@@ -137,7 +137,8 @@ fn convert_files(
     if !durable::is_dir(dir) {
         return Err(OfflineError::NoDirectory(dir.to_owned()));
     }
-    if arguments.for_legacy || !durable::is_same_dir(dir, durable::parent(source)) {
+    // Only the copy that this node will open gets the rest from the Raft log.
+    if retired_later(source, target).is_empty() {
         live::require_finished(source).map_err(MigrationError::from)?;
     }
     output.begin(identity.kind, target_kind);

@@ -46,6 +46,13 @@ pub enum RequestError {
     Storage(Arc<StorageError>),
 }
 
+impl RequestError {
+    /// Whether nothing has failed, and the request must only wait for a live migration.
+    pub(crate) fn waits_for_switch(&self) -> bool {
+        matches!(self, Self::Storage(why) if matches!(**why, StorageError::Migrating))
+    }
+}
+
 /// Why a command of an operator is not carried out.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CommandError {

@@ -19,7 +19,7 @@ use crate::migration::{MigrationError, MigrationOptions, Prepared, live};
 use crate::os::blocking_pool::blocking;
 use crate::os::{panics, threads};
 use crate::raft::Node;
-use crate::storage::{CatchUp, LiveEngine, StateMachine};
+use crate::storage::{CatchUp, LiveEngine, StateMachine, StorageError};
 use crate::telemetry::{Chain, events};
 
 /// How often a failed migration looks for a request to try again, or to stop.
@@ -98,7 +98,7 @@ impl Background {
             match panics::contained(|| self.attempt(options, &reporter, &mut published)) {
                 Ok(Ok(())) => return self.app_state.set_live_migration(None),
                 _ if is_stopped() => return reporter.interrupted(),
-                Ok(Err(error)) => self.report_failure(Chain(&error).to_string()),
+                Ok(Err(error)) => self.report_failure(with_warning(&error)),
                 Err(panic) => self.report_failure(format!("a bug: {panic}")),
             }
             while has_failed() && !is_stopped() {
@@ -157,4 +157,18 @@ impl Background {
         );
         self.app_state.set_live_migration(Some(failed));
     }
+}
+
+/// The usual advice for a damaged file would lose the writes since the migration began.
+fn with_warning(error: &NodeError) -> String {
+    let warning = match error {
+        NodeError::Storage(StorageError::Behind(_)) => {
+            "do not stop the node before `aspenctl export` has saved its data; "
+        }
+        _ if error.message_id() == events::SOURCE_DAMAGED => {
+            "read \"If the source is damaged\" in live-migration.md before you act; "
+        }
+        _ => "",
+    };
+    format!("{warning}{}", Chain(error))
 }

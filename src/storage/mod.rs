@@ -166,8 +166,8 @@ pub trait StateMachine: Send + Sync {
     /// answers. Call it before the next `apply`.
     fn finish_apply(&self) {}
 
-    /// Checks that no other program has overwritten the file. Only the SQLite engine implements
-    /// this check.
+    /// Checks that no other program has overwritten the file. The redb and memory engines do not
+    /// implement this check.
     ///
     /// # Errors
     /// [`StorageError::Overwritten`].

@@ -55,7 +55,7 @@ fn a_snapshot_waits_for_the_switch_of_its_sender_and_of_its_receiver() {
     cluster.set_backend(3, "sqlite");
     cluster.start(3);
     cluster.leader();
-    put(cluster.address(1), "the others", "serve");
+    put(cluster.address(1), "others", "serve");
     senders.release();
     eventually("a refusal", || cluster.logged(3, "must wait until") > 0);
     receiver.release();

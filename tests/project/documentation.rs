@@ -18,6 +18,7 @@ const FOREIGN: &[&str] = &[
     "--create",
     "--elsewhere",
     "--example",
+    "--live",
     "--force-confold",
     "--format",
     "--git",

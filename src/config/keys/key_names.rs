@@ -200,7 +200,7 @@ mod tests {
         );
         assert_eq!(
             unknown_key_message(&["migration", "qqqqqqqqqqq"]),
-            "unknown key, expected one of backup, keep_backups, verify"
+            "unknown key, expected one of mode, share_percent, backup, keep_backups, verify"
         );
         for (name, meant) in [
             ("ASPEN_DATADIR", "ASPEN_DATA_DIR"),

@@ -216,7 +216,12 @@ impl<'a> Rolling<'a> {
         let (mut remaining, mut problems) = (Vec::new(), Vec::new());
         for endpoint in &self.endpoints {
             // An earlier run may have begun a live migration.
-            until_settled(self.client, endpoint, None)?;
+            let settled = until_settled(
+                self.client,
+                endpoint,
+                self.options.dry_run.then(Instant::now),
+            );
+            settled.map_err(|error| CtlError::Precondition(error.node_message()))?;
             let asked = self
                 .client
                 .ask_long(endpoint, HttpRequest::get("/admin/migration"));

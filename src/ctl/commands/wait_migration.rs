@@ -41,11 +41,14 @@ pub(crate) fn wait(
     json: bool,
 ) -> Result<bool, CtlError> {
     let deadline = timeout.and_then(|it| Instant::now().checked_add(Duration::from_secs(it)));
-    let endpoints = (client.endpoints().to_vec(), Vec::new());
-    on_every_endpoint(endpoints, json, |endpoint| {
-        if options.retry && health(client, endpoint)?.migration.is_some() {
-            client.ask_one::<IgnoredAny>(endpoint, HttpRequest::post("/admin/migration", None))?;
+    let (mut endpoints, mut failures) = (Vec::new(), Vec::new());
+    for endpoint in client.endpoints() {
+        match options.retry.then(|| retry(client, endpoint)) {
+            Some(Err(error)) => failures.push(error),
+            _ => endpoints.push(endpoint.clone()),
         }
+    }
+    on_every_endpoint((endpoints, failures), json, |endpoint| {
         let backend = until_settled(client, endpoint, deadline)?;
         if backend != "sqlite" {
             return Err(CtlError::Precondition(format!(
@@ -58,6 +61,13 @@ pub(crate) fn wait(
         }
         Ok(json!({ "backend": backend }))
     })
+}
+
+fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
+    if health(client, endpoint)?.migration.is_some() {
+        client.ask_one::<IgnoredAny>(endpoint, HttpRequest::post("/admin/migration", None))?;
+    }
+    Ok(())
 }
 
 /// Waits until the node serves and does not migrate. Returns its engine.

@@ -14,7 +14,6 @@ use utoipa::ToSchema;
 use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
 use crate::raft::{CommandError, RequestError};
-use crate::storage::StorageError;
 use crate::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
@@ -183,7 +182,7 @@ impl From<RequestError> for ApiError {
             RequestError::KeyReused => Code::IdempotencyKeyReused,
             RequestError::Timeout => Code::Timeout,
             RequestError::Stopping => Code::Unavailable,
-            RequestError::Storage(why) if matches!(*why, StorageError::Migrating) => {
+            RequestError::Storage(ref why) if error.waits_for_switch() => {
                 return Self::unavailable(why.to_string());
             }
             RequestError::Storage(_) => Code::Storage,

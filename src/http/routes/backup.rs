@@ -71,7 +71,7 @@ pub(crate) async fn backup(
     let node_id = app.status().await?.node_id;
     let began = Instant::now();
     let backup = node.backup().await.inspect_err(|error| {
-        if matches!(error, RequestError::NoMember(_)) {
+        if matches!(error, RequestError::NoMember(_)) || error.waits_for_switch() {
             return;
         }
         counters::BACKUPS_FAILED.inc();

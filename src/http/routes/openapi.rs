@@ -223,11 +223,11 @@ failures! {
     /// Errors of a compaction.
     CompactErrors = Refused NotYet CheckpointBusy DiskFull Storage;
     /// Errors of a removal of one key.
-    DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Unconfirmed
+    DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed
         DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
-        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
     StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage;
     /// Errors of a digest.

@@ -6,6 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::os::throttle::Throttle;
+
+/// The most that throttled work counts on. It is slow and runs beside other work, so its pages may be
+/// evicted before it needs them again. And to read a whole file ahead would make requests wait.
+const THROTTLED_BYTES: u64 = 512 << 20;
+
 /// The mount point of control groups, under systemd and in containers.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
@@ -21,6 +27,7 @@ pub fn total() -> u64 {
         return bytes;
     }
     let machine = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |info| info.ram_total());
+    let machine = Throttle::current().map_or(machine, |_| machine.min(THROTTLED_BYTES));
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     limit(Path::new(CGROUP_ROOT), &groups).map_or(machine, |limit| limit.min(machine))
 }

@@ -16,7 +16,7 @@ use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, RequestError};
-use crate::storage::StateMachine;
+use crate::storage::{StateMachine, StorageError};
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
@@ -130,11 +130,13 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         .unzip();
     // `get` stops after about 1 MiB of values. This loop passes those values on before it reads the
     // remaining keys.
+    let mut most = usize::MAX;
     while !answers.is_empty() {
+        let asked = most.min(keys.len());
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
         let reading = READS.run(move || {
-            let read = state_machine.get(&keys);
+            let read = state_machine.get(&keys[..asked]);
             (keys, read)
         });
         let Ok((returned_keys, read)) = reading.await else {
@@ -150,9 +152,12 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
                     let _ = answer.send(Ok(value));
                 }
             }
+            // A damaged page of a live migration fails only the keys that it holds.
+            Err(StorageError::Source(_)) if asked > 1 => most = 1,
             Err(error) => {
+                keys.drain(..asked);
                 let error = report_storage_failure(error);
-                for answer in answers.drain(..) {
+                for answer in answers.drain(..asked) {
                     let _ = answer.send(Err(error.clone()));
                 }
             }

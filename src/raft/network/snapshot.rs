@@ -190,7 +190,7 @@ async fn receive_and_install(
     }
     // openraft cannot be refused later: it would end the node.
     if receiver.state_machine.is_migrating() {
-        return Err(Status::unavailable(StorageError::Migrating.to_string()));
+        return Err(Status::aborted(StorageError::Migrating.to_string()));
     }
     let busy = |_| Status::unavailable("another snapshot is being received");
     let guard = Arc::clone(&receiver.partial)

@@ -1,7 +1,6 @@
 //! An operator's compaction of the state machine: see `storage::compaction`.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Node, request_error};
@@ -10,9 +9,8 @@ use crate::format::wire::api::answers::Compacted;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
 use crate::raft::{CommandError, RequestError};
-use crate::storage::log::Log;
-use crate::storage::{self, StateMachine, StorageError};
-use crate::telemetry::{Chain, events, milliseconds};
+use crate::storage::{self, StorageError};
+use crate::telemetry::{events, milliseconds};
 
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.
@@ -21,10 +19,9 @@ impl Node {
             let why = "a compaction is under way; /status shows its progress";
             return Err(CommandError::NotYet(why.to_owned()));
         };
-        let machine = Arc::clone(&self.0.state_machine);
-        let log = self.0.context.gate.log.clone();
+        let node = self.clone();
         // The thread keeps the turn, even if the caller no longer waits for the result.
-        let compacting = OPERATORS.run(move || compact(machine.as_ref(), turn.path(), &log));
+        let compacting = OPERATORS.run(move || compact(&node, turn.path()));
         match compacting.await.map_err(|_| RequestError::Stopping)? {
             Ok(done) => Ok(done),
             Err(StorageError::Open(OpenError::Foreign { found, cure, .. })) => Err(
@@ -36,15 +33,15 @@ impl Node {
     }
 }
 
-fn compact(machine: &dyn StateMachine, to: &Path, log: &Log) -> Result<Compacted, StorageError> {
+fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
+    let machine = &node.0.state_machine;
     // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
     // of the write-ahead log, and fails before any work is done if another program reads.
     machine.checkpoint()?;
     let (began, before) = (Instant::now(), machine.sizes().database);
     // Closed at once: closing it later would drop SQLite's locks on the new state machine.
     drop(durable::create_new(to)?);
-    let read = |range, bytes| log.read(range, bytes).map_err(|it| Chain(&it).to_string());
-    let compacted = machine.compact(to, &read);
+    let compacted = machine.compact(to, &|range, bytes| node.read_log(range, bytes));
     let discarded = storage::discard_snapshot(to);
     let (compacted, after) = (compacted?, machine.sizes().database);
     discarded?;

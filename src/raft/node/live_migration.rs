@@ -2,14 +2,17 @@
 
 use std::ops::Range;
 
+use tokio::time::timeout;
+
 use super::{Node, request_error};
-use crate::format::entry::Entry;
+use crate::format::entry::{Change, Entry, Request};
 use crate::fs::names::DataDir;
-use crate::os::blocking_pool::blocking;
+use crate::os::blocking_pool::{READS, blocking};
 use crate::raft::identity::records;
 use crate::raft::tasks::log_compaction::purge_old_cluster_entries;
+use crate::raft::timing::REQUEST_TIME;
 use crate::raft::{CommandError, RequestError};
-use crate::storage::StorageError;
+use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::Chain;
 
 impl Node {
@@ -35,7 +38,6 @@ impl Node {
         if self.0.recovery.is_none() {
             return Ok(());
         }
-        self.require_switched()?;
         let context = &self.0.context;
         let (log, dir) = (
             context.gate.log.clone(),
@@ -46,14 +48,50 @@ impl Node {
         let identity = identity
             .map_err(|_| RequestError::Stopping)?
             .map_err(failed)?;
-        match identity.and_then(|identity| identity.since) {
-            Some(founded) if !self.0.state_machine.relies_on_log() => {
-                let (raft, log) = (&context.raft, &context.gate.log);
-                purge_old_cluster_entries(raft, log, &context.floor, founded)
-                    .await
-                    .map_err(failed)
-            }
-            _ => Ok(()),
+        let (raft, log) = (&context.raft, &context.gate.log);
+        let purged = log.bounds().last_purged.map(|purged| purged.index);
+        let founded = identity.and_then(|identity| identity.since);
+        let Some(founded) = founded.filter(|founded| Some(*founded) > purged) else {
+            return Ok(());
+        };
+        self.require_switched()?;
+        if self.0.state_machine.relies_on_log() {
+            return Ok(());
         }
+        purge_old_cluster_entries(raft, log, &context.floor, founded)
+            .await
+            .map_err(failed)
+    }
+
+    /// Reads the keys on which the outcome of a write depends, while their pages are unchecked. In
+    /// the log, a write that meets a damaged page would end this node, and each of its starts.
+    pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
+        if !self.0.state_machine.is_migrating() {
+            return Ok(());
+        }
+        let keys = keys_read(request, |once| {
+            keys_read(&once.change, |never| match *never {})
+        });
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let read = move |machine: &dyn StateMachine| {
+            keys.chunks(1)
+                .try_for_each(|key| machine.get(key).map(drop))
+        };
+        let checked = timeout(REQUEST_TIME, self.run_on(&READS, read)).await;
+        checked.unwrap_or(Err(RequestError::Timeout))
+    }
+}
+
+fn keys_read<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> Vec<String>) -> Vec<String> {
+    match change {
+        Change::Delete { key } | Change::CompareAndSet { key, .. } => vec![key.clone()],
+        Change::Batch { delete, .. } => delete.clone(),
+        Change::Idempotent(wrapped) => of_wrapped(wrapped),
+        Change::Set { .. }
+        | Change::SetMulti { .. }
+        | Change::Name { .. }
+        | Change::Level { .. } => Vec::new(),
     }
 }

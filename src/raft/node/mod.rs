@@ -203,6 +203,7 @@ impl Node {
     /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
     /// error, it is never applied.
     pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
+        self.check_keys_of(&request).await?;
         self.0.client.write(request, LEADER_WAIT_LIMIT).await
     }
 

@@ -27,7 +27,7 @@ use crate::raft::tasks::{cluster_id, log_compaction};
 use crate::raft::timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use crate::raft::types::to_membership;
 use crate::storage::log::Log;
-use crate::storage::{Applied, Range, StateMachine};
+use crate::storage::{Applied, Range, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
 
 /// Bytes of entries that are read at once.
@@ -290,7 +290,14 @@ impl Startup {
             // A snapshot was installed, and a crash came before its purge. openraft repeats that.
             floor.raise(applied.last_applied);
         }
-        adapter.replay().await.map_err(StartError::raft)?;
+        adapter
+            .replay()
+            .await
+            .map_err(|error| match error.downcast() {
+                Ok(damaged @ StorageError::Source(_)) => damaged.into(),
+                Ok(error) => StartError::raft(error),
+                Err(error) => StartError::raft(error),
+            })?;
         let condition = Arc::clone(&adapter.condition);
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)

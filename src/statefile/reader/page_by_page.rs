@@ -69,7 +69,9 @@ impl LockedSource {
 /// The pairs of a redb state machine, for many threads at once. It keeps the source's lock.
 #[derive(Debug)]
 pub(crate) struct CheckedPairs {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
+    file: File,
+    fingerprint: String,
     tables: CheckedTables,
 }
 
@@ -77,11 +79,21 @@ impl CheckedPairs {
     pub(crate) fn of(source: &Source) -> Result<Self, SourceError> {
         let pairs = Self {
             path: source.path.clone(),
+            file: source
+                .file
+                .try_clone()
+                .map_err(SourceError::read(&source.path))?,
+            fingerprint: source.identity.fingerprint.clone(),
             tables: CheckedTables::of(&source.path, &source.file)?,
         };
         // Fails now if the table has other types, or if its root is damaged.
         pairs.get("")?;
         Ok(pairs)
+    }
+
+    /// Whether the file now holds another database.
+    pub(crate) fn is_overwritten(&self) -> bool {
+        Header::read(&self.file).is_ok_and(|header| header.fingerprint() != self.fingerprint)
     }
 
     pub(crate) fn get(&self, key: &str) -> Result<Option<String>, SourceError> {

@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use crate::format::entry::{Entry, Outcome};
@@ -111,6 +112,14 @@ impl Layers {
         applied.map_err(|error: LayerError| error.into_storage("write", &self.path))
     }
 
+    /// Another attempt would otherwise migrate other data than is served.
+    pub(super) fn require_own_source(&self) -> Result<(), StorageError> {
+        match self.source.is_overwritten() {
+            true => Err(StorageError::Overwritten(self.source.path.clone())),
+            false => Ok(()),
+        }
+    }
+
     pub(super) fn shorten_wal(&self) {
         let [wal, ..] = names::sqlite_companions(&self.path);
         if durable::metadata(&wal).is_ok_and(|wal| wal.len() > LONG_WAL_BYTES) {
@@ -128,6 +137,8 @@ impl Layers {
 
 fn set_up(source: &LiveSource, path: &Path) -> Result<Connection, LayerError> {
     let mut writer = sqlite::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    // So it may be dropped on any thread.
+    writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     writer.execute_batch(SETUP)?;
     writer.execute_batch(sqlite::IDEMPOTENCY_SCHEMA)?;
     let changes = writer.transaction()?;

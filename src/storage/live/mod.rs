@@ -221,8 +221,9 @@ impl StateMachine for LiveEngine {
     }
 
     fn require_own_content(&self) -> Result<(), StorageError> {
-        self.sqlite()
-            .map_or(Ok(()), StateMachine::require_own_content)
+        self.either(Layers::require_own_source, |sqlite| {
+            sqlite.require_own_content()
+        })
     }
 
     fn pause(&self) -> Duration {

@@ -76,7 +76,14 @@ fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
         put(address, "later", &"y".repeat(500_000));
         disk.fill();
         hold.release();
-        assert_fails(address, "space");
+        assert_fails(
+            address,
+            if step == CATCH_UP {
+                "disk is full"
+            } else {
+                "df -h"
+            },
+        );
         assert_changed(address);
         disk.free_up();
         assert_retry_succeeds(&dir, node, address);
@@ -103,15 +110,23 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
         let answer = common::client::ask_with_retry(address, "GET", target, None);
         assert_eq!(answer.error_code(), "storage_failed");
     }
-    // The write is in the log, and cannot be decided. So the node cannot go on.
     let if_absent = json!({"value": "wrong", "expect": null});
-    let answer = common::client::Client::new(address).ask("POST", &path, Some(&if_absent));
-    assert!(answer.ok().is_none_or(|answer| answer.status >= 500));
-    let ended = node.end();
-    assert!(
-        ended.log.lines().last().unwrap().contains("is damaged"),
-        "{ended:?}"
-    );
+    for (method, body) in [("POST", Some(&if_absent)), ("DELETE", None)] {
+        assert_eq!(
+            ask(address, method, &path, body).error_code(),
+            "storage_failed"
+        );
+    }
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..50).for_each(|_| drop(get(address, &path))));
+            scope.spawn(|| (0..25).for_each(|_| assert_changed(address)));
+        }
+    });
+    node.stop().with(0);
+    // The delete in the log cannot be decided without this page.
+    damage(&dir.join(R), OLD_KEY.as_bytes());
+    launch(&dir, &hold).start().end().with(65);
 
     std::fs::remove_file(dir.join(R)).unwrap();
     std::fs::copy(good.join(R), dir.join(R)).unwrap();
@@ -123,13 +138,20 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
 }
 
 #[test]
-fn a_node_whose_source_is_removed_ends() {
-    let dir = legacy().unpack();
-    let hold = Hold::at(COPY);
-    let mut node = launch(&dir, &hold)
-        .env("ASPEN_TEST_STOP_WITHIN_MS", "0")
-        .start();
-    node.ready();
-    std::fs::remove_file(dir.join(R)).unwrap();
-    node.end().with(66);
+fn a_node_whose_source_is_removed_or_overwritten_ends() {
+    let other = fixture::one("golden", "ordinary-redb-2.6-clean").unpack();
+    for is_removed in [true, false] {
+        let dir = legacy().unpack();
+        let hold = Hold::at(COPY);
+        let mut node = launch(&dir, &hold)
+            .env("ASPEN_TEST_STOP_WITHIN_MS", "0")
+            .start();
+        node.ready();
+        hold.run_to(COPY);
+        match is_removed {
+            true => std::fs::remove_file(dir.join(R)).unwrap(),
+            false => drop(std::fs::copy(other.join(R), dir.join(R)).unwrap()),
+        }
+        node.end().with(66);
+    }
 }

@@ -11,6 +11,7 @@ fn the_state_machine_is_not_used_without_its_log() {
     for refused in [
         convert(&source, &other.join(R), &["--for-legacy"]),
         convert(&source, &other.join(S), &[]),
+        convert(&source, &dir.join("copy.db"), &[]),
         ctl(&format!(
             "restore --node-id=1 --from={} --data-dir={target}",
             source.display()
@@ -62,7 +63,7 @@ fn a_new_cluster_has_every_write_and_adds_no_member_while_its_log_has_the_old_on
             address,
             "POST",
             "/admin/members",
-            Some(&json!({"id": 2, "peer": peer})),
+            Some(&json!({"id": 2, "peer": peer, "role": "learner"})),
         )
     };
     assert!(add().body.contains("wait-migration"), "{:?}", add());

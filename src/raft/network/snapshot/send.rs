@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::STALL_TIME;
@@ -127,6 +127,11 @@ pub(crate) async fn send(
                     report_sent(id, bytes, began.elapsed());
                 }
                 return Ok(vote);
+            }
+            // The node waits for the switch of its live migration. To give up would only make the
+            // leader copy its data again and again.
+            Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Aborted => {
+                progress = TransferProgress::new()
             }
             Err(error) => {
                 let reached = progress.reached;
