@@ -165,6 +165,7 @@ impl Reporter {
 
     /// Publishes the progress of a live migration, and logs each tenth of it.
     fn report_live(&self, phase: &'static str, percent: f64, seconds_left: Option<u64>) {
+        #[allow(clippy::cast_possible_truncation)] // 0 to 99 after the clamp
         let now = LiveMigration {
             phase: phase.into(),
             percent: percent.clamp(0.0, 99.0) as u8,

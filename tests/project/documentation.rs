@@ -18,6 +18,7 @@ const FOREIGN: &[&str] = &[
     "--create",
     "--elsewhere",
     "--example",
+    "--keys",
     "--live",
     "--force-confold",
     "--format",
