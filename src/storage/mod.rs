@@ -241,6 +241,15 @@ pub trait StateMachine: Send + Sync {
         Ok(None)
     }
 
+    /// Returns once no checkpoint is due, or one has been tried. For a caller that applies faster
+    /// than checkpoints can follow.
+    ///
+    /// # Errors
+    /// When the disk fails or is full.
+    fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Replaces its file with one that holds the live data only, made in the empty file at `to`.
     /// Reading and applying continue meanwhile, apart from a moment at the end. The Raft log must not
     /// be purged during the call. Returns false for an engine without a file.

@@ -34,6 +34,9 @@ use crate::migration::live::LiveSource;
 
 /// Writes wait for the copy once it lacks no more [work](Tally::work) than this: about 100 puts.
 const SWITCH_WORK: u64 = 1 << 20;
+/// Bytes of entries in one transaction of the copy. Each small put can add a page or two to its
+/// write-ahead log.
+const BATCH_BYTES: u64 = 128 << 10;
 
 /// A state machine that serves while it is migrated.
 pub struct LiveEngine {
@@ -117,9 +120,9 @@ impl LiveEngine {
             }
         };
         let began = (Instant::now(), copy.tally.work);
-        while self.follow(copy, how, began)? > SWITCH_WORK {}
+        while self.follow(copy, how, began, false)? > SWITCH_WORK {}
         let _between_batches = self.applying.lock();
-        self.follow(copy, how, began)?;
+        self.follow(copy, how, began, true)?;
         if copy.tally != *self.served.lock() {
             return Err(StorageError::Diverged);
         }
@@ -134,16 +137,21 @@ impl LiveEngine {
         copy: &mut Successor,
         how: CatchUp<'_>,
         (began, work_before): (Instant, u64),
+        is_last: bool,
     ) -> Result<u64, StorageError> {
         let goal = self.served.lock().clone();
         let mut follower = Follower {
             applied: copy.engine.applied(),
-            log: how.log,
+            log: &|range, _| (how.log)(range, BATCH_BYTES),
             stop: how.stop,
         };
         follower.catch_up(goal.applied.last_applied, |entries, _| {
             copy.tally.add(entries, &copy.engine.apply(entries)?);
             copy.engine.finish_apply();
+            // In the last round, clients wait.
+            if !is_last {
+                copy.engine.checkpoint_if_due()?;
+            }
             let (done, all) = (copy.tally.work, self.served.lock().work);
             self.brake
                 .lock()

@@ -221,6 +221,15 @@ impl SharedDatabase {
         })
     }
 
+    pub(super) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        if let Some(checkpointer) = &*self.checkpointer.lock()
+            && self.wal_monitor.bytes() >= self.threshold
+        {
+            self.run_checkpoint(checkpointer, RESTART, false)?;
+        }
+        Ok(())
+    }
+
     /// A manual checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
         let (began, checkpointer) = (Instant::now(), self.checkpointer.lock());

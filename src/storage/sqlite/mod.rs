@@ -377,6 +377,10 @@ impl StateMachine for SqliteEngine {
         self.database.checkpoint().map(Some)
     }
 
+    fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        self.database.checkpoint_if_due()
+    }
+
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
         self.database.compact(to, log).map(|()| true)
     }

@@ -25,9 +25,10 @@ pub(super) fn serve_live(
     let engine = Arc::new(LiveEngine::open(*source, locked.dir(), 2).unwrap());
     (Arc::clone(&engine), move |log: &[Entry]| {
         let how = CatchUp {
-            log: &|range, _| {
+            log: &|range, bytes| {
                 let entries = log.iter().filter(|it| range.contains(&it.log_id.index));
-                Ok(entries.take(5).cloned().collect())
+                let most = usize::try_from(bytes / 64).unwrap();
+                Ok(entries.take(most).cloned().collect())
             },
             stop: &control.stop,
             progress: &|_| {},
@@ -54,4 +55,19 @@ fn a_copy_that_skips_repeats_or_misjudges_an_entry_is_not_used() {
         assert_eq!(engine.persist().unwrap(), None);
         assert!(contents(&*engine).into_keys().eq(["a", "c"]));
     }
+}
+
+#[test]
+fn the_catch_up_keeps_the_write_ahead_log_short() {
+    // Each pair fills a page, so each of the small puts changes another one.
+    let (fixture, keys) = (Fixture::new(Engine::Redb), 20_000_u64);
+    let puts = |first: u64, value: &str| {
+        Vec::from_iter((0..keys).map(|n| set(first + n, &format!("{n:05}"), value)))
+    };
+    fixture.store.apply(&puts(1, &"x".repeat(3900))).unwrap();
+    let ((engine, switch), log) = (serve_live(&fixture), puts(keys + 1, ""));
+    engine.apply(&log).unwrap();
+    switch(&log).unwrap();
+    let sizes = engine.sizes();
+    assert!(sizes.wal.unwrap() < 48 << 20, "{sizes:?}");
 }

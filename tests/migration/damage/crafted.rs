@@ -1,6 +1,11 @@
 //! Crafted files with valid checksums and invalid pages. Without Aspen's checks, redb 2.6.4
 //! overflows its stack on some of them and loops forever on others.
 
+use aspen::fs::{lock::LockedDir, names::DataDir};
+use aspen::migration::progress::{Control, NoObserver};
+use aspen::migration::{MigrationOptions, live};
+use aspen::storage::{LiveEngine, Range, StateMachine as _};
+
 use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};
 use common::fixture::{self, scratch};
@@ -16,6 +21,24 @@ fn plain() -> Pages {
     Pages(std::fs::read(dir.join("state-machine.redb")).unwrap())
 }
 
+/// The number of pairs that a live migration serves from a file.
+fn served_live(bytes: &[u8]) -> Option<u64> {
+    let dir = scratch();
+    std::fs::write(dir.join("state-machine.redb"), bytes).unwrap();
+    let locked = LockedDir::take(DataDir::new(&*dir), "test").unwrap();
+    let (options, control) = (MigrationOptions::new("test"), Control::new(&NoObserver));
+    let live::Begun::Live(source) = live::begin(&locked, &options, 0, &control).ok()? else {
+        unreachable!("there is no copy");
+    };
+    let all = Range {
+        limit: usize::MAX,
+        max_bytes: usize::MAX,
+        ..Range::default()
+    };
+    let engine = LiveEngine::open(*source, locked.dir(), 1).ok()?;
+    Some(engine.scan(&all).ok()?.pairs.len() as u64)
+}
+
 /// Converts a file whose key-value table is the tree that `make` writes. Returns three results: for
 /// a clean file, for the same file with little memory, and for an unclean file.
 fn with_tree(make: impl Fn(&mut dyn FnMut(&[u8]) -> Child) -> Child) -> [Result<Found, String>; 3] {
@@ -27,6 +50,8 @@ fn with_tree(make: impl Fn(&mut dyn FnMut(&[u8]) -> Child) -> Child) -> [Result<
     let root = make(&mut |page| open.append(page));
     open.set_table(KV, TABLE, root, 2);
     let sorted = attempt_by(convert_in_little_memory, &closed.0);
+    let keys = sorted.as_ref().ok().map(|found| found.keys);
+    assert_eq!([served_live(&closed.0), served_live(&open.0)], [keys; 2]);
     [attempt(&closed.0), sorted, attempt(&open.0)]
 }
 
@@ -210,6 +235,7 @@ fn changed_pages_with_valid_checksums_cause_no_crash_and_no_hang() {
             let mut changed = whole.clone();
             changed.mutate(&pages, |limit| seeded.below(limit));
             refused += usize::from(migrate(&scratch(), &changed.0).is_err());
+            served_live(&changed.0);
         }
     }
     assert!(refused > 10, "{refused}");
