@@ -87,7 +87,7 @@ fn without_any_configuration_one_node_runs_on_loopback_with_sqlite() {
     assert_eq!(settings.node.data_dir, Path::new("./data/node-1"));
     assert_eq!(settings.http.listen, "127.0.0.1:8080".parse().unwrap());
     assert!(!settings.http.insecure);
-    assert_eq!(settings.http.max_connections, 1024);
+    assert_eq!(settings.http.max_connections, 2048);
     assert_eq!(settings.http.tls(), None);
     assert_eq!(
         (settings.http.token, settings.http.admin_token),
@@ -387,7 +387,7 @@ node.id                         = 2                # command line --node-id
 node.data_dir                   = "./data/node-2"  # default
 http.listen                     = "127.0.0.1:8080" # default
 http.insecure                   = false            # default
-http.max_connections            = 1024             # default
+http.max_connections            = 2048             # default
 cluster.storage_backend         = "sqlite"         # environment ASPEN_STORAGE_BACKEND
 cluster.peer_listen             = "127.0.0.1:7000" # default
 cluster.join                    = false            # default

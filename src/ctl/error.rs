@@ -183,6 +183,11 @@ impl CtlError {
         Self::NoAnswer(silent)
     }
 
+    /// Whether a node has answered with this error code.
+    pub(super) fn has_code(&self, wanted: &str) -> bool {
+        matches!(self, Self::Refused { code, .. } if code == wanted)
+    }
+
     /// The message for one node that failed while others answer. It omits "no node answers".
     pub(super) fn node_message(&self) -> String {
         match self {
@@ -200,10 +205,11 @@ impl CtlError {
             | Self::Protocol { .. } => {
                 return UNAVAILABLE;
             }
+            Self::Refused { .. } if self.has_code("upgrade_needed") => return UNAVAILABLE,
             Self::Certificate(error) => error.exit(),
             Self::Refused { status, .. } => match status {
                 401 | 403 => Exit::Permission,
-                408 | 429 | 502..=504 => Exit::TemporaryFailure,
+                408 | 410 | 429 | 502..=504 => Exit::TemporaryFailure,
                 400..=499 => Exit::Data,
                 507 => Exit::Io,
                 _ => Exit::Software,

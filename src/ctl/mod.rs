@@ -20,8 +20,8 @@ use clap::{Args, Parser, Subcommand};
 use serde_json::json;
 
 use self::commands::{
-    backup, cluster, compare_members, import, keys, maintenance, restore, rolling_restart,
-    verify_backup, wait_migration,
+    backup, cluster, compare_members, import, keys, lock, maintenance, restore, rolling_restart,
+    verify_backup, wait_migration, watch,
 };
 use self::connection::client::Client;
 use self::error::CtlError;
@@ -100,20 +100,24 @@ enum CtlCommand {
     Status,
     /// Print the value of a key; exit 1 if the key does not exist
     Get(keys::GetOptions),
-    /// Set a key
-    Put {
-        /// The key
-        #[arg(value_parser = parse_key)]
-        key: String,
-        /// The value; - reads it from standard input
-        #[arg(allow_hyphen_values = true)]
-        value: String,
-    },
+    /// Set a key; exit 1 if it does not hold what was expected
+    Put(keys::PutOptions),
     /// Delete a key, or all keys with a prefix; exit 1 if there is none
     Delete(keys::DeleteOptions),
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
     List(keys::ListOptions),
+    /// Print the changes of keys as they happen; exit 75 if some were missed
+    ///
+    /// Each is one line: the index, put or delete, the key and the value, with tabs between them
+    /// and escaped as in list.
+    Watch(watch::WatchOptions),
+    /// Run a command while holding a lock; exit with its code, or 75 if the lock is lost
+    ///
+    /// The lock is a key with a ttl. aspenctl waits for it, renews it, and releases it. If it cannot
+    /// renew it in time, it ends the command and all its processes. The command gets a fencing token
+    /// in $ASPENCTL_LOCK_INDEX: each holder has a larger one than those before.
+    Lock(lock::LockOptions),
     /// Write keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
     Export(keys::ExportOptions),
     /// Set the keys of a file from export, etcd or Consul; exit 65 if some cannot be written
@@ -225,9 +229,8 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
     {
         output::reserve_for_data();
     }
-    match run_command(arguments).and_then(|is_well| output::finish().map(|()| is_well)) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(1),
+    match run_command(arguments).and_then(|code| output::finish().map(|()| code)) {
+        Ok(code) => code,
         // The reader of the pipe has all that it wants, as with `aspenctl list | head`. That is no
         // failure: see `output::require_reader`.
         Err(CtlError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
@@ -250,7 +253,7 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
 /// A second reader would find nothing, and `put` would store that.
 fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError> {
     let by_command = match &arguments.command {
-        CtlCommand::Put { value, .. } => value == "-",
+        CtlCommand::Put(options) => options.value == "-",
         CtlCommand::Import(options) => standard_stream::is_input(&options.file),
         _ => false,
     };
@@ -264,14 +267,19 @@ fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError>
     Ok(())
 }
 
-/// Runs the command. `Ok(false)` means exit code 1.
-fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
+fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
     let json = arguments.json;
     require_one_reader_of_input(arguments)?;
     let mut connection = arguments.connection.clone();
     if let CtlCommand::RollingRestart(_) | CtlCommand::RollingMigrate(_) = arguments.command {
         // Their own `--timeout` is for a step, and must not cut a dry run or a digest short.
         connection.timeout = None;
+    }
+    if let CtlCommand::Watch(_) | CtlCommand::Lock(_) = arguments.command {
+        // Their requests wait for changes.
+        connection.timeout = connection
+            .timeout
+            .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
     let client = || Client::new(&connection);
     if let CtlCommand::Verify { .. } | CtlCommand::Restore(_) | CtlCommand::NewCluster(_) =
@@ -281,10 +289,12 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
         let why = "this command works on files and asks no node: leave out --endpoint, --token-file and --cacert";
         return Err(CtlError::Usage(why.to_owned()));
     }
-    match &arguments.command {
+    let is_well = match &arguments.command {
         CtlCommand::Status => cluster::status(&client()?, json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
-        CtlCommand::Put { key, value } => keys::put(&client()?, key, value, json),
+        CtlCommand::Put(options) => keys::put(&client()?, options, json),
+        CtlCommand::Watch(options) => watch::watch(&client()?, options, json),
+        CtlCommand::Lock(options) => return lock::run(client()?, options).map(ExitCode::from),
         CtlCommand::Delete(options) => keys::delete(&client()?, options, json),
         CtlCommand::List(options) => keys::list(&client()?, options, json),
         CtlCommand::Export(options) => keys::export(&client()?, options, json),
@@ -310,5 +320,6 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),
-    }
+    }?;
+    Ok(ExitCode::from(u8::from(!is_well)))
 }

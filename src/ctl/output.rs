@@ -6,9 +6,11 @@
 //! it is useless if it is incomplete, so they fail if the reader closes the pipe early.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -114,4 +116,11 @@ pub(super) fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
     let read = io::stdin().lock().read_line(&mut answer);
     read.map_err(CtlError::file("read", Path::new("standard input")))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}
+
+/// Whether the reader of standard output has gone, as `head -1` does. Writes nothing.
+pub(super) fn is_closed() -> bool {
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    poll(&mut polled, PollTimeout::ZERO) == Ok(1)
 }

@@ -4,17 +4,18 @@
 //! Two nodes agree on a *protocol* at each connection: the highest that both speak.
 //!
 //! Every member must be able to read what is written, also a member that is down now. So a cluster
-//! has a *feature level*. Its leader raises the level with a log entry, once all members run a
-//! release that reads the next level. A new format in the log, the state machine or snapshots is
+//! has a *feature level*. Its leader raises the level with a log entry when a client first needs
+//! it, if all members read that level. A new format in the log, the state machine or snapshots is
 //! written only once the cluster has reached the level that introduced it. The level never
 //! decreases. A release that does not know the level refuses the data.
 
 /// The lowest and the highest version of the peer protocol ([`peer`](super::wire::peer)) that this
 /// release speaks. 0.1.0 spoke 1, without TLS, and no other.
-const PROTOCOLS: [u32; 2] = [2, 3];
+const PROTOCOLS: [u32; 2] = [2, 4];
 
-/// The highest feature level that this release reads. A cluster begins at level 0.
-const FEATURE_LEVEL: u32 = 0;
+/// The highest feature level that this release reads. A cluster begins at level 0. Level 1 has
+/// transactions and expiry.
+const FEATURE_LEVEL: u32 = 1;
 
 /// The lowest and the highest version of the peer protocol that this process speaks.
 #[must_use]

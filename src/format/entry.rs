@@ -113,6 +113,34 @@ pub enum Change<O> {
         /// The level; nothing happens if the cluster already has this level or a higher one.
         level: u32,
     },
+    /// A batch with conditions, or with keys that expire. Needs feature level 1.
+    Transaction(Transaction),
+    /// Removes keys whose ttl has passed. A leader proposes it, never a client.
+    Expire {
+        /// Each key, and the index of the entry that gave it its ttl. A key that was written since
+        /// stays.
+        keys: Vec<(String, u64)>,
+    },
+}
+
+/// Sets and removes keys if all conditions hold. No key is both set and removed, or either twice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transaction {
+    /// Keys, and what they must hold; `None` means that the key must not exist.
+    pub expect: Vec<(String, Option<String>)>,
+    /// Keys to set, their values, and their ttls in seconds.
+    pub set: Vec<(String, String, Option<u32>)>,
+    /// Keys to remove.
+    pub delete: Vec<String>,
+}
+
+impl Transaction {
+    pub(crate) fn expected_bytes(&self) -> usize {
+        let bytes = |(key, value): &(String, Option<String>)| {
+            key.len() + value.as_deref().map_or(0, str::len)
+        };
+        self.expect.iter().map(bytes).sum()
+    }
 }
 
 /// A change that is applied once, even if the client repeats the request.
@@ -159,12 +187,22 @@ impl From<Plain> for Request {
             Change::Batch { set, delete } => Self::Batch { set, delete },
             Change::Name { cluster, anew } => Self::Name { cluster, anew },
             Change::Level { level } => Self::Level { level },
+            Change::Transaction(transaction) => Self::Transaction(transaction),
+            Change::Expire { keys } => Self::Expire { keys },
             Change::Idempotent(never) => match never {},
         }
     }
 }
 
 impl Request {
+    /// The feature level that a cluster needs before this may enter its log.
+    pub(crate) fn feature_level(&self) -> u32 {
+        u32::from(match self {
+            Self::Idempotent(once) => matches!(once.change, Change::Transaction(_)),
+            plain => matches!(plain, Self::Transaction(_) | Self::Expire { .. }),
+        })
+    }
+
     /// Bytes of its keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -192,6 +230,11 @@ impl<O> Change<O> {
             Self::Idempotent(idempotent) => wrapped_bytes(idempotent),
             Self::Name { cluster, .. } => cluster.len(),
             Self::Level { .. } => 0,
+            Self::Transaction(it) => {
+                let set = it.set.iter().map(|(key, value, _)| key.len() + value.len());
+                set.chain(it.delete.iter().map(String::len)).sum::<usize>() + it.expected_bytes()
+            }
+            Self::Expire { keys } => keys.iter().map(|(key, _)| key.len()).sum(),
         }
     }
 }
@@ -210,6 +253,10 @@ impl<O: fmt::Display> fmt::Display for Change<O> {
             Self::Idempotent(idempotent) => idempotent.fmt(f),
             Self::Name { .. } => f.write_str("name of the cluster"),
             Self::Level { level } => write!(f, "feature level {level}"),
+            Self::Transaction(it) => {
+                write!(f, "transaction of {} keys", it.set.len() + it.delete.len())
+            }
+            Self::Expire { keys } => write!(f, "expiry of {} keys", keys.len()),
         }
     }
 }
@@ -263,6 +310,39 @@ pub enum Outcome {
         /// The entry that found the conflict.
         index: u64,
     },
+    /// A condition of a transaction does not hold; nothing was changed.
+    Unmet(UnmetCondition),
+    /// An idempotent request had been applied before, and had ended as [`Unmet`](Self::Unmet).
+    ReplayedUnmet {
+        /// The entry that checked the condition.
+        index: u64,
+        /// What it found.
+        condition: UnmetCondition,
+    },
+}
+
+/// The first condition of a transaction that does not hold.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct UnmetCondition {
+    /// Its key.
+    pub key: String,
+    /// What the key holds; `None` if it does not exist, or if `is_large`.
+    pub current: Option<String>,
+    /// Whether the value has more than [`MAX_CONFLICT_VALUE_BYTES`].
+    pub is_large: bool,
+}
+
+impl UnmetCondition {
+    pub(crate) fn new(key: String, mut current: Option<String>) -> Self {
+        let is_large = current
+            .take_if(|value| value.len() > MAX_CONFLICT_VALUE_BYTES)
+            .is_some();
+        Self {
+            key,
+            current,
+            is_large,
+        }
+    }
 }
 
 /// Maximum bytes of a value that a conflict returns. Thousands of entries are applied at once, and
@@ -319,149 +399,4 @@ impl Vote {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    fn position() -> Vec<u8> {
-        [5_u64, 2, 7].iter().flat_map(|n| n.to_le_bytes()).collect()
-    }
-
-    fn text(text: &str) -> Vec<u8> {
-        let mut bytes = (text.len() as u64).to_le_bytes().to_vec();
-        bytes.extend_from_slice(text.as_bytes());
-        bytes
-    }
-
-    fn golden(payload: Payload, parts: &[&[u8]]) {
-        let log_id = LogId::of(5, 2, 7);
-        let entry = Entry { log_id, payload };
-        let bytes: Vec<u8> = [position(), parts.concat()].concat();
-        assert_eq!(entry.encode().unwrap(), bytes);
-        assert_eq!(Entry::decode(&bytes).unwrap(), entry);
-        for length in 0..bytes.len() {
-            assert!(Entry::decode(&bytes[..length]).is_err(), "{length} bytes");
-        }
-    }
-
-    #[test]
-    fn the_encoding_of_every_entry_is_stable() {
-        let normal = |kind: u32| [1_u32.to_le_bytes(), kind.to_le_bytes()].concat();
-        let one = 1_u64.to_le_bytes();
-        let (key, value) = ("k".to_owned(), "vv".to_owned());
-        let pair = [text("k"), text("vv")].concat();
-        golden(Payload::Blank, &[&[0; 4]]);
-        let set = Request::Set {
-            key: key.clone(),
-            value: value.clone(),
-        };
-        golden(Payload::Normal(set), &[&normal(0), &pair]);
-        let pairs = vec![(key.clone(), value.clone())];
-        let multi = Request::SetMulti {
-            pairs: pairs.clone(),
-        };
-        golden(Payload::Normal(multi), &[&normal(1), &one, &pair]);
-        let delete = Request::Delete { key: key.clone() };
-        golden(Payload::Normal(delete), &[&normal(2), &text("k")]);
-        let compare = Request::CompareAndSet {
-            key: key.clone(),
-            expect: Some("e".into()),
-            value,
-        };
-        let expect = [vec![1], text("e")].concat();
-        golden(
-            Payload::Normal(compare),
-            &[&normal(3), &text("k"), &expect, &text("vv")],
-        );
-        let batch = Request::Batch {
-            set: pairs,
-            delete: vec![key],
-        };
-        golden(
-            Payload::Normal(batch),
-            &[&normal(4), &one, &pair, &one, &text("k")],
-        );
-        golden(
-            Payload::Membership(Membership::default()),
-            &[&2_u32.to_le_bytes(), &[0; 16]],
-        );
-        let delete = Change::Delete { key: "k".into() };
-        let idempotent = Idempotent::new("once".into(), delete).unwrap();
-        let fingerprint = [
-            101, 1, 202, 205, 96, 6, 65, 19, 210, 226, 133, 245, 205, 39, 107, 80,
-        ];
-        golden(
-            Payload::Normal(Request::Idempotent(Box::new(idempotent))),
-            &[
-                &normal(5),
-                &text("once"),
-                &fingerprint,
-                &2_u32.to_le_bytes(),
-                &text("k"),
-            ],
-        );
-        let name = Request::Name {
-            cluster: "c".into(),
-            anew: true,
-        };
-        golden(Payload::Normal(name), &[&normal(6), &text("c"), &[1]]);
-        let level = Request::Level { level: 3 };
-        golden(Payload::Normal(level), &[&normal(7), &[3, 0, 0, 0]]);
-    }
-
-    /// Otherwise, decoding a deeply nested entry would overflow the stack.
-    #[test]
-    fn an_idempotent_request_cannot_be_nested() {
-        let idempotent = [&5_u32.to_le_bytes()[..], &text(""), &[0; 16]].concat();
-        let nested = [
-            position(),
-            1_u32.to_le_bytes().to_vec(),
-            idempotent.repeat(100_000),
-        ];
-        assert!(Entry::decode(&nested.concat()).is_err());
-    }
-
-    #[test]
-    fn the_fingerprint_depends_on_every_part_of_the_change_and_not_on_the_key() {
-        let fingerprint = |key: &str, change: Plain| {
-            let idempotent = Idempotent::new(key.to_owned(), change);
-            idempotent.unwrap().fingerprint
-        };
-        let set = |key: &str, value: &str| Change::Set {
-            key: key.to_owned(),
-            value: value.to_owned(),
-        };
-        let compare = |expect: Option<&str>| Change::CompareAndSet {
-            key: "a".into(),
-            expect: expect.map(str::to_owned),
-            value: "b".into(),
-        };
-        let first = fingerprint("1", set("a", "b"));
-        assert_eq!(fingerprint("2", set("a", "b")), first);
-        let others = [
-            set("ab", ""),
-            set("", "ab"),
-            compare(None),
-            compare(Some("")),
-            Change::Delete { key: "a".into() },
-        ];
-        let mut all: Vec<_> = others.map(|change| fingerprint("1", change)).into();
-        all.push(first);
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(all.len(), 6);
-    }
-
-    #[test]
-    fn a_legacy_vote_is_17_bytes() {
-        let bytes = [&position()[..16], &[1]].concat();
-        let vote = Vote {
-            term: 5,
-            node_id: 2,
-            committed: true,
-        };
-        assert_eq!(vote.encode().unwrap(), bytes);
-        assert_eq!(Vote::decode(&bytes).unwrap(), vote);
-        assert!(Vote::decode(&bytes[..16]).is_err());
-    }
-}
+mod tests;

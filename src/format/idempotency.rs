@@ -13,7 +13,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digester;
-use super::entry::Outcome;
+use super::entry::{Outcome, UnmetCondition};
 use super::raft_metadata::{self, RecordError};
 
 /// Maximum number of records. At 10,000 idempotent writes a second, the records cover the last
@@ -65,6 +65,8 @@ pub enum RecordedOutcome {
     },
     /// As [`Outcome::LargeConflict`].
     LargeConflict,
+    /// As [`Outcome::Unmet`].
+    Unmet(UnmetCondition),
 }
 
 impl IdempotencyRecord {
@@ -80,6 +82,7 @@ impl IdempotencyRecord {
             RecordedOutcome::Conflict {
                 current: Some(value),
             } => value.len(),
+            RecordedOutcome::Unmet(it) => it.key.len() + it.current.as_deref().map_or(0, str::len),
             _ => 0,
         };
         let bytes = (RECORD_OVERHEAD_BYTES + key.len() + value_bytes) as u64;
@@ -125,10 +128,12 @@ impl From<&Outcome> for RecordedOutcome {
                 current: current.clone(),
             },
             Outcome::LargeConflict => Self::LargeConflict,
+            Outcome::Unmet(condition) => Self::Unmet(condition.clone()),
             // Cannot happen: a plain change is not replayed.
             Outcome::ReplayedDone { .. }
             | Outcome::ReplayedConflict { .. }
             | Outcome::ReplayedLargeConflict { .. }
+            | Outcome::ReplayedUnmet { .. }
             | Outcome::KeyReused => Self::Applied { deleted: 0 },
         }
     }
@@ -180,6 +185,10 @@ mod tests {
                 vec![1, 0, 0, 0, 0],
             ),
             (RecordedOutcome::LargeConflict, vec![2, 0, 0, 0]),
+            (
+                RecordedOutcome::Unmet(UnmetCondition::new("k".into(), None)),
+                [&[3, 0, 0, 0][..], &one, b"k", &[0, 0]].concat(),
+            ),
         ] {
             let bytes = [&head[..], &tail].concat();
             let record = record(result);

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use super::entry::{Change, Plain, Request};
+use super::entry::{Change, Plain, Request, Transaction};
 
 /// Maximum bytes of a key to be written. Even when percent-encoded (3 bytes for each byte), the key
 /// fits in the head of an HTTP request. Keys of legacy data may be longer and can be read.
@@ -21,6 +21,8 @@ pub const MAX_BATCH_KEYS: usize = 1024;
 pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
+/// The longest ttl in seconds: ten years. A timestamp that is given by mistake is larger.
+pub(crate) const MAX_TTL: u32 = 3650 * 86_400;
 
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
 /// of this size, so a write-ahead log this large means that something blocks them. The limit is
@@ -57,6 +59,15 @@ pub enum InvalidWrite {
     /// The write changes the cluster itself, not the cluster's data.
     #[error("only a leader sets the cluster's id and feature level; a request cannot change them")]
     Cluster,
+    /// A ttl is 0 or too long.
+    #[error("ttl is not a whole number of seconds from 1 to {MAX_TTL}")]
+    Ttl,
+    /// A condition names a key that cannot be written.
+    #[error("a key in expect must have 1 to {MAX_KEY_BYTES} bytes, without U+0000")]
+    ConditionKey,
+    /// The conditions exceed the limits of a batch.
+    #[error("expect holds more than {MAX_BATCH_KEYS} keys or {MAX_BATCH_BYTES} bytes")]
+    ManyConditions,
 }
 
 /// Checks a key that is to be written.
@@ -124,27 +135,57 @@ fn check_change<O>(
             expect.as_deref().map_or(Ok(()), check_value)
         }
         Change::Delete { .. } => Ok(()),
-        Change::SetMulti { pairs } => check_batch(pairs, &[]),
-        Change::Batch { set, delete } => check_batch(set, delete),
+        Change::SetMulti { pairs } => check_batch(pairs.iter().map(|it| (&it.0, &it.1)), &[]),
+        Change::Batch { set, delete } => check_batch(set.iter().map(|it| (&it.0, &it.1)), delete),
+        Change::Transaction(transaction) => check_transaction(transaction),
         Change::Idempotent(idempotent) => check_wrapped(idempotent),
-        Change::Name { .. } | Change::Level { .. } => Err(InvalidWrite::Cluster),
+        Change::Name { .. } | Change::Level { .. } | Change::Expire { .. } => {
+            Err(InvalidWrite::Cluster)
+        }
     }
 }
 
-fn check_batch(set: &[(String, String)], delete: &[String]) -> Result<(), InvalidWrite> {
+pub(crate) fn check_ttl(seconds: u64) -> Result<u32, InvalidWrite> {
+    let ttl = u32::try_from(seconds).ok();
+    ttl.filter(|ttl| (1..=MAX_TTL).contains(ttl))
+        .ok_or(InvalidWrite::Ttl)
+}
+
+fn check_transaction(transaction: &Transaction) -> Result<(), InvalidWrite> {
+    let Transaction {
+        expect,
+        set,
+        delete,
+    } = transaction;
+    if expect.len() > MAX_BATCH_KEYS || transaction.expected_bytes() > MAX_BATCH_BYTES {
+        return Err(InvalidWrite::ManyConditions);
+    }
+    if expect.iter().any(|(key, _)| check_key(key).is_err()) {
+        return Err(InvalidWrite::ConditionKey);
+    }
+    for ttl in set.iter().filter_map(|(_, _, ttl)| *ttl) {
+        check_ttl(ttl.into())?;
+    }
+    check_batch(set.iter().map(|it| (&it.0, &it.1)), delete)
+}
+
+fn check_batch<'a>(
+    set: impl ExactSizeIterator<Item = (&'a String, &'a String)> + Clone,
+    delete: &'a [String],
+) -> Result<(), InvalidWrite> {
     let count = set.len() + delete.len();
     if count > MAX_BATCH_KEYS {
         return Err(InvalidWrite::ManyKeys(count));
     }
-    for (key, value) in set {
+    for (key, value) in set.clone() {
         check_pair(key, value)?;
     }
     let mut seen = HashSet::with_capacity(count);
-    let mut keys = set.iter().map(|(key, _)| key).chain(delete);
+    let mut keys = set.clone().map(|(key, _)| key).chain(delete);
     if !keys.all(|key| seen.insert(key)) {
         return Err(InvalidWrite::DuplicateKey);
     }
-    let bytes = set.iter().map(|(key, value)| key.len() + value.len());
+    let bytes = set.map(|(key, value)| key.len() + value.len());
     let bytes = bytes.chain(delete.iter().map(String::len)).sum();
     if bytes > MAX_BATCH_BYTES {
         return Err(InvalidWrite::LargeBatch(bytes));

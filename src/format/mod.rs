@@ -9,6 +9,7 @@ use time::format_description::well_known::Rfc3339;
 pub mod compatibility;
 pub mod digest;
 pub mod entry;
+pub mod expiry;
 pub mod idempotency;
 pub mod limits;
 mod magic_bytes;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::body::Bytes;
 use parking_lot::RwLock;
 use serde::Serialize;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use utoipa::ToSchema;
 
 use super::messages::error::ApiError;
@@ -127,6 +127,7 @@ struct SharedAppState {
     addresses: OnceLock<BTreeMap<u64, String>>,
     description: OnceLock<Bytes>,
     stop: Notify,
+    is_serving: watch::Sender<bool>,
     limits: Limits,
     metrics: RequestMetrics,
 }
@@ -143,6 +144,7 @@ impl Default for SharedAppState {
             addresses: OnceLock::new(),
             description: OnceLock::new(),
             stop: Notify::new(),
+            is_serving: watch::Sender::new(false),
             limits: Limits::default(),
             metrics: RequestMetrics::new(VERSION, now.unwrap_or_default().as_secs_f64()),
         }
@@ -152,6 +154,9 @@ impl Default for SharedAppState {
 impl AppState {
     /// Changes the phase.
     pub fn set(&self, phase: NodePhase) {
+        self.0
+            .is_serving
+            .send_replace(matches!(phase, NodePhase::Serving(_)));
         *self.0.phase.write() = phase;
     }
 
@@ -205,6 +210,16 @@ impl AppState {
     /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.
     pub async fn stop_requested(&self) {
         self.0.stop.notified().await;
+    }
+
+    /// Resolves once the node has begun to stop.
+    pub(super) async fn until_stopping(&self) {
+        let _ = self
+            .0
+            .is_serving
+            .subscribe()
+            .wait_for(|serves| !serves)
+            .await;
     }
 
     pub(super) fn request_stop(&self) {

@@ -89,6 +89,9 @@ pub struct Record {
     /// The number of stored idempotent writes; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_keys: Option<u64>,
+    /// The number of the source's keys that have a ttl; absent if that number is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiring_keys: Option<u64>,
     /// How the copy was verified.
     pub verified: Verified,
     /// The last applied entry; `None` if no entry was ever applied to the source.

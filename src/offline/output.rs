@@ -165,6 +165,11 @@ impl<'a> Output<'a> {
         self.line(&format!("  Verified:       {is_verified}"));
         if let Some(log) = &self.legacy_log {
             self.line(&format!("  Raft log:       {}", log.display()));
+            if let Some(keys) = record.expiring_keys {
+                self.line(&format!(
+                    "  Left out:       the ttls of {keys} keys, which now never expire"
+                ));
+            }
             if let Some(keys) = record.idempotency_keys {
                 self.line(&format!(
                     "  Left out:       {keys} idempotent writes, which would be done again if repeated"

@@ -5,6 +5,7 @@ pub mod blocking_pool;
 pub(crate) mod buffer;
 pub mod exit;
 pub mod panics;
+pub(crate) mod process_tree;
 pub mod system_resources;
 pub mod systemd_notify;
 pub mod threads;

@@ -44,6 +44,9 @@ pub enum RequestError {
     /// The state machine fails; the log messages have the reason.
     #[error("the state machine failed; see the node's log messages")]
     Storage(Arc<StorageError>),
+    /// A member may be unable to read this write: nothing was done.
+    #[error("nothing was done: {0}")]
+    UpgradeNeeded(String),
 }
 
 impl RequestError {

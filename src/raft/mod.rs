@@ -49,8 +49,10 @@ pub use self::member_count_limits::MAX_VOTERS;
 pub use self::network::tcp_transport::{Connection, Listener, Tcp, Transport};
 pub use self::network::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
+pub use self::node::{Watch, WatchError};
 pub use self::options::NodeOptions;
 pub(crate) use self::options::Presence;
+pub(crate) use self::requests::KeyAt;
 pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
@@ -60,5 +62,7 @@ pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };
 pub use self::start_error::StartError;
+pub use self::store::changes::KeyChange;
+pub use self::store::watch_history::{ChangeBatch, KeyFilter};
 pub use crate::format::wire::api::answers::{Member, Members};
 pub use crate::format::wire::peer::{MemberCondition, MigrationProgress};

@@ -25,12 +25,19 @@ pub enum Consistency {
     Stale,
 }
 
+/// A key as it was after the entry at `index`.
+pub(crate) struct KeyAt {
+    pub(crate) index: u64,
+    pub(crate) value: Option<String>,
+    pub(crate) ttl: Option<u32>,
+}
+
 /// A write that is durable on a majority and applied on the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedWrite {
     /// Its index in the log.
     pub index: u64,
-    /// What it did: [`Outcome::Done`], [`Outcome::Conflict`] or [`Outcome::LargeConflict`].
+    /// What it did; never a replayed outcome, or [`Outcome::KeyReused`].
     pub outcome: Outcome,
     /// Whether this repeats an idempotent write: index and outcome are those of the first
     /// execution.
@@ -47,6 +54,7 @@ impl AppliedWrite {
                 (index, Outcome::Conflict { current }, true)
             }
             Outcome::ReplayedLargeConflict { index } => (index, Outcome::LargeConflict, true),
+            Outcome::ReplayedUnmet { index, condition } => (index, Outcome::Unmet(condition), true),
             Outcome::KeyReused => return Err(RequestError::KeyReused),
             outcome => (index, outcome, false),
         };

@@ -1,9 +1,29 @@
 //! What each request does, written once for all engines.
 
 use super::Applied;
-use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload};
+use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload, UnmetCondition};
+use crate::format::expiry::Expiry;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
+
+/// What applying an entry did. Unless its outcome is [`Outcome::Done`], no key has changed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Effect {
+    /// The answer for the client.
+    pub outcome: Outcome,
+    /// The positions, among the keys to remove, of those that were not removed; ascending.
+    pub not_removed: Vec<usize>,
+}
+
+impl From<Outcome> for Effect {
+    fn from(outcome: Outcome) -> Self {
+        let not_removed = Vec::new();
+        Self {
+            outcome,
+            not_removed,
+        }
+    }
+}
 
 /// The pairs and the records of idempotent writes of an engine, inside its open transaction. Reads
 /// see earlier writes of the same transaction.
@@ -14,6 +34,8 @@ pub(super) trait Rows {
     fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;
     /// Deletes the key. Returns whether it existed.
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, Self::Error>;
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), Self::Error>;
 
     /// Looks up an idempotency key. Returns the index of the entry that first used the key, and the
     /// record of that entry's outcome.
@@ -32,41 +54,40 @@ pub(super) trait Rows {
 }
 
 /// Applies entries in their order, and returns one outcome for each.
-pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Outcome>, R::Error> {
+pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Effect>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
-        Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }),
-        Payload::Normal(request) => apply_change(rows, request, |rows, request| {
-            apply_once(rows, entry.log_id.index, request)
-        }),
+        Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }.into()),
+        Payload::Normal(request) => {
+            apply_change(rows, entry.log_id.index, request, |rows, request| {
+                apply_once(rows, entry.log_id.index, request)
+            })
+        }
     });
     outcomes.collect()
 }
 
 /// Applies an idempotent request, unless its idempotency key already has a record. Then nothing
 /// changes: the same request gets the recorded outcome, and a different one gets `KeyReused`.
-fn apply_once<R: Rows>(
-    rows: &mut R,
-    index: u64,
-    request: &Idempotent,
-) -> Result<Outcome, R::Error> {
+fn apply_once<R: Rows>(rows: &mut R, index: u64, request: &Idempotent) -> Result<Effect, R::Error> {
     if let Some((first_index, record)) = rows.find_record(&request.key)? {
         return match record.fingerprint == request.fingerprint {
-            true => Ok(replayed(first_index, record.result)),
-            false => Ok(Outcome::KeyReused),
+            true => Ok(replayed(first_index, record.result).into()),
+            false => Ok(Outcome::KeyReused.into()),
         };
     }
     // The wrapped change cannot be idempotent itself, so the closure is never called.
-    let outcome = apply_change(rows, &request.change, |_, never| match *never {})?;
+    let effect = apply_change(rows, index, &request.change, |_, never| match *never {})?;
     let newest = rows.newest()?.map(|(_, newest)| newest);
     let (key, fingerprint) = (&request.key, request.fingerprint);
-    let record = IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&outcome).into());
+    let record =
+        IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&effect.outcome).into());
     while let Some((oldest_index, oldest)) = rows.oldest()?
         && record.evicts(&oldest)
     {
         rows.remove_record(oldest_index)?;
     }
     rows.insert_record(index, key, record)?;
-    Ok(outcome)
+    Ok(effect)
 }
 
 /// The outcome of a repeated request: the recorded outcome of the first one, the entry at `index`.
@@ -75,44 +96,87 @@ fn replayed(index: u64, result: RecordedOutcome) -> Outcome {
         RecordedOutcome::Applied { deleted } => Outcome::ReplayedDone { index, deleted },
         RecordedOutcome::Conflict { current } => Outcome::ReplayedConflict { index, current },
         RecordedOutcome::LargeConflict => Outcome::ReplayedLargeConflict { index },
+        RecordedOutcome::Unmet(condition) => Outcome::ReplayedUnmet { index, condition },
     }
 }
 
 /// Applies a change. An idempotent change is passed to `on_idempotent`.
 fn apply_change<O, R: Rows>(
     rows: &mut R,
+    index: u64,
     change: &Change<O>,
-    on_idempotent: impl FnOnce(&mut R, &O) -> Result<Outcome, R::Error>,
-) -> Result<Outcome, R::Error> {
-    let mut deleted = 0;
+    on_idempotent: impl FnOnce(&mut R, &O) -> Result<Effect, R::Error>,
+) -> Result<Effect, R::Error> {
+    // For each key to remove, whether it is removed.
+    let mut removed = Vec::new();
     match change {
-        Change::Set { key, value } => rows.set(key, value)?,
-        Change::SetMulti { pairs } => set_all(rows, pairs)?,
-        Change::Delete { key } => deleted += u64::from(rows.delete(key)?),
+        Change::Set { key, value } => put(rows, key, value, None)?,
+        Change::SetMulti { pairs } => put_all(rows, pairs)?,
+        Change::Delete { key } => removed.push(remove(rows, key)?),
         Change::CompareAndSet { key, expect, value } => {
             let current = rows.get(key)?;
             if current != *expect {
-                return Ok(Outcome::of_conflict(current));
+                return Ok(Outcome::of_conflict(current).into());
             }
-            rows.set(key, value)?;
+            put(rows, key, value, None)?;
         }
         Change::Batch { set, delete } => {
-            set_all(rows, set)?;
+            put_all(rows, set)?;
             for key in delete {
-                deleted += u64::from(rows.delete(key)?);
+                removed.push(remove(rows, key)?);
+            }
+        }
+        Change::Transaction(transaction) => {
+            for (key, expect) in &transaction.expect {
+                let current = rows.get(key)?;
+                if current != *expect {
+                    return Ok(Outcome::Unmet(UnmetCondition::new(key.clone(), current)).into());
+                }
+            }
+            for (key, value, ttl) in &transaction.set {
+                put(rows, key, value, ttl.map(|ttl| (index, ttl)))?;
+            }
+            for key in &transaction.delete {
+                removed.push(remove(rows, key)?);
+            }
+        }
+        Change::Expire { keys } => {
+            for (key, written) in keys {
+                let is_unchanged = rows.expiry(key)?.is_some_and(|(at, _)| at == *written);
+                removed.push(is_unchanged && remove(rows, key)?);
             }
         }
         Change::Idempotent(request) => return on_idempotent(rows, request),
         // These change only the metadata: see `MetadataChange`.
         Change::Name { .. } | Change::Level { .. } => {}
     }
-    Ok(Outcome::Done { deleted })
+    let not_removed = Vec::from_iter((0..removed.len()).filter(|n| !removed[*n]));
+    let deleted = (removed.len() - not_removed.len()) as u64;
+    Ok(Effect {
+        outcome: Outcome::Done { deleted },
+        not_removed,
+    })
 }
 
-fn set_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::Error> {
+fn put<R: Rows>(
+    rows: &mut R,
+    key: &str,
+    value: &str,
+    expiry: Option<Expiry>,
+) -> Result<(), R::Error> {
+    rows.set_expiry(key, expiry)?;
+    rows.set(key, value)
+}
+
+fn put_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::Error> {
     pairs
         .iter()
-        .try_for_each(|(key, value)| rows.set(key, value))
+        .try_for_each(|(key, value)| put(rows, key, value, None))
+}
+
+fn remove<R: Rows>(rows: &mut R, key: &str) -> Result<bool, R::Error> {
+    rows.set_expiry(key, None)?;
+    rows.delete(key)
 }
 
 /// The changes that a batch of entries makes to a state machine's metadata. A field that is `None`

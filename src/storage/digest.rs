@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::StateDigests;
 use crate::format::digest::{Digester, RowBatch};
+use crate::format::expiry::{self, Expiries};
 use crate::format::idempotency;
 use crate::format::raft_metadata::LogId;
 use crate::statefile::reader::StopScan;
@@ -63,12 +64,17 @@ impl<'a> Digesting<'a> {
         self.stops.iter().any(|stop| stop.load(Ordering::Relaxed))
     }
 
-    pub(super) fn finish(mut self, last_applied: Option<LogId>) -> StateDigests {
+    pub(super) fn finish(
+        mut self,
+        last_applied: Option<LogId>,
+        expiries: &Expiries,
+    ) -> StateDigests {
         self.pairs.batch(&self.batch);
         StateDigests {
             last_applied,
             pairs: self.pairs.finish(),
             idempotency: self.idempotency.finish(),
+            expiry: expiry::digest(expiries),
         }
     }
 }

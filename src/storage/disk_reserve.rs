@@ -111,6 +111,8 @@ fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) ->
         Change::SetMulti { pairs } => (pairs.len(), 0),
         Change::Delete { .. } => (0, 1),
         Change::Batch { set, delete } => (set.len(), delete.len()),
+        Change::Transaction(it) => (it.set.len(), it.delete.len()),
+        Change::Expire { keys } => (0, keys.len()),
         Change::Idempotent(wrapped) => of_wrapped(wrapped),
         Change::Name { .. } | Change::Level { .. } => (0, 0),
     }

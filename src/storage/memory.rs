@@ -22,9 +22,11 @@ use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
 use super::{
-    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file,
+    Applied, Effect, Query, Range, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    snapshot_file,
 };
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::{Expiries, Expiry};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::{self, LogId};
 use crate::fs::same_file::ExaminedFile;
@@ -37,6 +39,7 @@ type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 #[derive(Clone, Default)]
 struct Data {
     pairs: Pairs,
+    expiries: Expiries,
     /// Idempotent writes, by the index of their entries.
     idempotency: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
     /// The index of each idempotent write, by the client's key.
@@ -101,6 +104,18 @@ impl Rows for Data {
         Ok(self.pairs.remove(key).is_some())
     }
 
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, Self::Error> {
+        Ok(self.expiries.get(key).copied())
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), Self::Error> {
+        match expiry {
+            Some(expiry) => self.expiries.insert(key.to_owned(), expiry),
+            None => self.expiries.remove(key),
+        };
+        Ok(())
+    }
+
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         let index = self.index_by_key.get(key);
         let row = index.and_then(|index| self.idempotency.get_key_value(index));
@@ -160,9 +175,11 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
         let Ok(()) = data.insert_record(index, key, record);
         Ok(())
     })?;
+    let applied = Applied::from(&metadata);
+    data.expiries = metadata.expiries;
     Ok(MemoryState {
         data: Arc::new(data),
-        applied: Applied::from(&metadata),
+        applied,
     })
 }
 
@@ -175,31 +192,37 @@ impl StateMachine for Memory {
         true
     }
 
-    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        let state = self.state.read();
-        pagination::values(keys, |key| {
-            let value = state.data.pairs.get(key);
-            Ok(value.map(|value| (**value).to_owned()))
-        })
+    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+        let MemoryState { data, applied } = &*self.state.read();
+        let value = |key: &str| Ok(data.pairs.get(key).map(|value| (**value).to_owned()));
+        let scan = |range: &Range| {
+            let mut page = Collector::new(range);
+            let rows = (Collector::start(range), Bound::Unbounded);
+            for (key, value) in data.pairs.range::<str, _>(rows) {
+                if !page.offer(key, value) {
+                    break;
+                }
+            }
+            Ok(page.finish())
+        };
+        let expiry = |key: &str| Ok(data.expiries.get(key).copied());
+        query.run(
+            applied.last_applied,
+            |keys| pagination::values(keys, value),
+            scan,
+            expiry,
+        )
     }
 
-    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-        let state = self.state.read();
-        let mut page = Collector::new(range);
-        let rows = (Collector::start(range), Bound::Unbounded);
-        for (key, value) in state.data.pairs.range::<str, _>(rows) {
-            if !page.offer(key, value) {
-                break;
-            }
-        }
-        Ok(page.finish())
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        Ok(self.state.read().data.expiries.clone())
     }
 
     fn applied(&self) -> Applied {
         self.applied.read().clone()
     }
 
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let mut state = self.state.write();
         let Some(metadata_change) = MetadataChange::of(entries, &state.applied) else {
             return Ok(Vec::new());
@@ -233,6 +256,7 @@ impl StateMachine for Memory {
                 metadata.records.insert(name, level);
             }
         }
+        metadata.expiries.clone_from(&data.expiries);
         snapshot_file::write(to, &metadata, &self.stop, |sender| {
             for (key, value) in &data.pairs {
                 if sender.row(key, value).is_err() {
@@ -268,7 +292,7 @@ impl StateMachine for Memory {
                 return Err(StorageError::Closed);
             }
         }
-        Ok(digesting.finish(applied.last_applied))
+        Ok(digesting.finish(applied.last_applied, &data.expiries))
     }
 
     /// The rename is the commit point: the state in memory is replaced after it.

@@ -30,19 +30,23 @@ mod snapshot_file;
 mod sqlite;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+pub use self::apply::Effect;
 pub use self::compaction::ReadLog;
 use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
 pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
+pub use self::view::{Query, Reading};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
+use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{LogId, StoredMembership};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names};
@@ -86,6 +90,8 @@ pub struct StateDigests {
     pub pairs: RowsDigest,
     /// Idempotent writes that are remembered.
     pub idempotency: RowsDigest,
+    /// The ttls; `None` if no key has one.
+    pub expiry: Option<RowsDigest>,
 }
 
 /// Pairs in the byte order of their keys.
@@ -134,6 +140,10 @@ pub struct Work {
 
 /// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
 /// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.
+///
+/// An engine implements `read` and `apply_entries`, of which `get`, `scan` and `apply` are short
+/// forms. One without ttls may implement these three instead; its watches then can repeat a change,
+/// and report the removal of a key that did not exist.
 pub trait StateMachine: Send + Sync {
     /// The engine's name, as in the configuration.
     fn backend(&self) -> &'static str;
@@ -143,13 +153,39 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError>;
+    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
+        Ok(self.read(Query::Keys(keys))?.values)
+    }
 
     /// A page of pairs, all read at the same moment.
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn scan(&self, range: &Range) -> Result<PairPage, StorageError>;
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
+        Ok(self.read(Query::Page(range))?.page)
+    }
+
+    /// Like [`get`](Self::get) or [`scan`](Self::scan), with the position and the ttls of that view.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+        let (last, no_ttl) = (self.applied().last_applied, |_: &str| Ok(None));
+        query.run(
+            last,
+            |keys| self.get(keys),
+            |range| self.scan(range),
+            no_ttl,
+        )
+    }
+
+    /// All keys with a ttl.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        Ok(Expiries::new())
+    }
 
     /// How far the state machine has applied the log. Does not access the disk.
     fn applied(&self) -> Applied;
@@ -160,7 +196,18 @@ pub trait StateMachine: Send + Sync {
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
     /// ([`StorageError::locked`]); nothing was applied.
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError>;
+    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+        let effects = self.apply_entries(entries)?.into_iter();
+        Ok(effects.map(|effect| effect.outcome).collect())
+    }
+
+    /// Like [`apply`](Self::apply), and also tells which keys have changed.
+    ///
+    /// # Errors
+    /// As `apply`.
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        Ok(self.apply(entries)?.into_iter().map(Effect::from).collect())
+    }
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
     /// answers. Call it before the next `apply`.

@@ -34,6 +34,10 @@ pub static LOG_LINES_LOST: Count = Count::new();
 pub static CONNECTIONS: Count = Count::new();
 /// The maximum number of connections to the API.
 pub static CONNECTION_LIMIT: Count = Count::new();
+/// Watches that wait or stream.
+pub(crate) static WATCHERS: Count = Count::new();
+/// Changes that were sent to watchers.
+pub(crate) static CHANGES_SENT: Count = Count::new();
 /// TLS handshakes with clients that failed or timed out.
 pub static HANDSHAKES_FAILED: Count = Count::new();
 /// When the certificate that clients see expires, in seconds since 1970; 0 without TLS.

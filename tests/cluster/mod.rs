@@ -14,3 +14,4 @@ mod security;
 mod small_disks;
 mod stalled_disks;
 mod two_releases;
+mod watch_and_lock;

@@ -1,107 +1,111 @@
-//! A cluster is upgraded and downgraded one node at a time. The next release is simulated: the same
-//! program announces one more protocol and one more feature level.
+//! A cluster is upgraded and downgraded one node at a time, with the program of the previous release.
+
+use std::path::Path;
 
 use aspen::format::compatibility::protocols;
 use serde_json::json;
 
-use common::client::{ask, eventually, put, until, value};
+use common::client::{ask, ask_with_retry, eventually, put, until, value};
 use common::cluster::Cluster;
-use common::has_next_release;
+use common::node::Answer;
+use common::paths::node_program;
+use common::previous_release::previous_release;
 
-/// Sets whether nodes that start from now on act as the next release.
-fn set_next_release(cluster: &mut Cluster, is_next: bool) {
-    let ahead = u8::from(is_next).to_string();
-    cluster.environment = vec![("ASPEN_TEST_RELEASES_AHEAD", ahead)];
+fn restart(cluster: &mut Cluster, id: u64, program: impl AsRef<Path>) {
+    cluster.stop(id);
+    cluster.program = program.as_ref().into();
+    put(cluster.start(id), &format!("written-by-{id}"), "kept");
 }
 
-fn restart(cluster: &mut Cluster, id: u64) {
-    cluster.stop(id);
-    let address = cluster.start(id);
-    put(address, &format!("written-by-{id}"), "kept");
+fn put_with_ttl(cluster: &Cluster, id: u64) -> Answer {
+    let body = json!({"value": "v", "ttl": 600});
+    ask_with_retry(cluster.address(id), "PUT", "/api/kv/k", Some(&body))
+}
+
+fn assert_waits_for_node_3(cluster: &Cluster) {
+    for id in [1, 2] {
+        let refused = put_with_ttl(cluster, id);
+        assert!(
+            refused.error_code() == "upgrade_needed" && refused.body.contains("node 3"),
+            "{refused:?}"
+        );
+        eventually("a report", || {
+            cluster.status(id)["feature_level_waits_for"] == json!([3])
+        });
+        assert_eq!(cluster.status(id)["feature_level"], 0);
+    }
 }
 
 /// Whether the leader uses the highest common protocol with each member. All nodes except `old` run
-/// the next release.
+/// this release.
 fn uses_highest_protocols(cluster: &Cluster, old: u64) -> bool {
     let (leader, [_, ours]) = (cluster.leader(), protocols());
     let status = cluster.status(leader);
     let mut others = status["members"].as_array().unwrap().iter();
     others.all(|member| {
-        let is_next = leader != old && member["id"] != old;
-        member["id"] == leader || member["protocol"] == ours + u32::from(is_next)
+        let is_old = leader == old || member["id"] == old;
+        member["id"] == leader || member["protocol"] == ours - u32::from(is_old)
     })
 }
 
-/// Regression: nothing reported why the level did not rise.
 #[test]
-fn the_feature_level_does_not_rise_until_a_stopped_member_is_removed() {
-    if !has_next_release() {
-        return;
-    }
+fn the_feature_level_does_not_rise_until_a_member_of_unknown_release_is_removed() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    set_next_release(&mut cluster, true);
-    restart(&mut cluster, 1);
-    restart(&mut cluster, 2);
+    put(cluster.address(1), "before", "kept");
     cluster.stop(3);
-    for id in [1, 2] {
-        let status = until(
-            || ask(cluster.address(id), "GET", "/status", None),
-            |answer| answer.json()["feature_level_waits_for"] == json!([3]),
-        );
-        assert_eq!(status.json()["feature_level"], 0);
-    }
+    restart(&mut cluster, 1, node_program());
+    restart(&mut cluster, 2, node_program());
+    assert_waits_for_node_3(&cluster);
     // A leader that has lost its majority for a moment refuses it.
     until(
         || ask(cluster.address(1), "DELETE", "/admin/members/3", None),
         |answer| [200, 404].contains(&answer.status),
     );
+    assert_eq!(put_with_ttl(&cluster, cluster.followers()[0]).status, 200);
     for id in [1, 2] {
-        let status = until(
-            || ask(cluster.address(id), "GET", "/status", None),
-            |answer| answer.json()["feature_level"] == 1,
-        );
-        assert_eq!(status.json()["feature_level_waits_for"], json!([]));
+        eventually("a message", || {
+            cluster.logged(id, "uses feature level 1") == 1
+        });
+        assert_eq!(cluster.status(id)["feature_level_waits_for"], json!([]));
     }
 }
 
 #[test]
-fn a_node_can_be_downgraded_until_all_nodes_of_the_cluster_are_upgraded() {
-    if !has_next_release() {
+fn a_node_can_be_downgraded_until_a_client_uses_a_ttl() {
+    let Some(previous) = previous_release() else {
         return;
-    }
+    };
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     put(cluster.address(1), "before", "kept");
-    set_next_release(&mut cluster, true);
-    restart(&mut cluster, 1);
-    restart(&mut cluster, 2);
-    set_next_release(&mut cluster, false);
-    restart(&mut cluster, 1);
-    set_next_release(&mut cluster, true);
-    restart(&mut cluster, 1);
-    // Give the upgraded nodes time to check the feature level several times.
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    for id in 1..=3 {
-        assert_eq!(cluster.status(id)["feature_level"], 0, "node {id}");
-    }
-    eventually("nodes that speak the highest protocol of both", || {
-        uses_highest_protocols(&cluster, 3)
-    });
-
-    restart(&mut cluster, 3);
-    for id in 1..=3 {
+    assert_eq!(
+        ask_with_retry(cluster.address(3), "GET", "/api/watch?wait=3", None).status,
+        200
+    );
+    (1..=3).for_each(|id| restart(&mut cluster, id, &previous));
+    (1..=2).for_each(|id| restart(&mut cluster, id, node_program()));
+    for leader in [3, 1] {
         until(
-            || ask(cluster.address(id), "GET", "/status", None),
-            |answer| answer.json()["feature_level"] == 1,
+            || {
+                ask(
+                    cluster.address(1),
+                    "POST",
+                    "/admin/leader",
+                    Some(&json!({"id": leader})),
+                )
+            },
+            |it| it.status == 200,
         );
-        let address = cluster.address(id);
-        for key in ["before", "written-by-1", "written-by-2", "written-by-3"] {
-            assert_eq!(value(address, key).as_deref(), Some("kept"));
-        }
+        assert_waits_for_node_3(&cluster);
+        eventually("the highest protocol of both", || {
+            uses_highest_protocols(&cluster, 3)
+        });
     }
-
-    set_next_release(&mut cluster, false);
+    restart(&mut cluster, 3, node_program());
+    assert_eq!(put_with_ttl(&cluster, 2).status, 200);
     for id in [2, 3] {
+        assert!(value(cluster.address(id), "k").is_some());
         cluster.stop(id);
+        cluster.program.clone_from(&previous);
         let refused = cluster
             .launch(id, &cluster.members())
             .start()
@@ -109,10 +113,10 @@ fn a_node_can_be_downgraded_until_all_nodes_of_the_cluster_are_upgraded() {
             .with(65);
         let last = refused.notifications.last().unwrap();
         assert!(last.contains("uses feature level 1"), "{last}");
-    }
-    set_next_release(&mut cluster, true);
-    for id in [2, 3] {
+        cluster.program = node_program().into();
         let address = cluster.start(id);
-        assert_eq!(value(address, "before").as_deref(), Some("kept"));
+        for key in ["before", "written-by-1", "written-by-2", "written-by-3"] {
+            assert_eq!(value(address, key).as_deref(), Some("kept"));
+        }
     }
 }

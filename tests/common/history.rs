@@ -72,6 +72,18 @@ impl History {
         }
     }
 
+    /// Records that `value` is about to be written with a ttl of [`TTL`](crate::watched::TTL). Its
+    /// expiry is a conditional delete that may happen at any time after that, and never before.
+    pub fn record_ttl(&self, key: u32, value: Value, now: u64) {
+        let expiry = Operation {
+            action: Action::DeleteIf(value),
+            outcome: Outcome::Unknown,
+            invoked: now + crate::watched::TTL_NS,
+            completed: u64::MAX,
+        };
+        self.record_operation(key, expiry);
+    }
+
     pub fn record_batch(&self, number: u32, result: BatchResult) {
         self.recorded().batches.insert(number, result);
     }

@@ -13,6 +13,7 @@ pub mod needs;
 mod programs;
 pub mod rig;
 pub mod seed;
+pub mod watched;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -18,6 +18,18 @@ pub enum Action {
     /// Sets the second if the key holds the first.
     Compare(Option<Value>, Value),
     Delete,
+    /// Deletes the key if it holds this.
+    DeleteIf(Value),
+}
+
+impl Action {
+    /// The value that it writes.
+    pub fn value(self) -> Option<Value> {
+        match self {
+            Self::Put(value) | Self::Compare(_, value) => Some(value),
+            Self::Get | Self::Delete | Self::DeleteIf(_) => None,
+        }
+    }
 }
 
 /// What was answered.
@@ -65,7 +77,7 @@ impl Operation {
     /// The key's value after this operation, if the key held `held` before. `None` if the outcome
     /// is impossible with that value.
     pub fn after(&self, held: Option<Value>) -> Option<Option<Value>> {
-        use Action::{Compare, Delete, Get, Put};
+        use Action::{Compare, Delete, DeleteIf, Get, Put};
         use Outcome::{Conflict, Done, Missing, Read, Unknown};
         let (possible, new_value) = match (self.action, self.outcome) {
             (Get, Read(read)) => (read == held, held),
@@ -76,6 +88,10 @@ impl Operation {
             (Delete, Done) => (held.is_some(), None),
             (Delete, Missing) => (held.is_none(), None),
             (Delete, Unknown) => (true, None),
+            (DeleteIf(expect), Done | Unknown) => (held == Some(expect), None),
+            (DeleteIf(expect), Conflict(reported)) => {
+                (reported == held && held != Some(expect), held)
+            }
             (Get | Compare(..), Unknown) => (true, held),
             (action, outcome) => panic!("{outcome:?} is no answer to {action:?}"),
         };
@@ -88,6 +104,7 @@ impl Operation {
         match (self.action, self.is_known()) {
             (Action::Put(_), _) => false,
             (Action::Compare(expect, _), false) => expect == held,
+            (Action::DeleteIf(expect), false) => Some(expect) == held,
             (_, known) => known,
         }
     }

@@ -15,6 +15,7 @@ use common::client::Client;
 use common::history::{BatchResult, History};
 use common::linearizable::{Action, Operation, Outcome, Value};
 use common::node::Answer;
+use common::watched::{TTL, Watched};
 
 /// The prefix of keys that all clients use.
 pub(crate) const CONTENDED: &str = "contended/";
@@ -80,6 +81,8 @@ impl Read {
 /// What clients share.
 pub(crate) struct Clients {
     pub(crate) history: History,
+    /// If set, the clients also use watches, conditions on batches and ttls.
+    pub(crate) watched: Option<Watched>,
     pub(crate) addresses: Addresses,
     pub(crate) stop: AtomicBool,
     requests: AtomicU32,
@@ -107,6 +110,7 @@ impl Clients {
     pub(crate) fn new(addresses: Addresses) -> Self {
         Self {
             history: History::new(),
+            watched: None,
             addresses,
             stop: AtomicBool::new(false),
             requests: AtomicU32::new(0),
@@ -127,7 +131,7 @@ impl Clients {
         }
     }
 
-    fn some_node(&self, rng: &mut StdRng) -> SocketAddr {
+    pub(crate) fn some_node(&self, rng: &mut StdRng) -> SocketAddr {
         let addresses = self.addresses.read().unwrap();
         let nth = rng.random_range(0..addresses.len());
         *addresses.values().nth(nth).unwrap()
@@ -192,6 +196,12 @@ impl Session<'_> {
             true => Some(Value::MAX),
             false => seen.flatten(),
         };
+        if let Some(expect) = expect
+            && self.shared.watched.is_some()
+            && self.rng.random_ratio(1, 3)
+        {
+            return self.operate(key, Action::DeleteIf(expect));
+        }
         self.operate(
             key,
             Action::Compare(expect, self.shared.history.next_value()),
@@ -209,7 +219,16 @@ impl Session<'_> {
     /// Carries out one operation; false when it was refused or not answered.
     pub(crate) fn operate(&mut self, key: u32, action: Action) -> bool {
         let read = self.read();
-        let (method, target, body) = request(key, action, read);
+        let (method, target, mut body) = request(key, action, read);
+        if let (Some(_), Some(value), Some(body)) =
+            (&self.shared.watched, action.value(), &mut body)
+            && self.rng.random()
+        {
+            self.shared
+                .history
+                .record_ttl(key, value, self.shared.history.now());
+            body["ttl"] = TTL.into();
+        }
         // Half of the writes have an idempotency key, and are retried with it.
         let named = action != Action::Get && self.rng.random();
         let invoked = self.shared.history.now();
@@ -228,6 +247,12 @@ impl Session<'_> {
         };
         if let Some(index) = index {
             self.shared.history.record_index(invoked, completed, index);
+            if let Some(watched) = &self.shared.watched {
+                watched.wrote(
+                    index,
+                    vec![(format!("{CONTENDED}{key}"), action.value().map(text))],
+                );
+            }
         }
         // A read with a bound sees what there was at some moment since then.
         let since = match action {
@@ -248,7 +273,9 @@ impl Session<'_> {
             (Action::Put(value) | Action::Compare(_, value), Outcome::Done) => {
                 self.shared.saw(key, Some(value));
             }
-            (Action::Delete, Outcome::Done | Outcome::Missing) => self.shared.saw(key, None),
+            (Action::Delete | Action::DeleteIf(_), Outcome::Done | Outcome::Missing) => {
+                self.shared.saw(key, None)
+            }
             _ => {}
         }
         outcome != Outcome::Unknown
@@ -353,6 +380,12 @@ fn request(key: u32, action: Action, read: Read) -> (&'static str, String, Optio
             ("POST", path, Some(body))
         }
         Action::Delete => ("DELETE", path, None),
+        Action::DeleteIf(expect) => {
+            let key = format!("{CONTENDED}{key}");
+            let body =
+                json!({ "delete": [key], "expect": [{ "key": key, "value": text(expect) }] });
+            ("POST", "/api/kv".to_owned(), Some(body))
+        }
     }
 }
 
@@ -364,10 +397,13 @@ fn interpret(action: Action, answer: &Answer) -> Reply {
         (Action::Get, 200) => Reply::Known(Outcome::Read(value("value")), None),
         (Action::Get, 404) => Reply::Known(Outcome::Read(None), None),
         (Action::Delete, 404) => Reply::Known(Outcome::Missing, None),
-        (Action::Compare(..), 409) => Reply::Known(Outcome::Conflict(value("current")), None),
+        (Action::Compare(..) | Action::DeleteIf(_), 409) => {
+            Reply::Known(Outcome::Conflict(value("current")), None)
+        }
         (_, 200) => Reply::Known(Outcome::Done, index()),
         // These promise that nothing was done, which the history will show.
         (_, 429 | 503 | 507) => Reply::Refused(answer.error_code()),
+        (_, 422) if answer.error_code() == "upgrade_needed" => Reply::Refused(answer.error_code()),
         (_, 500 | 504) => Reply::Unknown,
         _ => panic!("{action:?} was answered with {answer:?}"),
     }

@@ -15,6 +15,7 @@
 
 mod checker;
 mod clients;
+mod coordination;
 mod data;
 mod faults;
 mod links;
@@ -44,7 +45,7 @@ use crate::linearizability::faults::{
     SLOW_DISK, SPLIT, TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::linearizability::namespaces::in_a_network_of_its_own;
-use crate::linearizability::run::run;
+use crate::linearizability::run::{run, run_with};
 use crate::linearizability::testbed::{Testbed, eventually};
 use common::paths::ctl_program;
 
@@ -60,6 +61,21 @@ const LIBRARIES: [&str; 2] = [
 fn three_nodes_that_are_killed_stopped_and_paused_stay_linearizable() {
     let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
     run(testbed, &[KILL, KILL_MANY, RESTART, PAUSE]);
+}
+
+#[test]
+fn watches_conditions_and_ttls_hold_under_kills_partitions_and_pauses() {
+    let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
+    let faults = [
+        KILL,
+        ISOLATE,
+        PAUSE,
+        KILL_MANY,
+        AWAY,
+        TRANSFER,
+        MIGRATE_LIVE,
+    ];
+    run_with(testbed, &faults, Some(Default::default()));
 }
 
 #[test]

@@ -9,10 +9,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::linearizability::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
+use crate::linearizability::coordination;
 use crate::linearizability::faults::Fault;
 use crate::linearizability::testbed::{Testbed, eventually};
 use common::load::OnDrop;
 use common::seed::seed;
+use common::watched::Watched;
 
 /// Clients at a time.
 const CLIENTS: u64 = 6;
@@ -37,15 +39,26 @@ fn time() -> Duration {
 /// Runs clients on a cluster while `faults` are injected. Then every key's history must be
 /// linearizable, acknowledged writes must be stored, refused ones must not, and all nodes must hold
 /// the same data. Returns the stored pairs that these clients did not write.
-pub(crate) fn run(mut testbed: Testbed, faults: &[Fault]) -> BTreeMap<String, String> {
+pub(crate) fn run(testbed: Testbed, faults: &[Fault]) -> BTreeMap<String, String> {
+    run_with(testbed, faults, None)
+}
+
+/// With `watched`, the clients also use watches, conditions on batches and ttls.
+pub(crate) fn run_with(
+    mut testbed: Testbed,
+    faults: &[Fault],
+    watched: Option<Watched>,
+) -> BTreeMap<String, String> {
     let seed = seed();
-    let clients = Clients::new(Arc::clone(&testbed.addresses));
+    let mut clients = Clients::new(Arc::clone(&testbed.addresses));
+    clients.watched = watched;
     let mut injected = BTreeMap::<&str, u32>::new();
     std::thread::scope(|scope| {
         for n in 0..CLIENTS {
             let client = clients.client(seed.wrapping_add(n + 1), Reads::Any);
             scope.spawn(move || client.run());
         }
+        coordination::start(scope, &clients, seed);
         // Ends them also when a check fails.
         let _end = OnDrop(|| clients.stop.store(true, Ordering::Relaxed));
         wait_for_writes(&clients);
@@ -63,7 +76,16 @@ pub(crate) fn run(mut testbed: Testbed, faults: &[Fault]) -> BTreeMap<String, St
         }
         testbed.until_ready();
         wait_for_writes(&clients);
+        if let Some(watched) = &clients.watched {
+            eventually("no lock is used, or none expires", || {
+                watched.check().then_some(())
+            });
+        }
     });
+    if let Some(watched) = &clients.watched {
+        watched.check();
+        coordination::until_all_expired(&testbed);
+    }
     let others = final_checks(&testbed, &clients);
     println!("{injected:?}; {}", clients.history.summary());
     for id in testbed.ids() {

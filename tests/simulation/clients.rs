@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use aspen::format::entry::{Change, Idempotent, Outcome as Applied, Plain, Request};
+use aspen::format::entry::{Change, Idempotent, Outcome as Applied, Plain, Request, Transaction};
 use aspen::raft::{AppliedWrite, Consistency, Node, RequestError};
 use aspen::storage::Range;
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use common::history::{BatchResult, History};
 use common::linearizable::{Action, Operation, Outcome, Value};
+use common::watched::{TTL, Watched};
 
 /// Clients in all.
 const CLIENTS: u64 = 8;
@@ -30,6 +31,8 @@ const LAGS: std::ops::Range<u64> = 0..1500;
 
 pub(crate) struct Clients {
     pub(crate) history: History,
+    /// If set, the clients also use watches, conditions on batches and ttls.
+    pub(crate) watched: Option<Watched>,
     /// Whether reads that may be old are passed off as linearizable.
     stale: bool,
     /// The clients that have no request in progress.
@@ -68,7 +71,7 @@ enum WriteKind {
 }
 
 /// Nanoseconds on the clock of the simulation; on a host only.
-fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     let elapsed = turmoil::sim_elapsed().expect("outside of a host");
     u64::try_from(elapsed.as_nanos()).unwrap()
 }
@@ -82,7 +85,7 @@ fn number(value: &str) -> Value {
 }
 
 impl Clients {
-    pub(crate) fn new(rng: &mut StdRng, stale: bool) -> Arc<Self> {
+    pub(crate) fn new(rng: &mut StdRng, stale: bool, coordinated: bool) -> Arc<Self> {
         let client = |_| Client {
             rng: StdRng::seed_from_u64(rng.random()),
             pending: None,
@@ -90,6 +93,7 @@ impl Clients {
         };
         Arc::new(Self {
             history: History::new(),
+            watched: coordinated.then(Watched::default),
             stale,
             waiting: Mutex::new((0..CLIENTS).map(client).collect()),
             seen: Mutex::default(),
@@ -173,8 +177,19 @@ impl Clients {
             (Applied::Done { deleted: 0 }, Action::Delete) => Outcome::Missing,
             (Applied::Done { .. }, _) => Outcome::Done,
             (Applied::Conflict { current }, _) => Outcome::Conflict(current.as_deref().map(number)),
+            (Applied::Unmet(it), _) => Outcome::Conflict(it.current.as_deref().map(number)),
             (other, _) => panic!("{other:?} to a write"),
         };
+        if let Some(watched) = &self.watched {
+            let changed = (
+                self::key(key),
+                action.value().map(|value| value.to_string()),
+            );
+            watched.wrote(
+                written.index,
+                Vec::from_iter((outcome == Outcome::Done).then_some(changed)),
+            );
+        }
         match (action, outcome) {
             (Action::Put(value) | Action::Compare(_, value), Outcome::Done) => {
                 self.saw(key, Some(value));
@@ -299,6 +314,24 @@ impl ActiveClient {
         let seen = self.clients.seen.lock().get(&key_number).copied().flatten();
         let key = key(key_number);
         let (kind, change) = match self.rng().random_range(0..10) {
+            choice @ (0 | 4 | 5) if self.clients.watched.is_some() => {
+                let mut transaction = Transaction::default();
+                transaction
+                    .expect
+                    .push((key.clone(), seen.map(|seen| seen.to_string())));
+                let action = if let (0, Some(seen)) = (choice, seen) {
+                    transaction.delete.push(key);
+                    Action::DeleteIf(seen)
+                } else {
+                    self.clients.history.record_ttl(key_number, value, now());
+                    transaction.set.push((key, value.to_string(), Some(TTL)));
+                    Action::Compare(seen, value)
+                };
+                (
+                    WriteKind::Operation(key_number, action),
+                    Change::Transaction(transaction),
+                )
+            }
             0..4 => {
                 let set = Change::Set {
                     key,
@@ -372,6 +405,7 @@ impl ActiveClient {
             Err(
                 error @ (RequestError::NoLeader
                 | RequestError::NoMember(_)
+                | RequestError::UpgradeNeeded(_)
                 | RequestError::DiskFull(_)),
             ) => self.clients.history.record_refusal(&error.to_string()),
             Err(_) => pending.maybe_applied = true,

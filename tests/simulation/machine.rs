@@ -191,6 +191,10 @@ impl Machine {
             let (machine, clients) = (Arc::clone(&self), Arc::clone(&self.clients));
             tokio::spawn(async move { clients.send_requests(|| machine.node()).await });
         }
+        tokio::spawn(crate::coordination::run(
+            Arc::clone(&self.clients),
+            node.clone(),
+        ));
         let failing = node.clone();
         tokio::spawn(async move { panic!("a node failed: {}", failing.failed().await) });
         loop {

@@ -19,6 +19,7 @@
 
 mod clients;
 mod clock;
+mod coordination;
 mod disk;
 mod faults;
 mod log;
@@ -88,6 +89,7 @@ fn a_cluster_under_random_faults_is_linearizable() {
         let faults = Run {
             faults: half.step_by(2).collect(),
             seconds: times(0, 120).into(),
+            coordinated: true,
             ..Run::default()
         };
         return run(seed, faults);

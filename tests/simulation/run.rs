@@ -37,6 +37,8 @@ pub(crate) struct Run {
     pub(crate) seconds: u64,
     pub(crate) lying_disks: bool,
     pub(crate) stale_reads: bool,
+    /// Whether clients also use watches, conditions on batches and ttls.
+    pub(crate) coordinated: bool,
     /// The size of the cluster. `None` picks three or five at random.
     pub(crate) nodes: Option<u64>,
 }
@@ -218,7 +220,7 @@ impl World {
             .simulation_duration(Duration::MAX)
             .tcp_capacity(4096)
             .enable_random_order();
-        let clients = Clients::new(&mut rng, run.stale_reads);
+        let clients = Clients::new(&mut rng, run.stale_reads, run.coordinated);
         Self {
             sim: builder.build(),
             machines: BTreeMap::new(),
@@ -344,6 +346,11 @@ impl World {
         self.stop_clients();
         let clients = Arc::clone(&self.clients);
         clients.record_unanswered();
+        if let Some(watched) = &clients.watched {
+            // The last holder of the lock finishes, and the last keys expire.
+            self.pass(Duration::from_secs(4));
+            assert!(watched.check(), "no lock was used, or none has expired");
+        }
         for id in self.ids() {
             self.execute(id, Command::ReadAll, "a read is never answered");
         }
@@ -352,6 +359,10 @@ impl World {
             self.execute(id, Command::Digest, "a digest is never made");
             contents.push(self.machines[&id].contents().unwrap());
         }
+        assert!(
+            contents.iter().all(|it| it.expiry.is_none()),
+            "a key has not expired"
+        );
         contents.dedup_by_key(|contents| (contents.pairs, contents.idempotency));
         assert_eq!(contents.len(), 1, "nodes hold different data: {contents:?}");
         // The members' own periodic comparisons have found no difference either.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
-//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import     may be repeated, default all
+//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import | watch     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
@@ -42,6 +42,7 @@ mod stalls;
 mod start;
 mod table;
 mod trace;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -66,6 +67,7 @@ enum Scenario {
     LittleMemory,
     Live,
     Stalls,
+    Watch,
 }
 
 /// How fast a node serves, beside etcd.
@@ -148,6 +150,7 @@ fn run() -> Result<()> {
             Scenario::Start,
             Scenario::Trace,
             Scenario::Import,
+            Scenario::Watch,
         ],
         false => arguments.scenario,
     };
@@ -203,6 +206,7 @@ fn run() -> Result<()> {
             Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
             Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
+            Scenario::Watch => runtime.block_on(watch::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }

@@ -141,8 +141,8 @@ pub static KEYS: &[Key] = &[
         SettingKind::Integer(1..=MAX_CONNECTIONS),
         "How many connections the API accepts at a time, from 1 to 1000000; more get 503.",
     )
-    .more("Keep it below the service's `LimitNOFILE=`.")
-    .with_default("1024"),
+    .more("Watchers may take half of them. Keep it below the service's `LimitNOFILE=`.")
+    .with_default("2048"),
     Key::new(
         "http.tls_certificate",
         SettingKind::Path,

@@ -131,6 +131,7 @@ pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         output::json(&json!({
             "same": same, "index": compared.at, "checksums": by_node(|digest| &digest.checksum),
             "idempotency_checksums": by_node(|digest| &digest.idempotency_checksum),
+            "expiry_checksums": by_node(|digest| digest.expiry_checksum.as_deref().unwrap_or_default()),
             "not_compared": strangers,
         }))?;
         return Ok(same);
@@ -142,7 +143,14 @@ pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
     output::table(["NODE", "KEYS", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     let at = compared.at;
     let checksums = compared.nodes.iter().map(|(_, digest)| &digest.checksum);
-    if !same && checksums.collect::<BTreeSet<_>>().len() == 1 {
+    let has_same_keys = checksums.collect::<BTreeSet<_>>().len() == 1;
+    let ttls = compared
+        .nodes
+        .iter()
+        .map(|(_, digest)| &digest.expiry_checksum);
+    if has_same_keys && ttls.collect::<BTreeSet<_>>().len() > 1 {
+        output::line("The keys are the same. Their ttls differ: --json has the checksums.")?;
+    } else if has_same_keys && !same {
         let rows = compared.nodes.iter().map(|(node, digest)| {
             let (count, checksum) = (digest.idempotency_keys, &digest.idempotency_checksum);
             [node.clone(), count.to_string(), checksum.clone()]

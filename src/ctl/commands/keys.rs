@@ -1,5 +1,5 @@
-//! Commands for keys and their values. `get` and `delete` return `false`, which means exit code 1,
-//! if there is no such key.
+//! Commands for keys and their values. They return `false`, which means exit code 1, if there is no
+//! such key, or if it does not hold what was expected.
 
 use std::io::{self, BufWriter, IsTerminal as _, Read as _, Write};
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::format::limits::MAX_VALUE_BYTES;
+use crate::format::limits::{self, MAX_VALUE_BYTES};
 use crate::format::wire::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
-use crate::format::wire::api::requests::{Batch, Pair, Set};
+use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
 use crate::telemetry::{self, Chain};
-use crate::typed::standard_stream;
+use crate::typed::{quantity, standard_stream};
 
 /// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
 /// an import use it, too; the API's limit for a batch is a little higher.
@@ -36,6 +36,30 @@ pub(crate) struct GetOptions {
     raw: bool,
 }
 
+/// Options of `aspenctl put`.
+#[derive(Args, Debug)]
+pub(crate) struct PutOptions {
+    /// The key
+    #[arg(value_parser = crate::ctl::parse_key)]
+    key: String,
+    /// The value; - reads it from standard input
+    #[arg(allow_hyphen_values = true)]
+    pub(crate) value: String,
+    /// Remove the key after so many seconds, unless it is written again
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    ttl: Option<u32>,
+    /// Only if the key holds this value
+    #[arg(long, value_name = "OLD", allow_hyphen_values = true)]
+    expect: Option<String>,
+    /// Only if the key does not exist
+    #[arg(long, conflicts_with = "expect")]
+    expect_absent: bool,
+}
+
+pub(super) fn parse_ttl(text: &str) -> Result<u32, String> {
+    limits::check_ttl(quantity::seconds(text)?).map_err(|invalid| invalid.to_string())
+}
+
 /// Options of `aspenctl delete`.
 #[derive(Args, Debug)]
 pub(crate) struct DeleteOptions {
@@ -45,6 +69,14 @@ pub(crate) struct DeleteOptions {
     /// Delete all keys that begin with this, which `list PREFIX` shows; asks first on a terminal
     #[arg(long, conflicts_with = "key", value_parser = parse_prefix_to_delete)]
     prefix: Option<String>,
+    /// Only if the key holds this value
+    #[arg(
+        long,
+        value_name = "VALUE",
+        conflicts_with = "prefix",
+        allow_hyphen_values = true
+    )]
+    expect: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -103,7 +135,7 @@ pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<b
         target += "?consistency=stale";
     }
     let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
-        Err(error) if is_missing(&error) => return report_missing(key, json),
+        Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
     match json {
@@ -117,8 +149,14 @@ pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<b
     Ok(true)
 }
 
-fn is_missing(error: &CtlError) -> bool {
-    matches!(error, CtlError::Refused { code, .. } if code == "key_not_found")
+fn report_conflict(key: &str, json: bool) -> Result<bool, CtlError> {
+    if json {
+        output::json(&json!({ "key": key, "conflict": true }))?;
+    }
+    output::stderr_line(&format!(
+        "aspenctl: {key:?} does not hold what was expected; nothing was changed"
+    ));
+    Ok(false)
 }
 
 fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
@@ -129,14 +167,21 @@ fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
     Ok(false)
 }
 
-pub(crate) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result<bool, CtlError> {
-    let value = match value {
+pub(super) fn write_key(client: &Client, key: &str, set: &Set) -> Result<Written, CtlError> {
+    client.write(HttpRequest::post(&key_path(key), Some(&json!(set))))
+}
+
+pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<bool, CtlError> {
+    let value = match options.value.as_str() {
         "-" => value_from_input()?,
         given => given.to_owned(),
     };
-    let expect = None;
-    let body = json!(Set { value, expect });
-    let written: Written = client.write(HttpRequest::post(&key_path(key), Some(&body)))?;
+    let expect = Some(options.expect.clone()).filter(|old| old.is_some() || options.expect_absent);
+    let (key, ttl) = (&options.key, options.ttl);
+    let written = match write_key(client, key, &Set { value, expect, ttl }) {
+        Err(error) if error.has_code("conflict") => return report_conflict(key, json),
+        answered => answered?,
+    };
     match json {
         true => output::json(&json!(written))?,
         false => output::line(&format!("written at index {}", written.index))?,
@@ -170,8 +215,33 @@ pub(super) fn write_batch(
     set: Vec<Pair>,
     delete: Vec<String>,
 ) -> Result<BatchDone, CtlError> {
-    let body = json!(Batch { set, delete });
+    let expect = Vec::new();
+    let body = json!(Batch {
+        set,
+        delete,
+        expect
+    });
     client.write(HttpRequest::post("/api/kv", Some(&body)))
+}
+
+/// Deletes a key if it holds `value`.
+pub(super) fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlError> {
+    let (key, value) = (key.to_owned(), Some(value.to_owned()));
+    let batch = Batch {
+        set: Vec::new(),
+        delete: vec![key.clone()],
+        expect: vec![Expectation {
+            key: key.clone(),
+            value,
+        }],
+    };
+    let BatchDone { index, .. } =
+        client.write(HttpRequest::post("/api/kv", Some(&json!(batch))))?;
+    Ok(Removed {
+        key,
+        deleted: true,
+        index,
+    })
 }
 
 pub(crate) fn delete(
@@ -188,8 +258,13 @@ pub(crate) fn delete(
         target: &key_path(key),
         body: None,
     };
-    let removed: Removed = match client.write(request) {
-        Err(error) if is_missing(&error) => return report_missing(key, json),
+    let removed = match &options.expect {
+        Some(value) => delete_if(client, key, value),
+        None => client.write(request),
+    };
+    let removed = match removed {
+        Err(error) if error.has_code("conflict") => return report_conflict(key, json),
+        Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
     match json {
@@ -239,7 +314,7 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
 
 /// Calls `take` for every page of the pairs whose key begins with `prefix`. A `stale` read needs
 /// only one node, not a majority. Returns the number of pairs.
-fn for_each_page(
+pub(super) fn for_each_page(
     client: &Client,
     prefix: &str,
     stale: bool,
@@ -268,7 +343,7 @@ fn for_each_page(
 }
 
 /// Escapes `text`, so that a line break in it cannot be mistaken for the end of a line of the list.
-fn on_one_line(text: &str) -> String {
+pub(super) fn on_one_line(text: &str) -> String {
     telemetry::visible(&text.replace('\\', "\\\\"))
 }
 
@@ -305,9 +380,11 @@ pub(crate) fn export(
     let write = |out: &mut dyn Write, path: &Path| {
         let mut out = BufWriter::new(out);
         let failed = CtlError::file("write to", path);
+        let mut expiring = 0;
         let bar = progress::keys();
         let count = for_each_page(client, prefix, options.stale, |pairs| {
             bar.inc(pairs.len() as u64);
+            expiring += pairs.iter().filter(|pair| pair.ttl.is_some()).count();
             let written = pairs.iter().try_for_each(|pair| {
                 serde_json::to_writer(&mut out, pair)?;
                 out.write_all(b"\n")
@@ -316,6 +393,12 @@ pub(crate) fn export(
         })?;
         out.flush().map_err(failed)?;
         bar.finish_and_clear();
+        if expiring > 0 {
+            output::stderr_line(&format!(
+                "aspenctl: {expiring} keys have a ttl; `import --keep-ttl` starts it anew, and a \
+                 plain import makes them permanent"
+            ));
+        }
         Ok::<_, CtlError>(count)
     };
     let count = if standard_stream::is_output(path) {

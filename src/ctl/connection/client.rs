@@ -178,6 +178,20 @@ impl Client {
         self.ask_with_retries(request, None, Wait::Normal)
     }
 
+    /// Like `ask`, and also outlasts a time in which no node answers, as in a restart.
+    pub(crate) fn ask_patiently<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+    ) -> Result<T, CtlError> {
+        let deadline = Instant::now() + self.sender.timeout.unwrap_or(RETRY_TIMEOUT);
+        loop {
+            match self.ask(request) {
+                Err(CtlError::NoAnswer(_)) if Instant::now() < deadline => sleep(PAUSE),
+                answered => return answered,
+            }
+        }
+    }
+
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub(crate) fn write<T: DeserializeOwned>(
         &self,

@@ -32,7 +32,7 @@ const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The path prefix of keys and their values. [`MAX_ANSWER_BYTES`] does not apply to a successful
 /// answer for such a path, because legacy data has values of any length.
-const KV_PATH: &str = "/api/kv";
+const KV_PATH: &str = "/api/";
 
 /// The characters of a key that are percent-encoded in a path: all except letters, digits and
 /// `-_.~/`.

@@ -20,3 +20,5 @@ pub const IDEMPOTENCY: &str = "aspen_idempotency";
 /// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
 /// rebuilt whenever the rows are copied to a new file.
 pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";
+/// The keys with a ttl: `&str` to [`Expiry`](crate::format::expiry::Expiry). Made with the first such key.
+pub(crate) const EXPIRY: &str = "aspen_expiry";

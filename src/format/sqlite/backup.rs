@@ -59,7 +59,7 @@ pub struct Contents {
     pub checksum: String,
     /// XXH3-128 of the records of idempotent writes.
     pub idempotency_checksum: String,
-    /// XXH3-128 of the metadata, without this summary.
+    /// XXH3-128 of the metadata and the ttls, without this summary.
     pub metadata_checksum: String,
     /// The cluster's id, as the node reported it; `None` if the node reported none. The id is saved
     /// because a single node that runs on data of an older release lacks it in its state machine.

@@ -10,6 +10,7 @@
 //! database. So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 
 pub mod backup;
+pub(crate) mod expiry;
 pub mod schema;
 pub mod wal_matches_database;
 

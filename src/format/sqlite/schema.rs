@@ -12,12 +12,12 @@ use rusqlite::{Connection, ErrorCode};
 
 use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
-    SNAPSHOTS,
+    SNAPSHOTS, expiry,
 };
 use crate::fs::shell_quote;
 
 /// The tables of all releases.
-const ASPEN_TABLES: [&str; 5] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY];
+const ASPEN_TABLES: [&str; 6] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY, expiry::TABLE];
 
 /// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the counters that a table
 /// with `AUTOINCREMENT` leaves behind, which cannot be dropped.
@@ -122,12 +122,18 @@ fn tokens(sql: &str) -> Vec<String> {
 
 /// The statements of all tables that a state machine may have, as tokens.
 fn known_statements() -> Vec<Vec<String>> {
-    [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA, SQLITE_TABLES]
-        .iter()
-        .flat_map(|statements| statements.split(';'))
-        .map(|statement| tokens(&statement.replace("IF NOT EXISTS", "")))
-        .filter(|tokens| !tokens.is_empty())
-        .collect()
+    [
+        SCHEMA,
+        MIGRATIONS_SCHEMA,
+        IDEMPOTENCY_SCHEMA,
+        expiry::SCHEMA,
+        SQLITE_TABLES,
+    ]
+    .iter()
+    .flat_map(|statements| statements.split(';'))
+    .map(|statement| tokens(&statement.replace("IF NOT EXISTS", "")))
+    .filter(|tokens| !tokens.is_empty())
+    .collect()
 }
 
 /// Fails unless the database holds the tables of a state machine, exactly as

@@ -220,7 +220,8 @@ pub enum DigestReply {
     /// The node has already applied later entries, does not reach that entry, or cannot read its
     /// data.
     NotThere,
-    /// Row count and digest: first of its pairs, then of its records of idempotent writes.
+    /// Row count and digest: first of its pairs, then of its records of idempotent writes and its
+    /// ttls together.
     Digests([(u64, u128); 2]),
 }
 
@@ -245,6 +246,8 @@ pub enum Command {
     RemoveMember(u64),
     /// Say whether the node with this id may restart now.
     MayRestart(u64),
+    /// Raise the feature level to this one, for a client. From protocol 4 on.
+    RaiseLevel(u32),
 }
 
 /// The answer to a [`Call`].
@@ -306,6 +309,8 @@ pub enum CommandOutcome {
     },
     /// Why the node must not restart now; none if it may.
     Restart(Option<String>),
+    /// The cluster has the feature level.
+    LevelRaised,
 }
 
 /// A member, as the leader knows it.

@@ -52,6 +52,7 @@ use tokio::time::Instant;
 use tower_service::Service as _;
 
 use self::activity::{Activity, Stage};
+use crate::format::wire::api::watch;
 use crate::http::messages::build_answer::HoldsMemory;
 use crate::http::messages::error::Code;
 use crate::http::middleware::request_guard::RequestGuard;
@@ -116,6 +117,7 @@ pub(super) async fn drive<S>(
         stream,
         activity: activity.clone(),
         drain: None,
+        peeked: None,
         linger: timeouts.linger,
     });
     let service_activity = activity.clone();
@@ -201,7 +203,9 @@ fn answer(
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
     let has_no_body = request.body().is_end_stream();
     activity.lock().begin_request(has_no_body);
-    let routed = match guard.admit(&mut request) {
+    let admitted = guard.admit(&mut request);
+    activity.lock().is_watch = has_no_body && request.uri().path() == watch::PATH;
+    let routed = match admitted {
         Ok(()) => Ok(router.call(request.map(|body| match has_no_body {
             // An empty body needs no allocation, unlike a boxed one.
             true => Body::empty(),
@@ -238,7 +242,33 @@ struct TrackedStream<S> {
     activity: SharedActivity,
     /// Set once the writing side is closed.
     drain: Option<Drain>,
+    /// The first byte of the next request, if it came during a watch.
+    peeked: Option<u8>,
     linger: Duration,
+}
+
+impl<S: AsyncRead + Unpin> TrackedStream<S> {
+    /// Fails if a watcher has closed the connection. hyper does not read while it answers, so the
+    /// watcher would keep its place for minutes.
+    fn require_watcher(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let activity = self.activity.lock();
+        if activity.is_watch && activity.stage == Stage::Answering && self.peeked.is_none() {
+            let mut byte = [0];
+            let mut buffer = ReadBuf::new(&mut byte);
+            if Pin::new(&mut self.stream)
+                .poll_read(cx, &mut buffer)?
+                .is_ready()
+            {
+                self.peeked = Some(
+                    *buffer
+                        .filled()
+                        .first()
+                        .ok_or(io::ErrorKind::ConnectionAborted)?,
+                );
+            }
+        }
+        Ok(())
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
@@ -248,7 +278,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let polled = match self.peeked.take_if(|_| buffer.remaining() > 0) {
+            Some(byte) => {
+                buffer.put_slice(&[byte]);
+                Poll::Ready(Ok(()))
+            }
+            None => Pin::new(&mut self.stream).poll_read(cx, buffer),
+        };
         if buffer.filled().len() > before {
             self.activity.lock().record_read();
         }
@@ -284,6 +320,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
         self.activity.lock().record_flush(&polled);
+        self.require_watcher(cx)?;
         polled
     }
 

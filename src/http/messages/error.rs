@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
-use crate::raft::{CommandError, RequestError};
+use crate::raft::{CommandError, RequestError, WatchError};
 use crate::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
@@ -106,6 +106,9 @@ codes! {
     Unconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The write was not confirmed in time: it may still happen. Read before writing again, or use an Idempotency-Key.";
     CommandUnconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The leader did not answer in time: the change may still happen. Look at /status before asking again.";
     DiskFull = INSUFFICIENT_STORAGE "disk_full" "The disk is nearly full; nothing was done, and reads go on.";
+    HistoryGone = GONE "history_gone" "The node no longer has the changes after this index. Read the keys again, and watch from their Aspen-Index.";
+    UpgradeNeeded = UNPROCESSABLE_ENTITY "upgrade_needed" "A member, which the message names, is not known to run a release with ttls and conditions on batches; nothing was done.";
+    TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
 }
 
 /// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to
@@ -119,10 +122,12 @@ pub struct ApiError {
     message: Cow<'static, str>,
 }
 
-/// The answer to a compare-and-set whose key did not hold the expected value.
+/// The answer to a conditional write whose key did not hold the expected value.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Conflict {
     pub(crate) error: Reason,
+    /// The key; of a batch, the first one in `expect` that differs.
+    pub(crate) key: String,
     /// The key's value; null if the key does not exist. If the compared value was long, the key is
     /// read again after the comparison, so this value may be newer.
     #[schema(required)]
@@ -162,6 +167,14 @@ impl ApiError {
         )
     }
 
+    pub(crate) fn into_counted_body(self) -> Failure {
+        self.code.count();
+        let (code, message) = (self.code.name().into(), self.message);
+        Failure {
+            error: Reason { code, message },
+        }
+    }
+
     /// The error code.
     #[cfg(test)]
     pub(crate) fn code(&self) -> Code {
@@ -186,6 +199,7 @@ impl From<RequestError> for ApiError {
                 return Self::unavailable(why.to_string());
             }
             RequestError::Storage(_) => Code::Storage,
+            RequestError::UpgradeNeeded(_) => Code::UpgradeNeeded,
         };
         Self::new(code, error.to_string())
     }
@@ -204,12 +218,20 @@ impl From<CommandError> for ApiError {
     }
 }
 
+impl From<WatchError> for ApiError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Gone(_) => Self::new(Code::HistoryGone, error.to_string()),
+            WatchError::Ahead(_) => Self::bad_request(error.to_string()),
+            WatchError::Request(error) => error.into(),
+        }
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        self.code.count();
-        let (code, message) = (self.code.name().into(), self.message);
-        let (error, status) = (Reason { code, message }, self.code.status());
-        let mut response = build_answer::json(status, &Failure { error });
+        let (code, status) = (self.code, self.code.status());
+        let mut response = build_answer::json(status, &self.into_counted_body());
         let headers = response.headers_mut();
         if Self::has_retry_after(status) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);
@@ -217,7 +239,7 @@ impl IntoResponse for ApiError {
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, BEARER);
         }
-        if self.code == Code::Compressed {
+        if code == Code::Compressed {
             // This header says that the encoding is wrong, not the media type (RFC 9110, 15.5.16).
             headers.insert(header::ACCEPT_ENCODING, IDENTITY);
         }

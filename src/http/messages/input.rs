@@ -15,13 +15,13 @@ use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
 use super::error::{ApiError, Code};
-use super::limits::{DEFAULT_PAGE, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES};
+use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
 use crate::config::settings::MIN_NODE_ID;
 use crate::config::{Invisible, is_address};
-use crate::format::entry::Plain;
+use crate::format::entry::{Plain, Transaction};
 use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::format::wire::api::requests::{self, NewMember, Object};
-use crate::raft::Consistency;
+use crate::raft::{Consistency, KeyFilter};
 use crate::storage::Range;
 
 /// The part of a path before the key.
@@ -104,8 +104,13 @@ pub fn key(path: &str) -> Result<String, ApiError> {
 pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
     let to_error = |invalid| invalid_write(invalid, Code::PathTooLong);
     limits::check_key(&key).map_err(to_error)?;
-    let requests::Set { value, expect } = body(bytes)?;
+    let requests::Set { value, expect, ttl } = body(bytes)?;
     let change = match expect {
+        _ if ttl.is_some() => Plain::Transaction(Transaction {
+            expect: Vec::from_iter(expect.map(|expect| (key.clone(), expect))),
+            set: vec![(key, value, ttl)],
+            delete: Vec::new(),
+        }),
         None => Plain::Set { key, value },
         Some(expect) => Plain::CompareAndSet { key, expect, value },
     };
@@ -119,17 +124,38 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
 /// When the body is not understood, a key must not be written or occurs twice, or a limit is
 /// exceeded.
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
-    let requests::CappedBatch { set, delete } = body(bytes)?;
+    let requests::CappedBatch {
+        set,
+        delete,
+        expect,
+    } = body(bytes)?;
     let to_error = |invalid| invalid_write(invalid, Code::KeyTooLong);
     let excess = set.excess + delete.excess;
     if excess > 0 {
         let count = set.items.len() + delete.items.len() + excess;
         return Err(to_error(InvalidWrite::ManyKeys(count)));
     }
-    let set = set.items.into_iter();
-    let set = set.map(|Object(pair)| (pair.key, pair.value)).collect();
-    let delete = delete.items;
-    let change = Plain::Batch { set, delete };
+    if expect.excess > 0 {
+        return Err(to_error(InvalidWrite::ManyConditions));
+    }
+    // Only a transaction raises the feature level.
+    let is_plain = expect.items.is_empty() && set.items.iter().all(|pair| pair.0.ttl.is_none());
+    let (set, delete, expect) = (
+        set.items.into_iter(),
+        delete.items,
+        expect.items.into_iter(),
+    );
+    let change = match is_plain {
+        true => Plain::Batch {
+            set: set.map(|Object(it)| (it.key, it.value)).collect(),
+            delete,
+        },
+        false => Plain::Transaction(Transaction {
+            expect: expect.map(|Object(it)| (it.key, it.value)).collect(),
+            set: set.map(|Object(it)| (it.key, it.value, it.ttl)).collect(),
+            delete,
+        }),
+    };
     limits::check_plain(&change).map_err(to_error)?;
     Ok(change)
 }
@@ -214,6 +240,9 @@ fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
         InvalidWrite::ManyKeys(_) | InvalidWrite::LargeBatch(_) => Code::BatchTooLarge,
         InvalidWrite::DuplicateKey => Code::DuplicateKey,
         InvalidWrite::IdempotencyKey => Code::InvalidIdempotencyKey,
+        InvalidWrite::Ttl | InvalidWrite::ConditionKey | InvalidWrite::ManyConditions => {
+            Code::BadRequest
+        }
     };
     ApiError::new(code, invalid.to_string())
 }
@@ -252,6 +281,41 @@ pub fn range(query: Option<&str>) -> Result<(Range, Consistency), ApiError> {
         max_bytes: MAX_PAGE_BYTES,
     };
     Ok((range, consistency))
+}
+
+/// What to watch, after which index, and how long to wait. A browser that resumes a stream repeats
+/// its first query, so `Last-Event-ID` overrides `after`.
+pub(crate) fn watch(
+    query: Option<&str>,
+    headers: &HeaderMap,
+) -> Result<(KeyFilter, Option<u64>, Duration), ApiError> {
+    let [prefix, key, after, wait] = parameters(query, ["prefix", "key", "after", "wait"])?;
+    let filter = match (prefix, key) {
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("give either prefix or key")),
+        (_, Some(key)) if key.is_empty() => return Err(ApiError::bad_request("key is empty")),
+        (_, Some(key)) => KeyFilter::Key(key),
+        (prefix, None) => KeyFilter::Prefix(prefix.unwrap_or_default()),
+    };
+    let index = |name, text: Option<&str>| {
+        let index = text.map(str::parse).transpose();
+        index.map_err(|_| {
+            ApiError::bad_request(format!(
+                "{name} is not an index, such as the Aspen-Index of a read"
+            ))
+        })
+    };
+    let resumed = headers.get("last-event-id").filter(|id| !id.is_empty());
+    let resumed = index(
+        "Last-Event-ID",
+        resumed.map(|id| id.to_str().unwrap_or_default()),
+    )?;
+    let after = resumed.or(index("after", after.as_deref())?);
+    match wait.map_or(Ok(DEFAULT_WAIT), |text| text.parse()) {
+        Ok(wait @ ..=MAX_WAIT) => Ok((filter, after, Duration::from_secs(wait))),
+        _ => Err(ApiError::bad_request(format!(
+            "wait is not a whole number of seconds from 0 to {MAX_WAIT}"
+        ))),
+    }
 }
 
 /// Whether a probe asks for details: `?verbose`, as in Kubernetes.

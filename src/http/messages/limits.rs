@@ -41,6 +41,11 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The largest `max_lag`, in milliseconds: a day. A client that accepts older data needs no bound.
 pub const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
 
+/// Seconds that a watch waits unless the client says otherwise: less than the timeouts of proxies.
+pub(crate) const DEFAULT_WAIT: u64 = 10;
+/// The longest `wait` of a watch, in seconds.
+pub(crate) const MAX_WAIT: u64 = 300;
+
 /// Maximum concurrent requests. Monitoring requests and `/admin/shutdown` count, but are answered
 /// above the limit too. A small request holds at most `SMALL_BYTES` in each direction, so this
 /// limit bounds the memory of all small requests.

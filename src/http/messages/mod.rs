@@ -2,6 +2,7 @@
 //! It uses no other room of `http`.
 
 pub(crate) mod build_answer;
+pub(crate) mod encode_changes;
 pub(crate) mod error;
 pub mod input;
 pub mod limits;

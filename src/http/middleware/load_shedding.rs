@@ -10,6 +10,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::MethodRouter;
 
+use crate::format::wire::api::watch;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::request_metrics::{Series, method_index};
@@ -43,7 +44,9 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     let began = Instant::now();
     let method = method_index(request.method());
     // `_in_flight` also ends the count if this future is dropped because the client disconnected.
-    let (_in_flight, too_many) = admission.app.limits().enter();
+    let (in_flight, too_many) = admission.app.limits().enter();
+    // Watchers have their own limit, and must not use up this one.
+    let _in_flight = (request.uri().path() != watch::PATH).then_some(in_flight);
     let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,
         true => ApiError::overloaded().into_response(),

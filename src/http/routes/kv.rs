@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::openapi::{
     ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
 };
-use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write};
+use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
 use crate::format::wire::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::wire::api::requests;
 use crate::http::AppState;
@@ -19,13 +19,15 @@ use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
 use crate::os::blocking_pool::compute;
-use crate::raft::{AppliedWrite, Consistency, Node, RequestError};
+use crate::raft::{AppliedWrite, Consistency, KeyAt, Node, RequestError};
 
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks an answer that repeats the answer to an earlier request with the same idempotency key.
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+/// The last entry that a read saw.
+pub(super) const ASPEN_INDEX: HeaderName = HeaderName::from_static("aspen-index");
 
 /// The value of a key.
 #[utoipa::path(get, path = "/api/kv/{*key}", tag = "keys",
@@ -35,6 +37,7 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
     ),
     responses(
         (status = 200, description = "The key exists", body = KeyValue,
+            headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch. A 404 has it too")),
             example = json!({"key": "greeting", "value": "hello"})),
         ReadKeyErrors,
     ))]
@@ -42,20 +45,27 @@ pub(crate) async fn get(State(app): State<AppState>, uri: Uri) -> Result<Respons
     let node = app.node()?;
     let key = input::key(uri.path())?;
     let consistency = input::consistency(uri.query())?;
-    let value = read(&node, &key, consistency).await?;
-    let value = value.ok_or_else(ApiError::no_key)?;
-    let stored_bytes = key.len() + value.len();
-    let (key, value) = (key.into(), value.into());
-    let pair = KeyValue { key, value };
-    budgeted_answer(&app, StatusCode::OK, stored_bytes, pair).await
+    let KeyAt { index, value, ttl } = read(&node, &key, consistency).await?;
+    let mut response = match value {
+        None => ApiError::no_key().into_response(),
+        Some(value) => {
+            let stored_bytes = key.len() + value.len();
+            let (key, value) = (key.into(), value.into());
+            budgeted_answer(
+                &app,
+                StatusCode::OK,
+                stored_bytes,
+                KeyValue { key, value, ttl },
+            )
+            .await?
+        }
+    };
+    response.headers_mut().insert(ASPEN_INDEX, index.into());
+    Ok(response)
 }
 
-async fn read(
-    node: &Node,
-    key: &str,
-    consistency: Consistency,
-) -> Result<Option<String>, RequestError> {
-    let read = timeout(NODE_TIMEOUT, node.get(key.to_owned(), consistency)).await;
+async fn read(node: &Node, key: &str, consistency: Consistency) -> Result<KeyAt, RequestError> {
+    let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
     read.unwrap_or(Err(RequestError::Timeout))
 }
 
@@ -90,14 +100,17 @@ pub(crate) async fn post(
     });
     let (write, answer_body) = parsed.await?;
     let written = submit(&app, &node, write).await?;
+    let unmet = |current, is_large| {
+        input::key(uri.path()).map(|key| UnmetCondition {
+            key,
+            current,
+            is_large,
+        })
+    };
     let result = match written.outcome {
-        Outcome::Conflict { current } => conflict(&app, current).await,
-        // The value was too long for the outcome, so read it now. It may have changed meanwhile.
-        Outcome::LargeConflict => {
-            let key = input::key(uri.path())?;
-            let current = read(&node, &key, Consistency::Linearizable).await?;
-            conflict(&app, current).await
-        }
+        Outcome::Conflict { current } => conflict(&app, unmet(current, false)?).await,
+        Outcome::LargeConflict => conflict(&app, unmet(None, true)?).await,
+        Outcome::Unmet(condition) => conflict(&app, condition).await,
         // The answer repeats the key and the value, so it takes over the share of the request's
         // body.
         _ => Ok(build_answer::with_share(
@@ -149,7 +162,8 @@ pub(crate) async fn delete(
     input::no_parameters(uri.query())?;
     let length = headers.get(header::CONTENT_LENGTH);
     if headers.contains_key(header::TRANSFER_ENCODING) || length.is_some_and(|bytes| bytes != "0") {
-        let message = "a DELETE takes no body and no condition; nothing was done";
+        let message = "a DELETE takes no body and no condition; nothing was done. A batch (POST /api/kv) takes \
+                       \"delete\" with \"expect\"";
         return Err(ApiError::bad_request(message));
     }
     let idempotency = idempotency_key(&headers)?;
@@ -167,8 +181,22 @@ pub(crate) async fn delete(
     Ok(mark_if_replayed(result, written.replayed))
 }
 
-/// The answer to a compare-and-set that found `current` and changed nothing.
-async fn conflict(app: &AppState, current: Option<String>) -> Result<Response, ApiError> {
+/// The answer to a write whose condition does not hold.
+pub(super) async fn conflict(
+    app: &AppState,
+    condition: UnmetCondition,
+) -> Result<Response, ApiError> {
+    let UnmetCondition {
+        key,
+        mut current,
+        is_large,
+    } = condition;
+    if is_large {
+        // The value was too long for the outcome, so read it now. It may have changed meanwhile.
+        current = read(&app.node()?, &key, Consistency::Linearizable)
+            .await?
+            .value;
+    }
     let (code, status) = (Code::Conflict, Code::Conflict.status());
     let message = "the key does not hold what was expected; nothing was changed";
     let error = Reason {
@@ -176,7 +204,17 @@ async fn conflict(app: &AppState, current: Option<String>) -> Result<Response, A
         message: message.into(),
     };
     let stored_bytes = current.as_ref().map_or(0, String::len);
-    let answer = budgeted_answer(app, status, stored_bytes, Conflict { error, current }).await?;
+    let answer = budgeted_answer(
+        app,
+        status,
+        stored_bytes,
+        Conflict {
+            error,
+            key,
+            current,
+        },
+    )
+    .await?;
     code.count();
     Ok(answer)
 }
@@ -287,10 +325,15 @@ impl AnswerBody {
     fn of(write: &Plain) -> Self {
         let (key, value) = match write {
             Plain::Set { key, value } | Plain::CompareAndSet { key, value, .. } => (key, value),
+            Plain::Transaction(put) if put.set.len() == 1 => (&put.set[0].0, &put.set[0].1),
             _ => return Self(Vec::new()),
         };
         let (key, value) = (key.into(), value.into());
-        Self(build_answer::encode(&KeyValue { key, value }))
+        Self(build_answer::encode(&KeyValue {
+            key,
+            value,
+            ttl: None,
+        }))
     }
 
     fn with_index(self, index: u64) -> Vec<u8> {

@@ -6,17 +6,19 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::kv::{
-    budgeted_answer, build_write, idempotency_key, json_body, mark_if_replayed, offload, submit,
+    ASPEN_INDEX, budgeted_answer, build_write, conflict, idempotency_key, json_body,
+    mark_if_replayed, offload, submit,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
 use crate::format::entry::{Outcome, Plain};
 use crate::format::wire::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::wire::api::requests;
 use crate::http::AppState;
-use crate::http::messages::error::ApiError;
+use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
 use crate::raft::RequestError;
+use crate::storage::Reading;
 
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",
@@ -28,27 +30,37 @@ use crate::raft::RequestError;
     ),
     responses(
         (status = 200, description = "The page; all its pairs are read at the same moment", body = Page,
+            headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch")),
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
         ListErrors,
     ))]
 pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
-    let read = timeout(NODE_TIMEOUT, node.scan(range, consistency)).await;
-    let page = read.unwrap_or(Err(RequestError::Timeout))?;
+    let read = timeout(NODE_TIMEOUT, node.read_page(range, consistency)).await;
+    let Reading {
+        index, page, ttls, ..
+    } = read.unwrap_or(Err(RequestError::Timeout))?;
     let last = page.pairs.last().filter(|_| page.more);
     let next = last.map(|(key, _)| key.clone().into());
-    let pairs = page.pairs.into_iter().map(|(key, value)| KeyValue {
-        key: key.into(),
-        value: value.into(),
-    });
+    let pairs = page
+        .pairs
+        .into_iter()
+        .zip(ttls)
+        .map(|((key, value), ttl)| KeyValue {
+            key: key.into(),
+            value: value.into(),
+            ttl,
+        });
     let pairs: Vec<_> = pairs.collect();
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
-    budgeted_answer(&app, StatusCode::OK, bytes, Page { pairs, next }).await
+    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, Page { pairs, next }).await?;
+    response.headers_mut().insert(ASPEN_INDEX, index.into());
+    Ok(response)
 }
 
-/// Sets and deletes keys, all or none.
+/// Sets and deletes keys, all or none. With `expect`, only if those keys hold those values.
 #[utoipa::path(post, path = "/api/kv", tag = "keys",
     params(IdempotencyKeyHeader),
     request_body(content = requests::Batch,
@@ -57,6 +69,7 @@ pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Respon
         (status = 200, description = "The batch is durable on a majority", body = BatchDone,
             headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"index": 1237, "set": 1, "deleted": 1})),
+        (status = 409, description = "`conflict`: A key does not hold what was expected; nothing was changed.", body = Conflict),
         BatchErrors,
     ))]
 pub(crate) async fn batch(
@@ -71,6 +84,7 @@ pub(crate) async fn batch(
         drop(bytes);
         let set_count = match &write {
             Plain::Batch { set, .. } => set.len(),
+            Plain::Transaction(transaction) => transaction.set.len(),
             _ => 0,
         };
         Ok((build_write(write, idempotency)?, set_count))
@@ -81,7 +95,12 @@ pub(crate) async fn batch(
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,
-        // A batch has no conditions, so it cannot conflict.
+        Outcome::Unmet(condition) => {
+            return Ok(mark_if_replayed(
+                conflict(&app, condition).await,
+                written.replayed,
+            ));
+        }
         _ => 0,
     };
     let done = BatchDone {

@@ -11,6 +11,7 @@ pub(crate) mod metrics;
 pub(crate) mod openapi;
 pub(crate) mod status;
 pub(crate) mod status_page;
+mod watch;
 
 use axum::Router;
 use axum::extract::State;
@@ -46,6 +47,7 @@ pub(super) fn router(app: AppState) -> Router {
             routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
             false,
         ))
+        .routes(route(routes!(watch::watch), true))
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))
         .routes(route(routes!(admin::checkpoint_wal), false))

@@ -219,7 +219,9 @@ failures! {
     ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage;
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
-        NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+    /// Errors of a watch.
+    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked;
     /// Errors of a compaction.
     CompactErrors = Refused NotYet CheckpointBusy DiskFull Storage;
     /// Errors of a removal of one key.
@@ -227,7 +229,7 @@ failures! {
         DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
-        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
     StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage;
     /// Errors of a digest.

@@ -109,6 +109,7 @@ impl<'a> Conversion<'a> {
             keys: read.rows_digest.rows,
             checksum: read.rows_digest.to_string(),
             idempotency_keys: Some(read.idempotency_digest.rows).filter(|rows| *rows > 0),
+            expiring_keys: Some(metadata.expiries.len() as u64).filter(|keys| *keys > 0),
             verified: self.verify,
             last_applied: metadata.last_applied,
             seconds,

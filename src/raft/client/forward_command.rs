@@ -62,6 +62,7 @@ impl LeaderClient {
                 Ok(CommandOutcome::Leadership { leader, term })
             }
             Command::Members => self.members(),
+            Command::RaiseLevel(level) => self.raise_level(level).await,
             Command::SetMember { id, peer, voter } => {
                 let _guard = self.begin_change()?;
                 let is_there = self.check_node(id, &peer, voter).await?;
@@ -180,6 +181,9 @@ impl LeaderClient {
         address: &str,
         command: Command,
     ) -> Result<CommandOutcome, Refusal> {
+        if let Command::RaiseLevel(_) = command {
+            self.require_raising_leader(id, address).await?;
+        }
         let call = Call::Command(command);
         match self.forward(id, address, call, COMMAND_TIME).await {
             Ok(Some(Answer::Commanded(result))) => result,

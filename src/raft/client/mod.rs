@@ -24,6 +24,7 @@
 //! time. The age of the local data is measured from that time, with this node's monotonic clock
 //! only.
 
+pub(crate) mod feature_level;
 mod forward_command;
 pub(crate) mod read_batcher;
 mod read_index;

@@ -15,13 +15,13 @@ use crate::os::blocking_pool::READS;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
-use crate::raft::{Consistency, RequestError};
-use crate::storage::{StateMachine, StorageError};
+use crate::raft::{Consistency, KeyAt, RequestError};
+use crate::storage::{Query, Reading, StateMachine, StorageError};
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
 
-type ReadResult = Result<Option<String>, RequestError>;
+type ReadResult = Result<KeyAt, RequestError>;
 
 struct PendingRead {
     key: String,
@@ -128,7 +128,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         .into_iter()
         .map(|read| (read.key, read.answer))
         .unzip();
-    // `get` stops after about 1 MiB of values. This loop passes those values on before it reads the
+    // A read stops after about 1 MiB of values. This loop passes those values on before it reads the
     // remaining keys.
     let mut most = usize::MAX;
     while !answers.is_empty() {
@@ -136,7 +136,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
         let reading = READS.run(move || {
-            let read = state_machine.get(&keys[..asked]);
+            let read = state_machine.read(Query::Keys(&keys[..asked]));
             (keys, read)
         });
         let Ok((returned_keys, read)) = reading.await else {
@@ -146,10 +146,15 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         keys = returned_keys;
         // `send` fails only if the client has gone away, so its result is ignored.
         match read {
-            Ok(values) => {
+            Ok(Reading {
+                index,
+                values,
+                ttls,
+                ..
+            }) => {
                 keys.drain(..values.len());
-                for (answer, value) in answers.drain(..values.len()).zip(values) {
-                    let _ = answer.send(Ok(value));
+                for ((answer, value), ttl) in answers.drain(..values.len()).zip(values).zip(ttls) {
+                    let _ = answer.send(Ok(KeyAt { index, value, ttl }));
                 }
             }
             // A damaged page of a live migration fails only the keys that it holds.

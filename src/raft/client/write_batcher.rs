@@ -59,11 +59,14 @@ impl LeaderClient {
         self.propose_all(requests).await
     }
 
-    /// Proposes a request that only a leader may make, if this node leads. Returns no result: the
-    /// caller sees the effect in the state machine. The request is never forwarded, because another
-    /// leader would refuse it, together with all other writes in the same message.
-    pub(crate) async fn propose_as_leader(&self, request: Request) {
-        self.propose_all(vec![request]).await;
+    /// Proposes a request that only a leader may make, if this node leads. Returns whether it is
+    /// known to be applied. The request is never forwarded, because another leader would refuse it,
+    /// together with all other writes in the same message.
+    pub(crate) async fn propose_as_leader(&self, request: Request) -> bool {
+        matches!(
+            self.propose_all(vec![request]).await[..],
+            [WriteResult::Written { .. }]
+        )
     }
 
     /// Proposes writes on this node, if it leads, and never forwards them. Returns one result for

@@ -88,9 +88,14 @@ fn keys_read<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> Vec<String>) 
     match change {
         Change::Delete { key } | Change::CompareAndSet { key, .. } => vec![key.clone()],
         Change::Batch { delete, .. } => delete.clone(),
+        Change::Transaction(it) => {
+            let compared = it.expect.iter().map(|(key, _)| key);
+            compared.chain(&it.delete).cloned().collect()
+        }
         Change::Idempotent(wrapped) => of_wrapped(wrapped),
         Change::Set { .. }
         | Change::SetMulti { .. }
+        | Change::Expire { .. }
         | Change::Name { .. }
         | Change::Level { .. } => Vec::new(),
     }

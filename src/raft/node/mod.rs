@@ -3,9 +3,11 @@
 
 mod admin_commands;
 mod compact;
+mod keys;
 mod live_migration;
 mod status;
 mod stop;
+mod watcher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +18,14 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 pub use self::status::RaftStatus;
+pub use self::watcher::{Watch, WatchError};
 use super::client::read_batcher::Reads;
 use super::client::{Confirmation, LeaderClient};
 use super::context::Context;
 use super::disk::apply_blocked::ApplyCondition;
 use super::disk::health::HealthChannel;
 use super::disk::usage::DiskUsageReader;
+use super::disk::vote_durability::Votes;
 use super::disk::write_gate::WriteGate;
 use super::error::report_storage_failure;
 use super::identity::records;
@@ -39,20 +43,18 @@ use super::tasks::disk_stall::{self, StallMonitor};
 use super::tasks::own_lag::OwnLag;
 use super::tasks::periodic_comparison::{self, ComparisonState};
 use super::tasks::{
-    accidental_cluster, log_compaction, membership_watcher, report_cluster_changes,
+    accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
 };
-use super::timing::LEADER_WAIT_LIMIT;
 use super::types::to_log_id;
-use super::{AppliedWrite, BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
+use super::{BackupFile, RecoveryRecord, RequestError, SnapshotDone};
 use crate::config::settings::Protection;
-use crate::format::entry::Request;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::net::certificate::TlsError;
-use crate::os::blocking_pool::{Lane, OPERATORS, SCANS, Worker, blocking};
+use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
 use crate::storage::disk_reserve::Space;
 use crate::storage::log::Log;
-use crate::storage::{Checkpoint, PairPage, Range, StateDigests, StateMachine, StorageError};
+use crate::storage::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;
 
 /// How often a node checks whether consensus has failed.
@@ -72,7 +74,7 @@ struct RunningNode {
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
-    maintenance_tasks: [AbortHandle; 4],
+    maintenance_tasks: [AbortHandle; 5],
     lag: OwnLag,
     service: Arc<Service>,
     peer_server: AbortHandle,
@@ -131,6 +133,7 @@ impl Node {
         let (votes, floor) = (store.votes(), store.floor.clone());
         let comparison = ComparisonState::new(&state_machine);
         let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
+        let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
@@ -151,26 +154,16 @@ impl Node {
         };
         let raft = startup.run_unless_disk_full(&gate).await?;
         let context = Context {
-            raft: raft.clone(),
-            peers: peers.clone(),
+            raft,
+            peers,
             gate: Arc::clone(&gate),
             floor,
+            history,
+            timers,
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
-        let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&state_machine));
-        let receiver = Receiver::new(raft.clone(), local, machine, dir.received_path());
-        let service = Arc::new(Service {
-            disk_usage: DiskUsageReader::of(&gate),
-            comparison: comparison.clone(),
-            raft,
-            peers,
-            leader: client.clone(),
-            receiver: Arc::new(receiver),
-            vote_lease,
-            votes: votes.clone(),
-            stopping: watch::Sender::new(false),
-        });
+        let service = peer_service(dir, &client, &comparison, vote_lease, &votes);
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let membership_watcher = membership_watcher::start(&client, &state_machine);
@@ -178,6 +171,7 @@ impl Node {
         let change_reporter = report_cluster_changes::start(&context);
         let comparing = periodic_comparison::start(&context, &comparison, options.compare);
         let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
+        let expiring = expire_keys::start(&client);
         let lag = OwnLag::default();
         let measuring = lag.watch(&context.raft);
         Ok(Self(Arc::new(RunningNode {
@@ -188,54 +182,19 @@ impl Node {
             reads,
             snapshot_files,
             recovery,
-            maintenance_tasks: [compaction, comparing, membership_watcher, measuring],
+            maintenance_tasks: [
+                compaction,
+                comparing,
+                membership_watcher,
+                measuring,
+                expiring,
+            ],
             lag,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
             change_reporter,
             stall_monitor,
         })))
-    }
-
-    /// Executes a write. Returns once it is durable on a majority and applied on the leader.
-    ///
-    /// # Errors
-    /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
-    /// error, it is never applied.
-    pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
-        self.check_keys_of(&request).await?;
-        self.0.client.write(request, LEADER_WAIT_LIMIT).await
-    }
-
-    /// The value of a key.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
-    pub async fn get(
-        &self,
-        key: String,
-        consistency: Consistency,
-    ) -> Result<Option<String>, RequestError> {
-        self.0.reads.get(key, consistency).await
-    }
-
-    /// A page of pairs.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
-    pub async fn scan(
-        &self,
-        range: Range,
-        consistency: Consistency,
-    ) -> Result<PairPage, RequestError> {
-        if let Some(confirmation) = self.0.client.confirmation(consistency) {
-            self.0
-                .client
-                .confirm(confirmation, LEADER_WAIT_LIMIT)
-                .await?;
-        }
-        self.run_on(&SCANS, move |machine| machine.scan(&range))
-            .await
     }
 
     /// Checkpoints and truncates SQLite's write-ahead log; `None` on the other engines.
@@ -440,9 +399,37 @@ fn raft_adapter(
         log: gate.log.clone(),
         durable: store.durable(),
         floor: store.floor.clone(),
+        history: Arc::default(),
+        timers: Arc::default(),
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
         copy: dir.copy_path(),
+    })
+}
+
+/// What answers the other members.
+fn peer_service(
+    dir: &DataDir,
+    client: &LeaderClient,
+    comparison: &ComparisonState,
+    vote_lease: VoteLease,
+    votes: &Votes,
+) -> Arc<Service> {
+    let Context {
+        raft, peers, gate, ..
+    } = client.context.clone();
+    let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&gate.state_machine));
+    let receiver = Receiver::new(raft.clone(), local, machine, dir.received_path());
+    Arc::new(Service {
+        disk_usage: DiskUsageReader::of(&gate),
+        comparison: comparison.clone(),
+        raft,
+        peers,
+        leader: client.clone(),
+        receiver: Arc::new(receiver),
+        vote_lease,
+        votes: votes.clone(),
+        stopping: watch::Sender::new(false),
     })
 }
 

@@ -6,9 +6,9 @@ use openraft::{Instant as _, ServerState};
 use super::Node;
 use crate::format::raft_metadata::LogId;
 use crate::raft::Member;
+use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
 use crate::raft::start::force_new_cluster::RecoveryRecord;
-use crate::raft::tasks::raise_feature_level;
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 use crate::telemetry::milliseconds;
@@ -118,11 +118,12 @@ impl Node {
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
+        let level = self.0.state_machine.applied().feature_level;
         RaftStatus {
             node_id: node.options.id,
             cluster_id: local.cluster.agreed_id().unwrap_or_default(),
-            feature_level: local.cluster.feature_level(),
-            feature_level_waits_for: raise_feature_level::waits_for(local, membership),
+            feature_level: level,
+            feature_level_waits_for: feature_level::waits_for(local, membership, level + 1),
             membership: own_membership,
             barred: local.cluster.barred(),
             role: match lost_majority {

@@ -26,10 +26,13 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::changes;
 use super::digest_at_index::Barrier;
+use super::expiry_timers::ExpiryTimers;
 use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
-use crate::format::entry::{Entry, Outcome};
+use super::watch_history::WatchHistory;
+use crate::format::entry::{Entry, Outcome, Payload};
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::records;
@@ -37,7 +40,7 @@ use crate::raft::types::{
     RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
 };
 use crate::storage::log::Log;
-use crate::storage::{Applied, StateMachine};
+use crate::storage::{Applied, Effect, StateMachine};
 use crate::telemetry::counters;
 
 /// openraft's handle, with this node's types.
@@ -71,6 +74,8 @@ pub(crate) struct RaftAdapter {
     /// How far `log` is durable.
     pub(crate) durable: watch::Receiver<Durable>,
     pub(crate) floor: PurgeFloor,
+    pub(crate) history: Arc<WatchHistory>,
+    pub(crate) timers: Arc<ExpiryTimers>,
     /// Applies entries.
     pub(crate) worker: Worker,
     /// Pauses applying while `digest_at_index` opens a view of the data at a given entry.
@@ -110,9 +115,22 @@ impl RaftAdapter {
         }
     }
 
+    /// For content that the state machine has not got from this process's entries.
+    async fn restart_history_and_timers(&self) -> io::Result<()> {
+        let applied = self.state_machine.applied().last_applied;
+        self.history.restart(applied.map_or(0, |last| last.index));
+        let (timers, now) = (Arc::clone(&self.timers), tokio::time::Instant::now());
+        self.blocking(move |machine, condition| {
+            timers.restart(condition.retry_while_blocked(|| machine.expiries())?, now);
+            Ok(())
+        })
+        .await
+    }
+
     /// Applies the committed entries that the state machine lost in a crash. openraft would also do
     /// that, but could need 512 MiB of memory: it reads 64 entries at once, each of up to 8 MiB.
     pub(crate) async fn replay(&mut self) -> io::Result<()> {
+        self.restart_history_and_timers().await?;
         let end = self.log.committed().map_or(0, |last| last.index + 1);
         loop {
             let applied = self.state_machine.applied();
@@ -164,10 +182,33 @@ impl RaftAdapter {
         // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
         let applying = self.worker.run(
-            move || condition.retry_while_blocked(|| machine.apply(&entries)),
+            move || {
+                (
+                    condition.retry_while_blocked(|| machine.apply_entries(&entries)),
+                    entries,
+                )
+            },
             move || machine_to_finish.finish_apply(),
         );
-        applying.await.map_err(io::Error::other)?
+        let (effects, entries) = applying.await.map_err(io::Error::other)?;
+        let effects = effects?;
+        self.publish(entries, &effects);
+        Ok(effects.into_iter().map(|effect| effect.outcome).collect())
+    }
+
+    /// Tells timers and watchers what applied entries have changed.
+    fn publish(&self, entries: Vec<Entry>, effects: &[Effect]) {
+        let Some(last) = entries.last().map(|last| last.log_id.index) else {
+            return;
+        };
+        let mut changes = Vec::with_capacity(entries.len());
+        for (entry, effect) in entries.into_iter().zip(effects) {
+            if let Payload::Normal(request) = entry.payload {
+                changes::collect(&mut changes, entry.log_id.index, request, effect);
+            }
+        }
+        self.timers.record(&changes);
+        self.history.record(changes, last);
     }
 }
 
@@ -262,7 +303,8 @@ impl RaftStateMachine<Types> for RaftAdapter {
             floor.raise(installed.last_applied);
             Ok(())
         })
-        .await
+        .await?;
+        self.restart_history_and_timers().await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {

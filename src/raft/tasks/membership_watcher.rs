@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::{cluster_id, raise_feature_level};
+use super::{announce_feature_level, cluster_id};
 use crate::format::wire::peer::{Answer, Call};
 use crate::raft::client::LeaderClient;
 use crate::raft::leader::leadership_transfer;
@@ -27,8 +27,8 @@ const COMPLETE_CHANGE_PAUSE: Duration = Duration::from_secs(1);
 /// How often a learner without a leader asks whether it is still a member.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id and
-/// feature level.
+/// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id, and
+/// announces its feature level.
 pub(crate) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> AbortHandle {
     let (leader, machine) = (leader.clone(), Arc::clone(machine));
     let task = tokio::spawn(async move {
@@ -36,7 +36,7 @@ pub(crate) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> A
             watch_membership(&leader),
             notice_removal(&leader),
             cluster_id::agree(&leader, machine.as_ref()),
-            raise_feature_level::raise(&leader, machine.as_ref()),
+            announce_feature_level::run(leader.context.peers.local(), machine.as_ref()),
         )
     });
     task.abort_handle()

@@ -2,11 +2,12 @@
 //! It uses `client` and the rooms before that.
 
 pub(crate) mod accidental_cluster;
+pub(crate) mod announce_feature_level;
 pub(crate) mod cluster_id;
 pub(crate) mod disk_stall;
+pub(crate) mod expire_keys;
 pub(crate) mod log_compaction;
 pub(crate) mod membership_watcher;
 pub(crate) mod own_lag;
 pub(crate) mod periodic_comparison;
-pub(crate) mod raise_feature_level;
 pub(crate) mod report_cluster_changes;

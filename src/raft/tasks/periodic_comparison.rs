@@ -300,7 +300,8 @@ impl ComparisonState {
         let task = tokio::spawn(async move {
             let result = match digests.compute_at(at).await {
                 Ok(Some((contents, digest_duration))) => {
-                    let both = [contents.pairs, contents.idempotency];
+                    let mut both = [contents.pairs, contents.idempotency];
+                    both[1].hash ^= contents.expiry.unwrap_or_default().hash;
                     let data = DigestReply::Digests(both.map(|digest| (digest.rows, digest.hash)));
                     counters::COMPARISONS.observe(digest_duration);
                     (data, digest_duration)

@@ -36,6 +36,8 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
         log.floor.raise(Some(LogId::of(0, 0, u64::MAX)));
         let machine = RaftAdapter {
             floor: log.floor.clone(),
+            history: Arc::default(),
+            timers: Arc::default(),
             barrier: Arc::default(),
             state_machine,
             condition: Arc::new(ApplyCondition::new(HealthChannel::new(

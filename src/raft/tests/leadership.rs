@@ -70,7 +70,7 @@ async fn a_leader_only_entry_is_not_forwarded_and_concurrent_writes_succeed() {
             anew: true,
         };
         let named = follower.client().propose_as_leader(name);
-        let (written, ()) = tokio::join!(set(follower, "key", "value"), named);
+        let (written, _) = tokio::join!(set(follower, "key", "value"), named);
         written.unwrap();
     }
     assert_eq!(cluster.id().await, id);

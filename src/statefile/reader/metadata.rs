@@ -7,6 +7,7 @@ use time::OffsetDateTime;
 
 use super::SourceError;
 use crate::format::digest::{Digester, RowsDigest};
+use crate::format::expiry::{self, Expiries};
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use crate::format::rfc3339;
 use crate::format::sqlite::backup::{self, Contents};
@@ -27,6 +28,8 @@ pub struct Metadata {
     /// The summary that was saved in a backup; `None` if there is none, or it cannot be decoded. It
     /// is not in `records`, so that a copy does not inherit it.
     pub backup: Option<Contents>,
+    /// The keys with a ttl, which every copy needs. [`new`](Self::new) leaves it empty.
+    pub expiries: Expiries,
 }
 
 impl Metadata {
@@ -55,6 +58,7 @@ impl Metadata {
             cluster,
             feature_level,
             backup,
+            expiries: Expiries::new(),
         })
     }
 
@@ -65,6 +69,9 @@ impl Metadata {
         let mut records = Digester::default();
         for (key, value) in &self.records {
             records.row(key.as_bytes(), value);
+        }
+        if let Some(digest) = expiry::digest(&self.expiries) {
+            records.row(b"", &digest.hash.to_le_bytes());
         }
         Contents {
             made_at: rfc3339(OffsetDateTime::now_utc()),

@@ -357,10 +357,20 @@ impl Source {
                 .read_meta(tables::META)
                 .map_err(|error| self.damaged(error))?,
         };
-        Metadata::new(records).map_err(|source| SourceError::Record {
+        let mut metadata = Metadata::new(records).map_err(|source| SourceError::Record {
             path: self.path.clone(),
             source,
-        })
+        })?;
+        match &self.engine {
+            Engine::Sqlite(reader) => metadata.expiries = reader.expiries()?,
+            Engine::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => {}
+            Engine::Redb(engine) => {
+                metadata.expiries = engine
+                    .read_expiries(tables::EXPIRY)
+                    .map_err(|error| self.damaged(error))?;
+            }
+        }
+        Ok(metadata)
     }
 
     /// Hands every row to `sink`, in key order, until it returns [`StopScan`].

@@ -13,6 +13,7 @@ use super::{
     Engine, EntrySink, FileRole, IdempotentSink, LockedSource, RowSink, Source, SourceError,
     StopScan, unless_stopped,
 };
+use crate::format::expiry::{Expiries, Expiry};
 use crate::format::raft_metadata::MetadataSize;
 use crate::format::redb::cursor::{self, CheckedTable, Direction};
 use crate::format::redb::header::Header;
@@ -211,6 +212,16 @@ impl Redb for CheckedTables {
             let (key, record) = row.map_err(EngineError::Panic)?;
             sink(number(index)?, key, record).map_err(stopped)
         })
+    }
+
+    fn read_expiries(&self, table: &str) -> Result<Expiries, EngineError> {
+        let mut all = Expiries::new();
+        self.for_each_row(table, ["&str", "(u64,u32)"], ALL, |key, row| {
+            let expiry = panics::contained(|| <Expiry as redb::Value>::from_bytes(row));
+            all.insert(text(key)?.to_owned(), expiry.map_err(EngineError::Panic)?);
+            Ok(())
+        })?;
+        Ok(all)
     }
 
     fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError> {

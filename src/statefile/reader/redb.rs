@@ -15,6 +15,7 @@ use redb2::{MultimapTableHandle as _, ReadableTable as _};
 use redb2::{ReadableTableMetadata as _, TableHandle as _};
 
 use super::{EntrySink, IdempotentSink, RowSink};
+use crate::format::expiry::{Expiries, Expiry};
 use crate::format::raft_metadata::{MetadataSize, TooMuchMetadata};
 use crate::format::redb::tree::TreeError;
 use crate::os::panics;
@@ -89,6 +90,9 @@ pub(super) trait Redb: fmt::Debug + Send {
 
     /// Hands every row of a `u64` to `(&str, &[u8])` table to `sink`, in key order.
     fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError>;
+
+    /// All rows of a `&str` to [`Expiry`] table.
+    fn read_expiries(&self, table: &str) -> Result<Expiries, EngineError>;
 
     /// The value of one key.
     fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError>;
@@ -245,6 +249,15 @@ macro_rules! engine {
                 self.for_each_row::<u64, (&str, &[u8])>(table, |index, (key, record)| {
                     sink(index, key, record).map_err(|_| EngineError::Stopped)
                 })
+            }
+
+            fn read_expiries(&self, table: &str) -> Result<Expiries, EngineError> {
+                let mut all = Expiries::new();
+                self.for_each_row::<&str, Expiry>(table, |key, expiry| {
+                    all.insert(key.to_owned(), expiry);
+                    Ok(())
+                })?;
+                Ok(all)
             }
 
             fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError> {

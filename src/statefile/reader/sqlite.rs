@@ -26,6 +26,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{IdempotentSink, RowSink, StopScan};
+use crate::format::expiry::Expiries;
 use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell_quote};
 use crate::os::exit::Exit;
@@ -210,6 +211,10 @@ impl SqliteReader {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn expiries(&self) -> Result<Expiries, SqliteError> {
+        self.context(sqlite::expiry::read_all(&self.connection))
     }
 
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SqliteError> {

@@ -32,7 +32,12 @@ impl FileRole {
     /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
     fn may_have_rows(self, table: &str) -> bool {
         let optional = match self {
-            Self::StateMachine => [tables::IDEMPOTENCY, tables::IDEMPOTENCY_KEYS].as_slice(),
+            Self::StateMachine => [
+                tables::IDEMPOTENCY,
+                tables::IDEMPOTENCY_KEYS,
+                tables::EXPIRY,
+            ]
+            .as_slice(),
             Self::RaftLog => &[],
         };
         self.required_tables().contains(&table)

@@ -17,6 +17,8 @@ use super::copy_rows::{ReadSummary, SampledRow};
 use super::progress_and_cancel::{CopyControl, VerifiedPart};
 use super::reader::Metadata;
 use crate::format::digest::RowsDigest;
+use crate::format::expiry::Expiries;
+use crate::format::redb::tables;
 
 /// Metadata records, by name.
 type Records = BTreeMap<String, Vec<u8>>;
@@ -57,6 +59,14 @@ impl Expected<'_> {
             sampled: sample.map(|sample| sample.len() as u64),
             of: self.read.rows_digest.rows,
         });
+    }
+
+    fn compare_expiries(&self, found: &Expiries) -> Result<(), TargetError> {
+        if *found != self.metadata.expiries {
+            let record = tables::EXPIRY.to_owned();
+            return Err(TargetError::Metadata { record });
+        }
+        Ok(())
     }
 
     fn compare_idempotency(&self, found: RowsDigest) -> Result<(), TargetError> {

@@ -13,8 +13,9 @@ use redb::{
 
 use super::{Expected, Records, TargetError, compare_records, compare_sample};
 use crate::format::digest::Digester;
+use crate::format::expiry::Expiries;
 use crate::format::idempotency;
-use crate::format::redb::tables;
+use crate::format::redb::{expiry, tables};
 use crate::statefile::copy_rows::{Feed, SampledRow};
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
@@ -38,6 +39,9 @@ pub(crate) fn build(
     with_context("write idempotent writes to", path, || {
         write_idempotency(&database, &mut feed)
     })?;
+    with_context("write ttls to", path, || {
+        write_expiries(&database, &metadata.expiries)
+    })?;
     finish(path, &database)
 }
 
@@ -49,6 +53,19 @@ pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> 
         // This empty commit makes the tables durable.
         Ok(database.begin_write()?.commit()?)
     })
+}
+
+fn write_expiries(database: &Database, expiries: &Expiries) -> Result<(), redb::Error> {
+    if expiries.is_empty() {
+        return Ok(());
+    }
+    let write = begin(database)?;
+    let mut table = write.open_table(expiry::TABLE)?;
+    for (key, expiry) in expiries {
+        table.insert(key.as_str(), expiry)?;
+    }
+    drop(table);
+    Ok(write.commit()?)
 }
 
 /// Writes all idempotent writes in one transaction; their number is bounded. If there are none,
@@ -104,6 +121,10 @@ pub(crate) fn verify(
         read_records(&database.begin_read()?, META)
     })?;
     compare_records(&expected.metadata.records, &found)?;
+    let expiries = with_context("read the ttls of", path, || {
+        expiry::read_all(&database.begin_read()?)
+    })?;
+    expected.compare_expiries(&expiries)?;
     verify_idempotency(&database, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
     if sample.is_none() {

@@ -40,7 +40,7 @@ fn legacy_records(metadata: &Metadata) -> Records {
 }
 
 /// Makes a state machine in the empty `file`, which `path` names for messages.
-/// Idempotent writes are left out: no legacy node remembers any.
+/// Idempotent writes and ttls are left out: a legacy node knows neither.
 pub(crate) fn build(
     path: &Path,
     file: &File,

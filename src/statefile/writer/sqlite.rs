@@ -125,6 +125,7 @@ fn fill(
     for (key, value) in &metadata.records {
         insert.execute((key, value))?;
     }
+    sqlite::expiry::insert_all(connection, &metadata.expiries)?;
     if let Some(mut feed) = take_feed() {
         let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
         while let Some((index, key, record)) = feed.next_idempotent() {

@@ -3,7 +3,7 @@
 //! The changes can outgrow memory, so they are in a scratch SQLite file. It has the tables of a
 //! state machine, and the value NULL is a tombstone. The file is never synced and never opened
 //! again: each start makes it anew from the Raft log. The records of idempotent writes are bounded,
-//! so they are all copied into it.
+//! so they are all copied into it, and so are the ttls.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,21 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::{Expiries, Expiry};
 use crate::format::idempotency::IdempotencyRecord;
+use crate::format::raft_metadata::{self, LogId};
 use crate::format::sqlite;
+use crate::format::sqlite::expiry::{self, ExpiryTable};
 use crate::fs::{durable, names};
 use crate::migration::live::LiveSource;
 use crate::statefile::reader::{CheckedPairs, SourceError, StopScan};
 use crate::storage::apply::{self, Rows};
 use crate::storage::pagination::{self, Collector};
 use crate::storage::sqlite::pool::Pool;
+use crate::storage::sqlite::read::{GET, in_read_transaction, last_applied};
 use crate::storage::sqlite::write::Statements;
-use crate::storage::sqlite::{GET, in_read_transaction};
-use crate::storage::{PairPage, Range, StorageError, discard_snapshot};
+use crate::storage::{Effect, PairPage, Query, Range, Reading, StorageError, discard_snapshot};
 
 /// A write-ahead log lets reads go on beside a write, and its rollback needs no disk space.
 const SETUP: &str = "\
@@ -77,25 +80,27 @@ impl Layers {
         })
     }
 
-    pub(super) fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        self.read(|changes| pagination::values(keys, |key| get(changes, &self.source, key)))
+    pub(super) fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.readers.read(expiry::read_all)
     }
 
-    pub(super) fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-        self.read(|changes| scan(changes, &self.source, range))
-    }
-
-    fn read<T>(
-        &self,
-        work: impl FnOnce(&Connection) -> Result<T, LayerError>,
-    ) -> Result<T, StorageError> {
+    pub(super) fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+        let work = |changes: &Connection| -> Result<_, LayerError> {
+            let expiries = ExpiryTable::of(changes)?;
+            query.run(
+                last_applied(changes)?,
+                |keys| pagination::values(keys, |key| get(changes, &self.source, key)),
+                |range| scan(changes, &self.source, range),
+                |key| Ok(expiries.get(key)?),
+            )
+        };
         let in_one_view = |changes: &_| in_read_transaction(changes, || Ok(work(changes)));
         let read = self.readers.read(in_one_view)?;
         read.map_err(|error| error.into_storage("read", &self.path))
     }
 
     /// Applies all entries, or none.
-    pub(super) fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+    pub(super) fn apply(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let applied = (|| {
             let mut writer = self.writer.lock();
             let changes = writer.transaction()?;
@@ -106,6 +111,7 @@ impl Layers {
             };
             let outcomes = apply::apply(&mut rows, entries)?;
             drop(rows);
+            set_last_applied(&changes, entries.last().map(|last| last.log_id))?;
             changes.commit()?;
             Ok(outcomes)
         })();
@@ -150,8 +156,21 @@ fn set_up(source: &LiveSource, path: &Path) -> Result<Connection, LayerError> {
     })?;
     inserted?;
     drop(insert);
+    let metadata = source.source.metadata()?;
+    expiry::insert_all(&changes, &metadata.expiries)?;
+    set_last_applied(&changes, metadata.last_applied)?;
     changes.commit()?;
     Ok(writer)
+}
+
+fn set_last_applied(changes: &Connection, last: Option<LogId>) -> rusqlite::Result<()> {
+    if last.is_some() {
+        let record = raft_metadata::encode_last_applied(last)
+            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+        let mut set = changes.prepare_cached("REPLACE INTO state_machine_meta VALUES (?1, ?2)")?;
+        set.execute((raft_metadata::LAST_APPLIED, record))?;
+    }
+    Ok(())
 }
 
 fn get(
@@ -234,6 +253,14 @@ impl Rows for LayeredRows<'_> {
             self.changes.prepare_cached(tombstone)?.execute([key])?;
         }
         Ok(existed)
+    }
+
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, LayerError> {
+        Ok(self.statements.expiry(key)?)
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), LayerError> {
+        Ok(self.statements.set_expiry(key, expiry)?)
     }
 
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, LayerError> {

@@ -24,9 +24,10 @@ use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::{
-    Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Checkpoint, Effect, Query, Reading, Sizes, StateDigests, StateMachine, StorageError,
 };
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::migration::Prepared;
@@ -146,7 +147,8 @@ impl LiveEngine {
             stop: how.stop,
         };
         follower.catch_up(goal.applied.last_applied, |entries, _| {
-            copy.tally.add(entries, &copy.engine.apply(entries)?);
+            copy.tally
+                .add(entries, &copy.engine.apply_entries(entries)?);
             copy.engine.finish_apply();
             // In the last round, clients wait.
             if !is_last {
@@ -197,12 +199,12 @@ impl StateMachine for LiveEngine {
         self.switched.get().is_none()
     }
 
-    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        self.either(|layers| layers.get(keys), |sqlite| sqlite.get(keys))
+    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+        self.either(|layers| layers.read(query), |sqlite| sqlite.read(query))
     }
 
-    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-        self.either(|layers| layers.scan(range), |sqlite| sqlite.scan(range))
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.either(Layers::expiries, |sqlite| sqlite.expiries())
     }
 
     fn applied(&self) -> Applied {
@@ -210,7 +212,7 @@ impl StateMachine for LiveEngine {
         self.sqlite().map_or_else(of_layers, StateMachine::applied)
     }
 
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let _applying = self.applying.lock();
         let on_layers = |layers: &Layers| {
             let outcomes = layers.apply(entries)?;
@@ -218,7 +220,7 @@ impl StateMachine for LiveEngine {
             self.brake.lock().charge(work, Instant::now());
             Ok(outcomes)
         };
-        self.either(on_layers, |sqlite| sqlite.apply(entries))
+        self.either(on_layers, |sqlite| sqlite.apply_entries(entries))
     }
 
     fn finish_apply(&self) {

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::format::entry::{Entry, Outcome, Payload};
-use crate::storage::Applied;
+use crate::format::entry::{Entry, Payload};
 use crate::storage::apply::MetadataChange;
 use crate::storage::disk_reserve::Demand;
+use crate::storage::{Applied, Effect};
 
 /// The copy's speed is unknown until it has done this much work: about 100 puts.
 const MEASURED_WORK: u64 = 1 << 20;
@@ -37,7 +37,7 @@ impl Tally {
     }
 
     /// Adds a batch, and returns its work.
-    pub(super) fn add(&mut self, entries: &[Entry], outcomes: &[Outcome]) -> u64 {
+    pub(super) fn add(&mut self, entries: &[Entry], outcomes: &[Effect]) -> u64 {
         let before = self.work;
         for (entry, outcome) in entries.iter().zip(outcomes) {
             let mut hash = Xxh3Default::new();

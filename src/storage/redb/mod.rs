@@ -29,18 +29,20 @@ use redb::{Database, ReadableDatabase as _, TableDefinition};
 use self::check_and_open::{Opened, commit_empty, contained, missing_table};
 use self::replace::PageCount;
 use self::scan::{Row, each_row, metadata_records, send_rows};
-use self::write::apply_rows;
+use self::write::{apply_rows, damaged};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::digest::Digesting;
 use super::disk_reserve::{self, Demand, PageGauge, Pages};
 use super::pagination::{self, Collector};
 use super::{
-    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file,
+    Applied, Effect, Query, Range, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    snapshot_file,
 };
-use crate::format::entry::{Entry, Outcome, Payload};
-use crate::format::raft_metadata::LogId;
-use crate::format::redb::tables;
+use crate::format::entry::{Entry, Payload};
+use crate::format::expiry::Expiries;
+use crate::format::raft_metadata::{self, LogId};
+use crate::format::redb::{expiry, tables};
 use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
 use crate::os::blocking_pool::assert_may_wait;
@@ -83,7 +85,7 @@ pub(super) struct RedbEngine {
     needs_empty_commit: AtomicBool,
     /// The outcomes of a batch whose commit has failed, until the engine knows whether the file
     /// holds that commit.
-    in_doubt: Mutex<Option<Vec<Outcome>>>,
+    in_doubt: Mutex<Option<Vec<Effect>>>,
     page_count: Mutex<Option<PageCount>>,
     /// See [`Pages::spare`].
     spare: Arc<AtomicU64>,
@@ -184,7 +186,7 @@ impl RedbEngine {
 
     /// The outcomes of the batch that ends at `last`, if its commit has failed and is in the file
     /// all the same. That can happen on a full disk. Such a batch must not be applied twice.
-    fn resolve_doubt(&self, last: LogId) -> Result<Option<Vec<Outcome>>, StorageError> {
+    fn resolve_doubt(&self, last: LogId) -> Result<Option<Vec<Effect>>, StorageError> {
         let mut in_doubt = self.in_doubt.lock();
         if in_doubt.is_some() {
             self.open_again()?;
@@ -278,36 +280,43 @@ impl StateMachine for RedbEngine {
         "redb"
     }
 
-    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
         self.with("read", |database| {
-            let table = database.begin_read()?.open_table(KV)?;
-            pagination::values(keys, |key| {
-                let value = table.get(key)?;
-                Ok(value.map(|value| value.value().to_owned()))
-            })
+            let read = database.begin_read()?;
+            let last = match read.open_table(META)?.get(raft_metadata::LAST_APPLIED)? {
+                Some(record) => raft_metadata::last_applied(record.value()).map_err(damaged)?,
+                None => None,
+            };
+            let (table, expiries) = (read.open_table(KV)?, expiry::open(&read)?);
+            let value = |key: &str| Ok(table.get(key)?.map(|value| value.value().to_owned()));
+            let scan = |range: &Range| {
+                let mut page = Collector::new(range);
+                let rows = (Collector::start(range), Bound::Unbounded);
+                for row in table.range::<&str>(rows)? {
+                    let (key, value) = row?;
+                    if !page.offer(key.value(), value.value()) {
+                        break;
+                    }
+                }
+                Ok(page.finish())
+            };
+            let expiry = |key: &str| match &expiries {
+                Some(table) => Ok(table.get(key)?.map(|expiry| expiry.value())),
+                None => Ok(None),
+            };
+            query.run(last, |keys| pagination::values(keys, value), scan, expiry)
         })
     }
 
-    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-        self.with("read", |database| {
-            let table = database.begin_read()?.open_table(KV)?;
-            let mut page = Collector::new(range);
-            let rows = (Collector::start(range), Bound::Unbounded);
-            for row in table.range::<&str>(rows)? {
-                let (key, value) = row?;
-                if !page.offer(key.value(), value.value()) {
-                    break;
-                }
-            }
-            Ok(page.finish())
-        })
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.with("read", |database| expiry::read_all(&database.begin_read()?))
     }
 
     fn applied(&self) -> Applied {
         self.applied.read().clone()
     }
 
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
             return Ok(Vec::new());
         };
@@ -371,6 +380,7 @@ impl StateMachine for RedbEngine {
         on_view_taken();
         let failed = |source| self.failed("read", source);
         let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
+        let expiries = contained(|| expiry::read_all(&read)).map_err(failed)?;
         let mut digesting = Digesting::new([stop, &self.stop]);
         let take = |row: Row<'_>| match row {
             Row::Pair(key, value) => digesting.pair(key, value).is_ok(),
@@ -379,7 +389,7 @@ impl StateMachine for RedbEngine {
         each_row(&read, take).map_err(failed)?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),
-            false => Ok(digesting.finish(metadata.last_applied)),
+            false => Ok(digesting.finish(metadata.last_applied, &expiries)),
         }
     }
 

@@ -17,6 +17,7 @@ use super::scan::{metadata_records, send_rows};
 use super::write::apply_rows;
 use super::{DatabaseState, RedbEngine, open, read_applied};
 use crate::format::raft_metadata::LogId;
+use crate::format::redb::expiry;
 use crate::format::redb::tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
@@ -130,7 +131,9 @@ impl RedbEngine {
             disk_reserve::require_room(to, used)?;
         }
         let records = contained(|| metadata_records(&read)).map_err(failed)?;
-        Ok((read, Metadata::new(records)?))
+        let mut metadata = Metadata::new(records)?;
+        metadata.expiries = contained(|| expiry::read_all(&read)).map_err(failed)?;
+        Ok((read, metadata))
     }
 
     /// Renames the open database `new` from `temporary` to the engine's path, and uses it from then

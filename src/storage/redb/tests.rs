@@ -76,7 +76,7 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
     let value = || store.get(&["a".to_owned()]).unwrap().remove(0).unwrap();
     let outcomes = store.apply(&[set(1, "a", "once")]).unwrap();
     let fail = || {
-        *store.in_doubt.lock() = Some(outcomes.clone());
+        *store.in_doubt.lock() = Some(vec![outcomes[0].clone().into()]);
         store.mark_failed();
     };
 

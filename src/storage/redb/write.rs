@@ -1,12 +1,14 @@
 //! The tables of one transaction, as `apply` uses them.
 
-use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
+use redb::{AccessGuard, ReadableTable as _, Table, TableHandle as _, WriteTransaction};
 
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV, META};
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::RecordError;
-use crate::storage::apply;
+use crate::format::redb::expiry;
+use crate::storage::apply::{self, Effect};
 use crate::storage::compaction::ChangedRecords;
 
 /// Applies entries and sets metadata records, in the transaction `write`.
@@ -14,7 +16,7 @@ pub(super) fn apply_rows(
     write: &WriteTransaction,
     entries: &[Entry],
     records: &ChangedRecords,
-) -> Result<Vec<Outcome>, redb::Error> {
+) -> Result<Vec<Effect>, redb::Error> {
     let outcomes = apply::apply(&mut RedbRows::of(write)?, entries)?;
     let mut meta = write.open_table(META)?;
     for (name, bytes) in records {
@@ -27,6 +29,8 @@ pub(super) fn apply_rows(
 struct RedbRows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
+    /// `None` while the table does not exist.
+    expiries: Option<Table<'a, &'static str, Expiry>>,
     /// `None` until first used. Opening these tables creates them if they do not exist.
     idempotency_tables: Option<IdempotencyTables<'a>>,
 }
@@ -38,9 +42,15 @@ struct IdempotencyTables<'a> {
 
 impl<'a> RedbRows<'a> {
     fn of(write: &'a WriteTransaction) -> Result<Self, redb::Error> {
+        let has_expiries = write
+            .list_tables()?
+            .any(|table| table.name() == expiry::TABLE.name());
         Ok(Self {
             write,
             pairs: write.open_table(KV)?,
+            expiries: has_expiries
+                .then(|| write.open_table(expiry::TABLE))
+                .transpose()?,
             idempotency_tables: None,
         })
     }
@@ -72,6 +82,25 @@ impl apply::Rows for RedbRows<'_> {
 
     fn delete(&mut self, key: &str) -> Result<bool, redb::Error> {
         Ok(self.pairs.remove(key)?.is_some())
+    }
+
+    fn expiry(&mut self, key: &str) -> Result<Option<Expiry>, redb::Error> {
+        match &self.expiries {
+            Some(table) => Ok(table.get(key)?.map(|expiry| expiry.value())),
+            None => Ok(None),
+        }
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), redb::Error> {
+        if expiry.is_some() && self.expiries.is_none() {
+            self.expiries = Some(self.write.open_table(expiry::TABLE)?);
+        }
+        match (&mut self.expiries, expiry) {
+            (Some(table), Some(expiry)) => table.insert(key, expiry)?,
+            (Some(table), None) => table.remove(key)?,
+            (None, _) => None,
+        };
+        Ok(())
     }
 
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
@@ -129,6 +158,6 @@ fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {
     IdempotencyRecord::decode(record).map_err(damaged)
 }
 
-fn damaged(error: RecordError) -> redb::Error {
+pub(super) fn damaged(error: RecordError) -> redb::Error {
     redb::Error::Corrupted(error.to_string())
 }

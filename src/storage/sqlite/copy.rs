@@ -17,7 +17,7 @@ use rusqlite::{Connection, OpenFlags};
 use super::write::apply_rows;
 use super::{SharedDatabase, read_applied};
 use crate::format::raft_metadata::LogId;
-use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, schema};
+use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, expiry, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::os::system_resources::memory;
@@ -116,8 +116,11 @@ fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
         .prepare("SELECT name FROM source.sqlite_schema WHERE type = 'table'")?
         .query_map([], |row| row.get(0))?
         .collect::<rusqlite::Result<_>>()?;
-    for table in [KV, META, MIGRATIONS, IDEMPOTENCY] {
-        // A legacy node's file lacks the last two.
+    if tables.iter().any(|name| name == expiry::TABLE) {
+        copy.execute_batch(expiry::SCHEMA)?;
+    }
+    for table in [KV, META, MIGRATIONS, IDEMPOTENCY, expiry::TABLE] {
+        // A legacy node's file lacks the last three.
         if [KV, META].contains(&table) || tables.iter().any(|name| name == table) {
             let insert = format!("INSERT INTO main.{table} SELECT * FROM source.{table}");
             with_large_reads(|| with_large_writes(|| copy.execute_batch(&insert)))?;

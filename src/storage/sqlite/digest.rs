@@ -37,7 +37,10 @@ impl SharedDatabase {
         let digesting = digest_rows(&reader, [stop, &self.stop])?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),
-            false => Ok(digesting.finish(applied.last_applied)),
+            false => Ok(digesting.finish(
+                applied.last_applied,
+                &reader.expiries().map_err(SourceError::from)?,
+            )),
         }
     }
 }

@@ -20,12 +20,12 @@ mod detect_overwrite;
 mod digest;
 mod lock_holders;
 pub(super) mod pool;
+pub(super) mod read;
 mod snapshot;
 mod wal_monitor;
 pub(super) mod write;
 
 use std::fs::File;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, OptionalExtension as _, ffi};
+use rusqlite::{Connection, ffi};
 
 use self::checkpoint::Checkpointer;
 use self::pool::Pool;
@@ -43,11 +43,11 @@ use self::write::SqliteWriter;
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
-use super::pagination::{self, Collector};
 use super::{
-    Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Checkpoint, Effect, Query, Reading, Sizes, StateDigests, StateMachine, StorageError,
 };
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite;
 use crate::fs::{durable, names};
@@ -56,8 +56,6 @@ use crate::os::exit::Exit;
 use crate::os::threads;
 use crate::statefile::reader::Metadata;
 use crate::telemetry::{self, Chain, events};
-
-pub(super) const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
 /// multiple of the checkpoint threshold: 192 MiB at most. The pause grows to [`LONGEST_PAUSE`]
@@ -243,53 +241,21 @@ impl StateMachine for SqliteEngine {
         "sqlite"
     }
 
-    fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        self.database.pool.read(|connection| {
-            let read = || {
-                let mut get = connection.prepare_cached(GET)?;
-                pagination::values(keys, |key| {
-                    get.query_row([key], |row| row.get(0)).optional()
-                })
-            };
-            match keys.len() {
-                // A single statement is consistent without a transaction.
-                0 | 1 => read(),
-                _ => in_read_transaction(connection, read),
-            }
-        })
+    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+        self.database
+            .pool
+            .read(|connection| read::run(connection, query))
     }
 
-    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
-        let (sql, start) = match Collector::start(range) {
-            Bound::Excluded(start) => (
-                "SELECT key, value FROM state_machine_kv WHERE key > ?1 ORDER BY key",
-                start,
-            ),
-            Bound::Included(start) => (
-                "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key",
-                start,
-            ),
-            Bound::Unbounded => return Ok(PairPage::default()),
-        };
-        self.database.pool.read(|connection| {
-            let mut select = connection.prepare_cached(sql)?;
-            let mut rows = select.query([start])?;
-            let mut page = Collector::new(range);
-            while let Some(row) = rows.next()? {
-                let (key, value) = (row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?);
-                if !page.offer(key, value) {
-                    break;
-                }
-            }
-            Ok(page.finish())
-        })
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        self.database.pool.read(sqlite::expiry::read_all)
     }
 
     fn applied(&self) -> Applied {
         self.database.applied.read().clone()
     }
 
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         let database = &self.database;
         let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
             return Ok(Vec::new());
@@ -419,17 +385,6 @@ fn is_busy(error: &rusqlite::Error) -> bool {
         error.sqlite_error_code(),
         Some(DatabaseBusy | DatabaseLocked)
     )
-}
-
-pub(super) fn in_read_transaction<T>(
-    connection: &Connection,
-    read: impl FnOnce() -> rusqlite::Result<T>,
-) -> rusqlite::Result<T> {
-    let run = |sql| connection.prepare_cached(sql)?.execute([]);
-    run("BEGIN")?;
-    let result = read();
-    let ended = run("COMMIT");
-    result.and_then(|value| ended.map(|_| value))
 }
 
 fn read_applied(connection: &Connection) -> rusqlite::Result<Result<Applied, RecordError>> {

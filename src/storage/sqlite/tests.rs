@@ -8,8 +8,10 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
+use crate::format::entry::Outcome;
 use crate::format::entry::{Idempotent, Payload, Plain, Request};
 use crate::statefile::writer::sqlite::create_empty;
+use crate::storage::Range;
 
 mod crashes;
 

@@ -17,13 +17,15 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
 
 use super::detect_overwrite::ExpectedContents;
 use super::wal_monitor::WalMonitor;
-use crate::format::entry::{Entry, Outcome};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::LogId;
+use crate::format::sqlite::expiry::ExpiryTable;
 use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
-use crate::storage::apply::{self, Rows};
+use crate::storage::apply::{self, Effect, Rows};
 use crate::storage::compaction::ChangedRecords;
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
@@ -107,7 +109,7 @@ impl SqliteWriter {
         last_applied: Option<LogId>,
         entries: &[Entry],
         records: &ChangedRecords,
-    ) -> rusqlite::Result<Result<Vec<Outcome>, StorageError>> {
+    ) -> rusqlite::Result<Result<Vec<Effect>, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
         let applied = (|| {
@@ -148,7 +150,7 @@ pub(super) fn apply_rows(
     connection: &Connection,
     entries: &[Entry],
     records: &ChangedRecords,
-) -> rusqlite::Result<Vec<Outcome>> {
+) -> rusqlite::Result<Vec<Effect>> {
     let outcomes = apply::apply(&mut Statements::prepare(connection)?, entries)?;
     let mut set = connection.prepare_cached(
         "INSERT INTO state_machine_meta VALUES (?1, ?2) \
@@ -211,6 +213,7 @@ pub(crate) struct Statements<'a> {
     get: CachedStatement<'a>,
     set: CachedStatement<'a>,
     delete: CachedStatement<'a>,
+    expiries: ExpiryTable<'a>,
     /// Prepared for the first idempotent write of a batch: other writes do not need them.
     idempotent: Option<IdempotencyStatements<'a>>,
 }
@@ -228,12 +231,13 @@ impl<'a> Statements<'a> {
     pub(crate) fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
         Ok(Self {
             connection,
-            get: connection.prepare_cached(super::GET)?,
+            get: connection.prepare_cached(super::read::GET)?,
             set: connection.prepare_cached(
                 "INSERT INTO state_machine_kv(key, value) VALUES (?1, ?2) \
                  ON CONFLICT (key) DO UPDATE SET value = excluded.value",
             )?,
             delete: connection.prepare_cached("DELETE FROM state_machine_kv WHERE key = ?1")?,
+            expiries: ExpiryTable::of(connection)?,
             idempotent: None,
         })
     }
@@ -281,6 +285,14 @@ impl Rows for Statements<'_> {
 
     fn delete(&mut self, key: &str) -> rusqlite::Result<bool> {
         self.delete.execute([key]).map(|rows| rows > 0)
+    }
+
+    fn expiry(&mut self, key: &str) -> rusqlite::Result<Option<Expiry>> {
+        self.expiries.get(key)
+    }
+
+    fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> rusqlite::Result<()> {
+        self.expiries.set(key, expiry)
     }
 
     fn find_record(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {

@@ -6,9 +6,13 @@ use proptest::prelude::*;
 
 use super::live::serve_live;
 use super::{Engine, Fixture, contents, digest, entry};
-use crate::format::entry::{Entry, Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request};
+use crate::format::entry::{
+    Entry, Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request, Transaction,
+    UnmetCondition,
+};
+use crate::format::expiry::Expiries;
 use crate::format::idempotency::{MAX_BYTES, MAX_RECORDS};
-use crate::storage::{Range, StateMachine};
+use crate::storage::{Query, Range, StateMachine};
 
 type Pairs = BTreeMap<String, String>;
 
@@ -16,6 +20,7 @@ type Pairs = BTreeMap<String, String>;
 #[derive(Default)]
 struct Model {
     pairs: Pairs,
+    expiries: Expiries,
     once: Vec<Once>,
     log: Vec<Entry>,
 }
@@ -65,13 +70,37 @@ fn change() -> impl Strategy<Value = Plain> {
             let set = set.into_iter().collect();
             Plain::Batch { set, delete }
         }),
+        transaction(),
+        transaction(),
+        // Every second write of that key.
+        (key(), 0..2_u64).prop_map(|(key, first)| Plain::Expire {
+            keys: (first..90)
+                .step_by(2)
+                .map(|index| (key.clone(), index))
+                .collect()
+        }),
     ]
+}
+
+fn transaction() -> impl Strategy<Value = Plain> {
+    let expect = prop::collection::vec((key(), prop::option::of("[a-c]{0,1}")), 0..3);
+    let set = prop::collection::vec(
+        (key(), value(), prop::option::weighted(0.8, 1..9_u32)),
+        0..4,
+    );
+    (expect, set, prop::collection::vec(key(), 0..2)).prop_map(|(expect, set, delete)| {
+        Plain::Transaction(Transaction {
+            expect,
+            set,
+            delete,
+        })
+    })
 }
 
 impl Model {
     fn apply(&mut self, index: u64, request: &Request) -> Outcome {
         let Request::Idempotent(once) = request else {
-            return apply(&mut self.pairs, request);
+            return self.change(index, request);
         };
         if let Some(first) = self.once.iter().find(|first| first.request.key == once.key) {
             return match first.request.change == once.change {
@@ -79,7 +108,7 @@ impl Model {
                 false => Outcome::KeyReused,
             };
         }
-        let outcome = apply(&mut self.pairs, &once.change.clone().into());
+        let outcome = self.change(index, &once.change.clone().into());
         self.once.push(Once {
             request: (**once).clone(),
             index,
@@ -90,6 +119,7 @@ impl Model {
                 Outcome::Conflict {
                     current: Some(value),
                 } => value.len(),
+                Outcome::Unmet(it) => it.key.len() + it.current.as_deref().map_or(0, str::len),
                 _ => 0,
             };
             (64 + once.request.key.len() + value) as u64
@@ -109,43 +139,66 @@ fn replay(first: &Once) -> Outcome {
         Outcome::Conflict { current } => Outcome::ReplayedConflict { index, current },
         Outcome::LargeConflict => Outcome::ReplayedLargeConflict { index },
         Outcome::Done { deleted } => Outcome::ReplayedDone { index, deleted },
+        Outcome::Unmet(condition) => Outcome::ReplayedUnmet { index, condition },
         other => other,
     }
 }
 
-fn apply(model: &mut Pairs, request: &Request) -> Outcome {
-    let before = model.len() as u64;
-    match request.clone() {
-        Request::Set { key, value } => drop(model.insert(key, value)),
-        Request::SetMulti { pairs } => model.extend(pairs),
-        Request::Delete { key } => {
-            model.remove(&key);
-            let deleted = before - model.len() as u64;
-            return Outcome::Done { deleted };
-        }
-        Request::CompareAndSet { key, expect, value } => {
-            let current = model.get(&key).cloned();
-            if current != expect {
-                return match current {
+impl Model {
+    fn change(&mut self, index: u64, request: &Request) -> Outcome {
+        let permanent =
+            |pairs: Vec<_>| Vec::from_iter(pairs.into_iter().map(|(k, v)| (k, v, None)));
+        let (set, delete) = match request.clone() {
+            Request::CompareAndSet { key, expect, .. }
+                if self.pairs.get(&key) != expect.as_ref() =>
+            {
+                return match self.pairs.get(&key).cloned() {
                     Some(value) if value.len() > MAX_CONFLICT_VALUE_BYTES => Outcome::LargeConflict,
                     current => Outcome::Conflict { current },
                 };
             }
-            model.insert(key, value);
+            Request::Set { key, value } | Request::CompareAndSet { key, value, .. } => {
+                (vec![(key, value, None)], vec![])
+            }
+            Request::SetMulti { pairs } => (permanent(pairs), vec![]),
+            Request::Delete { key } => (vec![], vec![key]),
+            Request::Batch { set, delete } => (permanent(set), delete),
+            Request::Transaction(Transaction {
+                expect,
+                set,
+                delete,
+            }) => {
+                if let Some((key, _)) = expect
+                    .iter()
+                    .find(|it| self.pairs.get(&it.0) != it.1.as_ref())
+                {
+                    return Outcome::Unmet(UnmetCondition::new(
+                        key.clone(),
+                        self.pairs.get(key).cloned(),
+                    ));
+                }
+                (set, delete)
+            }
+            Request::Expire { mut keys } => {
+                keys.retain(|(key, at)| self.expiries.get(key).is_some_and(|it| it.0 == *at));
+                (vec![], keys.into_iter().map(|(key, _)| key).collect())
+            }
+            other => unreachable!("{other}"),
+        };
+        for (key, value, ttl) in set {
+            self.expiries.remove(&key);
+            self.expiries
+                .extend(ttl.map(|ttl| (key.clone(), (index, ttl))));
+            self.pairs.insert(key, value);
         }
-        Request::Batch { set, delete } => {
-            model.retain(|key, _| !delete.contains(key));
-            let deleted = before - model.len() as u64;
-            model.extend(set);
-            return Outcome::Done { deleted };
-        }
-        Request::Idempotent(once) => return apply(model, &once.change.into()),
-        Request::Name { .. } | Request::Level { .. } => {}
+        self.expiries.retain(|key, _| !delete.contains(key));
+        let deleted = delete
+            .iter()
+            .filter_map(|key| self.pairs.remove(key))
+            .count() as u64;
+        Outcome::Done { deleted }
     }
-    Outcome::Done { deleted: 0 }
-}
 
-impl Model {
     /// Applies a batch to the model and to `store`, which must answer alike.
     fn apply_to(&mut self, store: &dyn StateMachine, batch: &[Request]) {
         let entries = (self.log.len() as u64..).zip(batch);
@@ -165,6 +218,13 @@ impl Model {
         let keys = Vec::from_iter(KEYS.iter().map(|key| (*key).to_owned()));
         let values = keys.iter().map(|key| self.pairs.get(key).cloned());
         assert_eq!(store.get(&keys).unwrap(), Vec::from_iter(values));
+        assert_eq!(store.expiries().unwrap(), self.expiries);
+        let read = store.read(Query::Keys(&keys)).unwrap();
+        let ttls = keys.iter().map(|key| self.expiries.get(key).map(|it| it.1));
+        assert_eq!(
+            (read.index + 1, read.ttls),
+            (self.log.len() as u64, ttls.collect())
+        );
         let mut wanted = Vec::from_iter(self.pairs.clone());
         wanted
             .retain(|(key, _)| key.starts_with(&range.prefix) && Some(key) > range.after.as_ref());
@@ -204,6 +264,7 @@ proptest! {
         run(&mut model, &*live, afterwards);
         let wanted = digest(&*live);
         prop_assert_eq!(wanted.idempotency.rows, model.once.len() as u64);
+        prop_assert_eq!(wanted.expiry.unwrap_or_default().rows, model.expiries.len() as u64);
 
         for mut fixture in Fixture::all() {
             run(&mut Model::default(), &*fixture.store, &batches);
@@ -212,6 +273,12 @@ proptest! {
             }
             model.assert_held_by(&*fixture.store, &range);
             prop_assert_eq!(digest(&*fixture.store), wanted);
+            // Each engine writes one snapshot, and installs one.
+            let next = Fixture::new(super::ENGINES[(fixture.engine as usize + 1) % 3]);
+            let snapshot = next.empty_file("snapshot");
+            fixture.store.write_snapshot(&snapshot).unwrap();
+            next.store.install_snapshot(&snapshot).unwrap();
+            prop_assert_eq!(digest(&*next.store), wanted);
         }
     }
 }

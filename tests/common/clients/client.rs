@@ -1,6 +1,6 @@
 //! An HTTP client that keeps its connection open, and helpers that poll a node.
 
-use std::io::{self, BufReader, Read as _, Write as _};
+use std::io::{self, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -110,21 +110,39 @@ fn enable_keepalive(stream: &TcpStream) {
 
 /// An answer, and whether the connection can be used again.
 fn receive(from: &mut impl io::BufRead) -> io::Result<(Answer, bool)> {
+    let mut answer = receive_head(from)?;
+    let mut body = Vec::new();
+    match answer.header("content-length") {
+        Some(length) => {
+            body.resize(length.parse().unwrap(), 0);
+            from.read_exact(&mut body)?;
+        }
+        None => while receive_chunk(from, &mut body)? {},
+    }
+    answer.body = String::from_utf8(body).map_err(io::Error::other)?;
+    let open = answer.header("connection") != Some("close");
+    Ok((answer, open))
+}
+
+pub(crate) fn receive_head(from: &mut impl io::BufRead) -> io::Result<Answer> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if from.read_line(&mut head)? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    let mut answer = crate::node::parse(&head);
-    let length = answer.header("content-length").map(|text| text.parse());
-    let length: u64 = length.expect("an answer without a length").unwrap();
-    from.take(length).read_to_string(&mut answer.body)?;
-    if answer.body.len() as u64 != length {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    let open = answer.header("connection") != Some("close");
-    Ok((answer, open))
+    Ok(crate::node::parse(&head))
+}
+
+/// Appends the next chunk of a body. False at its end.
+pub(crate) fn receive_chunk(from: &mut impl io::BufRead, body: &mut Vec<u8>) -> io::Result<bool> {
+    let mut line = String::new();
+    from.read_line(&mut line)?;
+    let length = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
+    let mut chunk = vec![0; length + 2];
+    from.read_exact(&mut chunk)?;
+    body.extend_from_slice(&chunk[..length]);
+    Ok(length > 0)
 }
 
 /// Asks on a connection of its own; the node must answer.

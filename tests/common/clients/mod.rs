@@ -3,6 +3,7 @@
 pub mod authority;
 pub mod browser;
 pub mod client;
+pub mod events;
 pub mod load;
 pub mod probe;
 pub mod retrying;

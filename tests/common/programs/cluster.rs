@@ -13,7 +13,7 @@ use crate::client::{ask, until};
 use crate::disk::Disk;
 use crate::fixture::{self, Scratch};
 use crate::memory::quick_dir;
-use crate::node::{Ended, Launch, Node, bare_node, own_network};
+use crate::node::{Ended, Launch, Node, bare_node_of, own_network};
 
 /// After this long without a leader there never is one.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,6 +35,8 @@ pub struct Cluster {
     /// The second and third byte of all its addresses.
     net: (u8, u8),
     backends: Vec<&'static str>,
+    /// The program of nodes that start from now on.
+    pub program: PathBuf,
     /// Environment variables for every node.
     pub environment: Vec<(&'static str, String)>,
     /// Lines of each node's `[cluster]` and of its `[http]`.
@@ -54,6 +56,7 @@ impl Cluster {
             count: backends.len() as u64,
             net: own_network(),
             backends: backends.to_vec(),
+            program: crate::paths::node_program().into(),
             environment: Vec::new(),
             settings: Default::default(),
             advertised_port: 7000,
@@ -179,7 +182,7 @@ impl Cluster {
         let data = self.data(id);
         // A fixed address, which stays the same after a restart.
         let http = self.peer_address(id).replace(":7000", ":8080");
-        let launch = bare_node()
+        let launch = bare_node_of(&self.program)
             .arguments(["--data-dir".as_ref(), data.as_os_str()])
             .arguments(["--http-addr", &http])
             .config(&config);

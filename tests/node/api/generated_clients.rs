@@ -70,6 +70,9 @@ client = aspen.ApiClient(aspen.Configuration(host=sys.argv[1]))
 keys = aspen.KeysApi(client)
 assert keys.put("greeting", aspen.Set(value="hello")).value == "hello"
 assert keys.get("greeting", consistency="stale").value == "hello"
+lock = aspen.Batch(set=[aspen.Pair(key="lock", value="me", ttl=600)], expect=[aspen.Expectation(key="lock", value=None)])
+assert keys.watch(key="lock", after=keys.batch(lock).index - 1).changes[0].value == "me"
+assert keys.get("lock").ttl == 600
 assert aspen.HealthApi(client).readyz(verbose=True).checks.raft.status == "healthy"
 assert bytes(aspen.StorageApi(client).backup()).startswith(b"SQLite format 3\0")
 "#;
@@ -87,12 +90,15 @@ fn a_client_by_openapi_python_client_writes_reads_and_takes_a_backup() {
     let script = r#"
 import sys
 from aspen import Client
-from aspen.api.keys import get, put
+from aspen.api.keys import batch, get, put, watch
 from aspen.api.storage import backup
-from aspen.models import Set
+from aspen.models import Batch, Expectation, Pair, Set
 client = Client(base_url=sys.argv[1], raise_on_unexpected_status=True)
 assert put.sync("greeting", client=client, body=Set(value="hello")).value == "hello"
 assert get.sync("greeting", client=client).value == "hello"
+lock = Batch(set_=[Pair(key="lock", value="me", ttl=600)], expect=[Expectation(key="lock", value=None)])
+assert watch.sync(client=client, after=batch.sync(client=client, body=lock).index - 1).changes[0].value == "me"
+assert batch.sync(client=client, body=lock).current == "me"
 assert backup.sync(client=client).payload.read().startswith(b"SQLite format 3\0")
 "#;
     assert_client_works(
@@ -126,6 +132,18 @@ func main() {
 	}
 	got, _, err := client.KeysAPI.Get(background, "greeting").Consistency("stale").Execute()
 	if err != nil || got.Value != "hello" {
+		panic(err)
+	}
+	lock := aspen.Batch{
+		Set:    []aspen.Pair{{Key: "lock", Value: "me"}},
+		Expect: []aspen.Expectation{{Key: "lock"}},
+	}
+	lock.Set[0].SetTtl(600)
+	if _, _, err = client.KeysAPI.Batch(background).Batch(lock).Execute(); err != nil {
+		panic(err)
+	}
+	seen, _, err := client.KeysAPI.Watch(background).After(put.Index).Execute()
+	if err != nil || seen.Changes[0].GetValue() != "me" {
 		panic(err)
 	}
 	backup, _, err := client.StorageAPI.Backup(background).Execute()
@@ -163,6 +181,9 @@ const path = { key: "greeting" };
 const put = await client.PUT("/api/kv/{key}", { params: { path }, body: { value: "hello" } });
 const got = await client.GET("/api/kv/{key}", { params: { path, query: { consistency: "stale" } } });
 const none = await client.GET("/api/kv/{key}", { params: { path: { key: "none" } } });
+await client.POST("/api/kv", { body: { set: [{ key: "lock", value: "me", ttl: 600 }], expect: [{ key: "lock", value: null }] } });
+const seen = await client.GET("/api/watch", { params: { query: { after: put.data?.index } } });
+if (seen.data?.changes[0].value !== "me") throw new Error("no change");
 const backup = await client.GET("/admin/backup", { parseAs: "arrayBuffer" });
 const start = new TextDecoder().decode(backup.data?.slice(0, 15));
 const found: (string | undefined)[] = [put.data?.value, got.data?.value, none.error?.error.code, start];

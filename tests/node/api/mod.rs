@@ -1,6 +1,7 @@
 //! The HTTP API of a healthy node, as clients, proxies and generators use it.
 
 mod admin;
+mod conditions_and_ttls;
 mod generated_clients;
 mod health_and_reads;
 mod idempotency;
@@ -9,3 +10,4 @@ mod proxies;
 mod reads;
 mod schemathesis;
 mod tls_and_auth;
+mod watch;

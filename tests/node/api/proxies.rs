@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use common::client::{Client, ask_with_retry, until};
+use common::client::{Client, ask_with_retry, put, until};
 use common::cluster::Cluster;
+use common::events::Events;
 use common::fixture::scratch;
 use common::load::OnDrop;
 use common::node::{request, reserved_address};
@@ -156,6 +157,32 @@ fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
                 }
             }
         }
+    }
+}
+
+fn a_watch_gets_each_change_as_it_happens(cluster: &mut Cluster, proxy: SocketAddr) {
+    let after = put(cluster.address(1), "k", "first");
+    (1..=3).for_each(|id| drop(common::client::value(cluster.address(id), "k")));
+    let mut events = Events::open(proxy, &format!("after={}", after - 1), "");
+    assert_eq!(events.next().unwrap()["changes"][0]["value"], "first");
+    let poll = std::thread::spawn(move || {
+        ask_with_retry(
+            proxy,
+            "GET",
+            &format!("/api/watch?after={after}&wait=300"),
+            None,
+        )
+    });
+    put(cluster.address(1), "k", "second");
+    for answer in [events.next().unwrap(), poll.join().unwrap().json()] {
+        assert_eq!(answer["changes"][0]["value"], "second");
+    }
+}
+
+#[test]
+fn behind_each_proxy_a_watch_gets_each_change_as_it_happens() {
+    for behind in [behind_nginx, behind_haproxy, behind_caddy] {
+        behind(a_watch_gets_each_change_as_it_happens);
     }
 }
 

@@ -104,6 +104,15 @@ impl Client {
         succeeded(response).await.map(drop)
     }
 
+    pub(crate) async fn put_all_for(&mut self, keys: &[String], ttl: u64) -> Result<(), Failure> {
+        let pair = |key| serde_json::json!({ "key": key, "value": "v".repeat(100), "ttl": ttl });
+        let batch = serde_json::json!({ "set": Vec::from_iter(keys.iter().map(pair)) });
+        let response = self
+            .call(Method::POST, "/api/kv", serde_json::to_vec(&batch)?)
+            .await?;
+        succeeded(response).await.map(drop)
+    }
+
     pub(super) async fn get(&mut self, key: &str) -> Result<Option<String>, Failure> {
         let path = format!("/api/kv/{key}");
         let response = self.call(Method::GET, &path, Vec::new()).await?;

@@ -3,6 +3,7 @@
 
 pub(crate) mod aspen;
 mod etcd;
+pub(crate) mod watcher;
 
 use std::time::Duration;
 

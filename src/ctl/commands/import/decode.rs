@@ -147,7 +147,13 @@ impl<'a> RowDecoder<'a> {
             (Err(why), _) => format!("its key {why}"),
             (Ok(key), Err(why)) => format!("the value of {key:?} {why}"),
             (Ok(key), Ok(value)) => match limits::check_pair(&key, &value) {
-                Ok(()) => return (self.take)(Decoded::Pair(Pair { key, value })),
+                Ok(()) => {
+                    return (self.take)(Decoded::Pair(Pair {
+                        key,
+                        value,
+                        ttl: row.ttl,
+                    }));
+                }
                 Err(invalid) => invalid.to_string(),
             },
         };

@@ -41,6 +41,10 @@ pub(crate) struct ImportOptions {
     /// What the rows hold [default: told from their fields]
     #[arg(long, ignore_case = true)]
     format: Option<ImportFormat>,
+    /// Let keys expire after the seconds in their field "ttl", as export writes it
+    // Not the default: in other files, such as those of DNS records, that field is not about the key.
+    #[arg(long)]
+    keep_ttl: bool,
 }
 
 #[allow(clippy::disallowed_methods)] // the file may be a pipe, and is only read
@@ -63,9 +67,13 @@ pub(crate) fn import(
     client.answering()?;
     let bar = progress::bytes(length);
     let (mut writer, mut skipped) = (SortingWriter::new(client), 0_u64);
+    let mut dropped_ttls = 0;
     let read = read(bar.wrap_read(input), options.format, &mut |decoded| {
         let text = match decoded {
-            Decoded::Pair(pair) => return writer.add(pair),
+            Decoded::Pair(mut pair) => {
+                dropped_ttls += u64::from(pair.ttl.take_if(|_| !options.keep_ttl).is_some());
+                return writer.add(pair);
+            }
             Decoded::Note(text) => text,
             Decoded::Skipped(text) => {
                 skipped += 1;
@@ -80,6 +88,11 @@ pub(crate) fn import(
     }
     let imported = writer.flush()?;
     bar.finish_and_clear();
+    if dropped_ttls > 0 {
+        output::stderr_line(&format!(
+            "aspenctl: warning: {dropped_ttls} keys had a ttl, and never expire; --keep-ttl imports it"
+        ));
+    }
     let file = name.display();
     match read {
         Err(RowsError::Taking(error)) => Err(error),

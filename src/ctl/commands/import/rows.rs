@@ -10,6 +10,7 @@ use serde_json::Value;
 use serde_json::error::Category;
 
 use crate::ctl::error::CtlError;
+use crate::format::limits;
 use crate::typed::encoding::as_utf8;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
@@ -50,6 +51,7 @@ pub(super) struct ImportRow {
     pub(super) place: RowPlace,
     pub(super) key: Value,
     pub(super) value: Option<Value>,
+    pub(super) ttl: Option<u32>,
     /// The system whose own fields the row has.
     pub(super) marked_by: Option<ImportFormat>,
     /// Whether it has a lease of etcd, or flags or a lock of Consul.
@@ -301,6 +303,10 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                         row.marked_by.get_or_insert(ImportFormat::Consul);
                         row.has_attributes |= lower_case == "flags" && is_set(&number);
                     }
+                }
+                "ttl" => {
+                    let seconds = fields.next_value::<Value>()?.as_u64();
+                    row.ttl = seconds.and_then(|seconds| limits::check_ttl(seconds).ok());
                 }
                 "lease" | "session" => row.has_attributes |= is_set(&fields.next_value()?),
                 _ => {

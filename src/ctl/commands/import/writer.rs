@@ -22,7 +22,7 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(super) struct SortingWriter<'a> {
     client: &'a Client,
     /// Of two pairs with one key, the later one stays. The API refuses a key that occurs twice.
-    window: BTreeMap<String, String>,
+    window: BTreeMap<String, (String, Option<u32>)>,
     bytes: usize,
     added: usize,
     /// How many of the added pairs are confirmed.
@@ -40,10 +40,10 @@ impl<'a> SortingWriter<'a> {
         }
     }
 
-    pub(super) fn add(&mut self, Pair { key, value }: Pair) -> Result<(), CtlError> {
+    pub(super) fn add(&mut self, Pair { key, value, ttl }: Pair) -> Result<(), CtlError> {
         self.added += 1;
         self.bytes += key.len() + value.len() + PAIR_OVERHEAD_BYTES;
-        self.window.insert(key, value);
+        self.window.insert(key, (value, ttl));
         if self.bytes >= WINDOW_BYTES {
             self.flush()?;
         }
@@ -53,14 +53,14 @@ impl<'a> SortingWriter<'a> {
     /// Writes all pairs that wait. Returns how many were added since the beginning.
     pub(super) fn flush(&mut self) -> Result<usize, CtlError> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for (key, value) in std::mem::take(&mut self.window) {
+        for (key, (value, ttl)) in std::mem::take(&mut self.window) {
             let length = key.len() + value.len();
             if batch.len() == KEYS_PER_REQUEST || bytes + length > BATCH_BYTES {
                 self.send(std::mem::take(&mut batch))?;
                 bytes = 0;
             }
             bytes += length;
-            batch.push(Pair { key, value });
+            batch.push(Pair { key, value, ttl });
         }
         self.send(batch)?;
         (self.bytes, self.imported) = (0, self.added);

@@ -39,6 +39,9 @@ pub(crate) struct KeyValue<'a> {
     pub(crate) key: Cow<'a, str>,
     #[schema(example = "hello")]
     pub(crate) value: Cow<'a, str>,
+    /// The ttl in seconds with which the key was written; absent if it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ttl: Option<u32>,
 }
 
 /// Pairs in the byte order of their keys.
@@ -398,6 +401,9 @@ pub(crate) struct Digest {
     pub(crate) idempotency_keys: u64,
     /// xxh3-128 of the remembered idempotent writes, in the order of the Raft log.
     pub(crate) idempotency_checksum: String,
+    /// xxh3-128 of the ttls; absent if no key has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) expiry_checksum: Option<String>,
     /// The last entry that was applied to this data; null before the first.
     #[schema(required)]
     pub(crate) last_applied: Option<Position>,

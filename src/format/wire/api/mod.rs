@@ -8,3 +8,4 @@ pub(crate) mod answers;
 mod live_migration;
 mod members;
 pub(crate) mod requests;
+pub(crate) mod watch;

@@ -5,11 +5,11 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use crate::format::limits::MAX_BATCH_KEYS;
+use crate::format::limits::{InvalidWrite, MAX_BATCH_KEYS};
 
 /// The new value of a key.
 #[derive(Serialize, Deserialize, ToSchema)]
@@ -27,6 +27,14 @@ pub(crate) struct Set {
     )]
     #[schema(value_type = Option<String>)]
     pub(crate) expect: Option<Option<String>>,
+    /// Seconds after which the key is removed, unless it is written again. Without it, the key stays.
+    #[serde(
+        default,
+        deserialize_with = "ttl",
+        skip_serializing_if = "Option::is_none"
+    )]
+    #[schema(minimum = 1, maximum = 315_360_000)]
+    pub(crate) ttl: Option<u32>,
 }
 
 /// Keys to set and to delete at once.
@@ -42,6 +50,10 @@ pub(crate) struct Batch {
     #[serde(default)]
     #[schema(max_items = 1024)]
     pub(crate) delete: Vec<String>,
+    /// The batch is written only if all of these hold. At most 1024 keys and 8 MiB.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 1024)]
+    pub(crate) expect: Vec<Expectation>,
 }
 
 /// A [`Batch`] as a node parses it: a list that is too long is counted, but not kept.
@@ -52,6 +64,8 @@ pub(crate) struct CappedBatch {
     pub(crate) set: CappedList<Object<Pair>>,
     #[serde(default)]
     pub(crate) delete: CappedList<String>,
+    #[serde(default, deserialize_with = "expect")]
+    pub(crate) expect: CappedList<Object<Expectation>>,
 }
 
 /// The first items of a list, up to the limit of a batch. The others are only counted, to limit
@@ -77,6 +91,33 @@ pub(crate) struct Pair {
     /// At most 8 MiB of UTF-8.
     #[schema(example = "hello")]
     pub(crate) value: String,
+    /// Seconds after which the key is removed, unless it is written again. Without it, the key stays.
+    #[serde(
+        default,
+        deserialize_with = "ttl",
+        skip_serializing_if = "Option::is_none"
+    )]
+    #[schema(minimum = 1, maximum = 315_360_000)]
+    pub(crate) ttl: Option<u32>,
+}
+
+/// What a key must hold for a batch to be written.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Expectation {
+    /// Any key, whether the batch writes it or not.
+    #[schema(
+        min_length = 1,
+        max_length = 4096,
+        pattern = "^[^\\u0000]+$",
+        example = "greeting"
+    )]
+    pub(crate) key: String,
+    /// Null if the key must not exist.
+    // With `deserialize_with`, a missing field is an error.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required)]
+    pub(crate) value: Option<String>,
 }
 
 /// The node that is to become the leader.
@@ -121,7 +162,21 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
 
 /// Distinguishes a null field from a missing one.
 fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
-    Option::deserialize(from).map(Some)
+    expect(from).map(Some)
+}
+
+/// serde's own errors do not name the field.
+fn expect<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    T::deserialize(from).map_err(|error| D::Error::custom(format!("expect: {error}")))
+}
+
+/// Also takes `30.0`, which JSON Schema counts as an integer.
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // it saturates, and is checked later
+fn ttl<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    match Option::<f64>::deserialize(from) {
+        Ok(ttl) if ttl.is_none_or(|ttl| ttl.fract() == 0.0) => Ok(ttl.map(|ttl| ttl as u32)),
+        _ => Err(D::Error::custom(InvalidWrite::Ttl)),
+    }
 }
 
 impl<T> Default for CappedList<T> {
@@ -187,7 +242,12 @@ mod tests {
     #[test]
     fn a_write_on_no_condition_is_sent_without_one() {
         let (value, expect) = ("v".to_owned(), None);
-        let body = serde_json::to_string(&Set { value, expect }).unwrap();
+        let body = serde_json::to_string(&Set {
+            value,
+            expect,
+            ttl: None,
+        })
+        .unwrap();
         assert_eq!(body, r#"{"value":"v"}"#);
     }
 }

@@ -46,6 +46,8 @@ pub(super) struct Activity {
     delivery_deadline: Option<Instant>,
     /// A request has begun to arrive, and the node has not read its end.
     pub(super) has_unread_input: bool,
+    /// The request is a watch, which ends when the client closes its side.
+    pub(super) is_watch: bool,
 }
 
 impl Activity {
@@ -58,6 +60,7 @@ impl Activity {
             blocked_since: None,
             delivery_deadline: None,
             has_unread_input: false,
+            is_watch: false,
         }
     }
 

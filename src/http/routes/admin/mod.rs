@@ -107,6 +107,7 @@ pub(crate) async fn digest(
         checksum: digests.pairs.to_string(),
         idempotency_keys: digests.idempotency.rows,
         idempotency_checksum: digests.idempotency.to_string(),
+        expiry_checksum: digests.expiry.map(|digest| digest.to_string()),
         last_applied: digests.last_applied.map(Position::from),
     };
     let mut response = build_answer::json(StatusCode::OK, &body);

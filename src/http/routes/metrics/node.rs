@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
@@ -11,7 +12,9 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
+use crate::raft::Node;
 use crate::raft::RaftStatus;
+use crate::telemetry::counters;
 
 /// The values of the label `phase`.
 const PHASES: [&str; 4] = ["starting", "migrating", "serving", "stopping"];
@@ -56,7 +59,34 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
         raft(aspen.sub_registry_with_prefix("raft"), status);
         storage(aspen, status);
     }
+    if let Ok(node) = app.node() {
+        watch_and_expiry(aspen, &node);
+    }
     registry
+}
+
+fn watch_and_expiry(aspen: &mut Registry, node: &Node) {
+    for (name, help, value) in [
+        (
+            "watchers",
+            "Watches that wait or stream",
+            counters::WATCHERS.get(),
+        ),
+        (
+            "watch_oldest_index",
+            "The lowest index after which a watch can begin",
+            node.oldest_watchable(),
+        ),
+        (
+            "expiring_keys",
+            "Keys that have a ttl",
+            node.expiring_keys() as u64,
+        ),
+    ] {
+        aspen.register(name, help, ConstGauge::new(value));
+    }
+    let sent = ConstCounter::new(counters::CHANGES_SENT.get());
+    aspen.register("watch_changes", "Changes that were sent to watchers", sent);
 }
 
 /// A gauge for each name, 1 for `current` and 0 for the others.

@@ -102,6 +102,14 @@ fn writes_of_change<'r, O>(
             pairs.iter().map(set).chain(deleted).collect()
         }
         Change::CompareAndSet { key, .. } => vec![(key, FinalValue::Unknown)],
+        Change::Transaction(it) => {
+            let keys = it.set.iter().map(|(key, ..)| key).chain(&it.delete);
+            keys.map(|key| (&**key, FinalValue::Unknown)).collect()
+        }
+        Change::Expire { keys } => keys
+            .iter()
+            .map(|(key, _)| (&**key, FinalValue::Unknown))
+            .collect(),
         Change::Idempotent(once) => idempotent(once),
         Change::Name { .. } | Change::Level { .. } => Vec::new(),
     }

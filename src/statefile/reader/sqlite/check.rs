@@ -83,7 +83,13 @@ impl SqliteReader {
         if let Some(complaint) = with_large_reads(|| self.run_check("quick_check(1)"))? {
             return Ok(Some(complaint));
         }
-        for table in [META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY] {
+        for table in [
+            META,
+            SNAPSHOTS,
+            MIGRATIONS,
+            IDEMPOTENCY,
+            sqlite::expiry::TABLE,
+        ] {
             if self.context(sqlite::has_table(&self.connection, table))?
                 && let Some(complaint) = self.run_check(&format!("integrity_check({table})"))?
             {

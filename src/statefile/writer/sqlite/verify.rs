@@ -198,6 +198,8 @@ fn verify_metadata_and_idempotency(
 ) -> Result<(), TargetError> {
     let found = sqlite::metadata(connection).map_err(TargetError::sqlite("read", path))?;
     compare_records(&expected.metadata.records, &found)?;
+    let expiries = sqlite::expiry::read_all(connection);
+    expected.compare_expiries(&expiries.map_err(TargetError::sqlite("read the ttls of", path))?)?;
     let failed = TargetError::sqlite("read the idempotent writes of", path);
     let mut digester = Digester::default();
     sqlite::scan_idempotency(connection, |index, key, record| {

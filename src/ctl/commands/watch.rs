@@ -1,0 +1,92 @@
+//! `aspenctl watch`: follows changes by long polls, on whichever node answers.
+
+use clap::Args;
+
+use super::keys::{for_each_page, on_one_line};
+use crate::ctl::connection::client::{Client, HttpRequest, encoded};
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
+use crate::format::wire::api::watch::{ChangedKey, Changes, PATH};
+
+/// How long a poll waits: less than the silence after which the client asks another node.
+pub(crate) const POLL_SECONDS: u64 = 1;
+
+/// Options of `aspenctl watch`.
+#[derive(Args, Debug)]
+pub(crate) struct WatchOptions {
+    /// What the keys begin with
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Begin with the changes after this index [default: now]
+    #[arg(long, value_name = "INDEX")]
+    after: Option<u64>,
+    /// First print a put for each key that exists
+    #[arg(long, conflicts_with = "after")]
+    initial: bool,
+}
+
+/// A position among the changes of the keys with a prefix.
+pub(super) struct ChangeFeed<'a> {
+    client: &'a Client,
+    target: String,
+    after: u64,
+}
+
+impl<'a> ChangeFeed<'a> {
+    pub(super) fn from_now(client: &'a Client, prefix: &str) -> Result<Self, CtlError> {
+        let target = format!("{PATH}?prefix={}", encoded(prefix));
+        let now: Changes = match client.ask(HttpRequest::get(&format!("{target}&wait=0"))) {
+            Err(CtlError::Refused {
+                endpoint,
+                status: 404,
+                ..
+            }) => {
+                return Err(CtlError::Precondition(format!(
+                    "{endpoint} cannot watch keys: that needs release 0.3.0 or later"
+                )));
+            }
+            answered => answered?,
+        };
+        Ok(Self {
+            client,
+            target,
+            after: now.index,
+        })
+    }
+
+    /// The next changes; none if there was none for [`POLL_SECONDS`].
+    pub(super) fn poll(&mut self) -> Result<Vec<ChangedKey>, CtlError> {
+        let target = format!("{}&after={}&wait={POLL_SECONDS}", self.target, self.after);
+        let Changes { index, changes } = self.client.ask_patiently(HttpRequest::get(&target))?;
+        self.after = index;
+        Ok(changes)
+    }
+}
+
+pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Result<bool, CtlError> {
+    let print = |change: ChangedKey| {
+        let (index, key) = (change.index, on_one_line(&change.key));
+        match &change.value {
+            _ if json => output::json(&change),
+            Some(value) => {
+                output::raw_line(&format!("{index}\tput\t{key}\t{}", on_one_line(value)))
+            }
+            None => output::raw_line(&format!("{index}\tdelete\t{key}")),
+        }?;
+        output::require_reader()
+    };
+    let mut feed = ChangeFeed::from_now(client, &options.prefix)?;
+    feed.after = options.after.unwrap_or(feed.after);
+    if options.initial {
+        for_each_page(client, &options.prefix, false, |pairs| {
+            pairs.into_iter().try_for_each(|pair| {
+                let (key, value, index) = (pair.key.into(), Some(pair.value.into()), feed.after);
+                print(ChangedKey { key, value, index })
+            })
+        })?;
+    }
+    while !output::is_closed() {
+        feed.poll()?.into_iter().try_for_each(print)?;
+    }
+    Ok(true)
+}

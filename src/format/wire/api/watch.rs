@@ -1,0 +1,25 @@
+//! The answer to a watch.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub(crate) const PATH: &str = "/api/watch";
+
+/// Changes in their order. Those of one write are never split over two answers.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct Changes {
+    /// The `after` parameter for the next request, to any node.
+    pub(crate) index: u64,
+    pub(crate) changes: Vec<ChangedKey>,
+}
+
+/// A key that was set, deleted, or has expired.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct ChangedKey {
+    pub(crate) key: String,
+    /// Null if the key is removed.
+    #[schema(required)]
+    pub(crate) value: Option<String>,
+    /// Index of the entry in the Raft log that made this change.
+    pub(crate) index: u64,
+}

@@ -1,0 +1,94 @@
+//! Encodes [`Changes`](crate::format::wire::api::watch::Changes) piece by piece, straight from the
+//! history. So a watcher that does not read holds one piece, however large the values are.
+
+use std::io::{self, Write as _};
+
+use crate::raft::ChangeBatch;
+use crate::telemetry::counters;
+
+/// A piece ends at about this size.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// The pieces of one answer or event. They end in an error if a change has left the history.
+pub(crate) struct ChangePieces {
+    batch: ChangeBatch,
+    /// Begins the first piece.
+    head: String,
+    /// Ends the last piece; `None` after it.
+    tail: Option<&'static str>,
+    /// The change to go on with, and how many bytes of its value are done.
+    position: (usize, usize),
+}
+
+impl ChangePieces {
+    pub(crate) fn json(batch: ChangeBatch) -> Self {
+        let head = format!("{{\"index\":{},\"changes\":[", batch.index);
+        Self {
+            batch,
+            head,
+            tail: Some("]}"),
+            position: (0, 0),
+        }
+    }
+
+    /// Without changes it has no data, so a client only notes its id.
+    pub(crate) fn event(batch: ChangeBatch) -> Self {
+        let (index, json) = (batch.index, Self::json(batch));
+        let (head, tail) = match json.batch.changes.is_empty() {
+            true => (format!("id: {index}"), Some("\n\n")),
+            false => (format!("id: {index}\ndata: {}", json.head), Some("]}\n\n")),
+        };
+        Self { head, tail, ..json }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.tail.is_none()
+    }
+
+    pub(crate) fn next_piece(&mut self) -> io::Result<Vec<u8>> {
+        let mut out = std::mem::take(&mut self.head).into_bytes();
+        while out.len() < PIECE_BYTES {
+            let (n, from) = self.position;
+            let Some(change) = self.batch.changes.get(n) else {
+                out.extend(self.tail.take().unwrap_or_default().bytes());
+                break;
+            };
+            let change = change
+                .upgrade()
+                .ok_or_else(|| io::Error::other("a watcher is too slow"))?;
+            if from == 0 {
+                out.extend(if n == 0 { "{\"key\":" } else { ",{\"key\":" }.bytes());
+                serde_json::to_writer(&mut out, &change.key)?;
+                out.extend(b",\"value\":");
+            }
+            let value = change.value.as_deref();
+            let mut to = value.map_or(0, str::len).min(from + PIECE_BYTES);
+            while value.is_some_and(|value| !value.is_char_boundary(to)) {
+                to += 1;
+            }
+            // A part of a value is encoded as a string, and loses the quotes where it is joined.
+            let opening_quote = out.len();
+            serde_json::to_writer(&mut out, &value.map(|value| &value[from..to]))?;
+            if from > 0 {
+                out.remove(opening_quote);
+            }
+            if to < value.map_or(0, str::len) {
+                out.pop();
+                self.position = (n, to);
+            } else {
+                write!(out, ",\"index\":{}}}", change.index)?;
+                counters::CHANGES_SENT.inc();
+                self.position = (n + 1, 0);
+            }
+        }
+        Ok(out)
+    }
+}
+
+impl Iterator for ChangePieces {
+    type Item = io::Result<Vec<u8>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        (!self.is_done()).then(|| self.next_piece())
+    }
+}

@@ -1,0 +1,107 @@
+//! A command, and all processes that it starts.
+//!
+//! They stay in this process's group, so that the terminal and job control work as without it. This
+//! process adopts their orphans, and must have no other children.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use nix::sys::prctl;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+
+pub(crate) struct ProcessTree {
+    command: Pid,
+    code: Option<u8>,
+    received: SignalsInfo<WithRawSiginfo>,
+    /// A shell ends at a signal, and does not wait for its children.
+    waits_for_all: bool,
+}
+
+impl ProcessTree {
+    /// Call it on the main thread: the command is killed when the calling thread ends.
+    pub(crate) fn start(mut command: Command) -> io::Result<Self> {
+        prctl::set_child_subreaper(true)?;
+        // What `nohup` has set to be ignored must stay so.
+        let ignored =
+            status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
+        let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter();
+        let received =
+            SignalsInfo::new(signals.filter(|n| ignored.unwrap_or(0) >> (n - 1) & 1 == 0))?;
+        // SAFETY: the closure makes one system call, and neither allocates nor locks.
+        unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
+        let command = Pid::from_raw(command.spawn()?.id().cast_signed());
+        Ok(Self {
+            command,
+            code: None,
+            received,
+            waits_for_all: false,
+        })
+    }
+
+    /// Passes signals on. Returns the command's exit code, as a shell gives it, once the command has
+    /// ended; after a signal, once all its processes have.
+    pub(crate) fn poll(&mut self) -> Option<u8> {
+        for received in self.received.pending() {
+            match Signal::try_from(received.si_signo) {
+                // The terminal has sent it to the whole group.
+                Ok(Signal::SIGINT | Signal::SIGQUIT)
+                    if received.si_code == nix::libc::SI_KERNEL => {}
+                signal => signal.into_iter().for_each(|signal| self.signal(signal)),
+            }
+        }
+        loop {
+            let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(id, code)) if id == self.command => code,
+                Ok(WaitStatus::Signaled(id, signal, _)) if id == self.command => {
+                    128 + signal as i32
+                }
+                Ok(WaitStatus::StillAlive) => return self.code.filter(|_| !self.waits_for_all),
+                Err(nix::Error::ECHILD) => return self.code.or(Some(1)),
+                _ => continue,
+            };
+            self.code = code.try_into().ok();
+        }
+    }
+
+    /// Sends a signal to all the processes.
+    #[allow(clippy::disallowed_methods)] // /proc is on no disk
+    pub(crate) fn signal(&mut self, signal: Signal) {
+        self.waits_for_all = true;
+        let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let mut others = Vec::from_iter(all.filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            let id = Pid::from_raw(name.parse().ok()?);
+            Some((
+                id,
+                Pid::from_raw(status_field(&name, "PPid:")?.parse().ok()?),
+            ))
+        }));
+        let mut parents = vec![Pid::this()];
+        while let Some(parent) = parents.pop() {
+            for (child, _) in others.extract_if(.., |(_, its_parent)| *its_parent == parent) {
+                // It may have ended meanwhile.
+                let _ = kill(child, signal);
+                parents.push(child);
+            }
+        }
+    }
+}
+
+#[allow(clippy::disallowed_methods)] // /proc is on no disk
+fn status_field(process: &str, name: &str) -> Option<String> {
+    let status = std::fs::read(format!("/proc/{process}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    Some(
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))?
+            .trim()
+            .to_owned(),
+    )
+}

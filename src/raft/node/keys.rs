@@ -1,0 +1,73 @@
+//! Writes and reads of keys.
+
+use super::Node;
+use crate::format::entry::Request;
+use crate::os::blocking_pool::SCANS;
+use crate::raft::timing::LEADER_WAIT_LIMIT;
+use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
+use crate::storage::{PairPage, Query, Range, Reading};
+
+impl Node {
+    /// Executes a write. Returns once it is durable on a majority and applied on the leader.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
+    /// error, it is never applied.
+    pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
+        self.check_keys_of(&request).await?;
+        self.0.client.require_level(request.feature_level()).await?;
+        self.0.client.write(request, LEADER_WAIT_LIMIT).await
+    }
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn get(
+        &self,
+        key: String,
+        consistency: Consistency,
+    ) -> Result<Option<String>, RequestError> {
+        Ok(self.read_key(key, consistency).await?.value)
+    }
+
+    pub(crate) async fn read_key(
+        &self,
+        key: String,
+        consistency: Consistency,
+    ) -> Result<KeyAt, RequestError> {
+        self.0.reads.get(key, consistency).await
+    }
+
+    /// A page of pairs.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn scan(
+        &self,
+        range: Range,
+        consistency: Consistency,
+    ) -> Result<PairPage, RequestError> {
+        Ok(self.read_page(range, consistency).await?.page)
+    }
+
+    pub(crate) async fn read_page(
+        &self,
+        range: Range,
+        consistency: Consistency,
+    ) -> Result<Reading, RequestError> {
+        if let Some(confirmation) = self.0.client.confirmation(consistency) {
+            self.0
+                .client
+                .confirm(confirmation, LEADER_WAIT_LIMIT)
+                .await?;
+        }
+        self.run_on(&SCANS, move |machine| machine.read(Query::Page(&range)))
+            .await
+    }
+
+    /// How many keys have a ttl.
+    pub(crate) fn expiring_keys(&self) -> usize {
+        self.0.context.timers.count()
+    }
+}

@@ -1,0 +1,228 @@
+//! The latest changes of keys, in memory, for watchers.
+//!
+//! A watcher owns no queue and no change, only a position. So a slow one costs no memory, and falls
+//! out of the history. One that has read everything sleeps until a key with its prefix changes: other
+//! writes neither wake it nor make it fall behind.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+
+use super::changes::KeyChange;
+
+/// Two entries of the largest size.
+const HISTORY_BYTES: usize = 17 << 20;
+/// What a change takes beside its text.
+const CHANGE_OVERHEAD_BYTES: usize = 112;
+/// A batch ends with the entry that brings it to this size.
+const BATCH_BYTES: usize = 256 << 10;
+/// A watcher releases the lock after the entry in which it has looked at this many changes.
+const SCANNED_CHANGES: usize = 4096;
+
+/// The keys that a watcher wants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyFilter {
+    /// Those that begin with this.
+    Prefix(String),
+    /// This one.
+    Key(String),
+}
+
+impl KeyFilter {
+    fn matches(&self, key: &str) -> bool {
+        match self {
+            Self::Prefix(prefix) => key.starts_with(prefix),
+            Self::Key(wanted) => key == wanted,
+        }
+    }
+
+    fn prefix(&self) -> &[u8] {
+        let (Self::Prefix(text) | Self::Key(text)) = self;
+        text.as_bytes()
+    }
+}
+
+/// The changes of whole entries, in order.
+#[derive(Debug)]
+pub struct ChangeBatch {
+    /// With these, the watcher has all its changes up to this entry.
+    pub index: u64,
+    /// A change is gone once it has left the history.
+    pub changes: Vec<Weak<KeyChange>>,
+}
+
+#[derive(Default)]
+pub(crate) struct WatchHistory(Mutex<RecentChanges>);
+
+/// Has all changes of the entries after `floor`, up to `last`.
+#[derive(Default)]
+struct RecentChanges {
+    floor: u64,
+    last: u64,
+    changes: VecDeque<Arc<KeyChange>>,
+    bytes: usize,
+    /// By prefix. Sleepers are woken once, with an index up to which they have missed nothing.
+    sleepers: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
+}
+
+fn bytes_of(change: &KeyChange) -> usize {
+    CHANGE_OVERHEAD_BYTES
+        + change.key.capacity()
+        + change.value.as_ref().map_or(0, String::capacity)
+}
+
+impl WatchHistory {
+    /// Begins anew after the entry at `index`, because the changes up to it are unknown.
+    pub(super) fn restart(&self, index: u64) {
+        let empty = RecentChanges {
+            floor: index,
+            last: index,
+            ..RecentChanges::default()
+        };
+        let mut recent = self.0.lock();
+        let old = std::mem::replace(&mut *recent, empty);
+        for sleepers in old.sleepers.values() {
+            sleepers.send_replace(Some(old.last));
+        }
+    }
+
+    /// Adds the changes of the entries up to `last`.
+    pub(super) fn record(&self, changes: Vec<KeyChange>, last: u64) {
+        let mut recent = self.0.lock();
+        for change in changes {
+            recent.wake(&change);
+            recent.bytes += bytes_of(&change);
+            recent.changes.push_back(Arc::new(change));
+            while recent.bytes > HISTORY_BYTES
+                && let Some(oldest) = recent.changes.pop_front()
+            {
+                recent.bytes -= bytes_of(&oldest);
+                recent.floor = oldest.index;
+            }
+        }
+        recent.last = last;
+    }
+
+    /// The lowest and the highest index after which a watcher can begin without waiting.
+    pub(crate) fn span(&self) -> (u64, u64) {
+        let recent = self.0.lock();
+        (recent.floor, recent.last)
+    }
+}
+
+impl RecentChanges {
+    fn wake(&mut self, change: &KeyChange) {
+        // Every prefix of the key that is still in the map is a prefix of `rest`.
+        let mut rest = change.key.as_bytes();
+        loop {
+            let mut up_to_rest = self
+                .sleepers
+                .range::<[u8], _>((Bound::Unbounded, Bound::Included(rest)));
+            let Some((nearest, _)) = up_to_rest.next_back() else {
+                return;
+            };
+            rest = &rest[..rest.iter().zip(nearest).take_while(|(a, b)| a == b).count()];
+            if let Some(sleepers) = self.sleepers.remove(rest) {
+                sleepers.send_replace(Some(change.index.saturating_sub(1)));
+            }
+        }
+    }
+}
+
+/// The history lacks changes that a watcher needs. It has those after this index.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct HistoryFloor(pub(crate) u64);
+
+/// A watcher's position.
+pub(crate) struct WatchCursor {
+    history: Arc<WatchHistory>,
+    filter: KeyFilter,
+    after: u64,
+    asleep: Option<watch::Receiver<Option<u64>>>,
+}
+
+impl WatchCursor {
+    pub(crate) fn new(history: Arc<WatchHistory>, filter: KeyFilter, after: u64) -> Self {
+        Self {
+            history,
+            filter,
+            after,
+            asleep: None,
+        }
+    }
+
+    /// The next changes. If `give_up` resolves before there are any, a batch without changes.
+    pub(crate) async fn next(
+        &mut self,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<ChangeBatch, HistoryFloor> {
+        let (mut give_up, mut has_given_up) = (std::pin::pin!(give_up), false);
+        loop {
+            let batch = self.read()?;
+            match &mut self.asleep {
+                _ if !batch.changes.is_empty() => return Ok(batch),
+                None => yield_now().await,
+                Some(_) if has_given_up => return Ok(batch),
+                Some(asleep) => tokio::select! {
+                    biased;
+                    _ = asleep.changed() => {}
+                    () = &mut give_up => has_given_up = true,
+                },
+            }
+        }
+    }
+
+    /// Reads on, and falls asleep at the end of the history.
+    fn read(&mut self) -> Result<ChangeBatch, HistoryFloor> {
+        let mut recent = self.history.0.lock();
+        if let Some(asleep) = self.asleep.take() {
+            self.after = self.after.max(asleep.borrow().unwrap_or(recent.last));
+        }
+        if self.after < recent.floor {
+            return Err(HistoryFloor(recent.floor));
+        }
+        let first = recent.changes.partition_point(|it| it.index <= self.after);
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        for (scanned, change) in recent.changes.range(first..).enumerate() {
+            if change.index > self.after && (bytes >= BATCH_BYTES || scanned >= SCANNED_CHANGES) {
+                return Ok(ChangeBatch {
+                    index: self.after,
+                    changes,
+                });
+            }
+            self.after = change.index;
+            if self.filter.matches(&change.key) {
+                bytes += bytes_of(change);
+                changes.push(Arc::downgrade(change));
+            }
+        }
+        self.after = self.after.max(recent.last);
+        let sleepers = recent.sleepers.entry(self.filter.prefix().to_vec());
+        self.asleep = Some(sleepers.or_default().subscribe());
+        Ok(ChangeBatch {
+            index: self.after,
+            changes,
+        })
+    }
+}
+
+impl Drop for WatchCursor {
+    fn drop(&mut self) {
+        self.asleep = None;
+        let (mut recent, prefix) = (self.history.0.lock(), self.filter.prefix());
+        if recent
+            .sleepers
+            .get(prefix)
+            .is_some_and(watch::Sender::is_closed)
+        {
+            recent.sleepers.remove(prefix);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,76 @@
+//! Reads of keys, each in one transaction.
+
+use std::ops::Bound;
+
+use rusqlite::types::Type;
+use rusqlite::{Connection, OptionalExtension as _};
+
+use crate::format::raft_metadata::{self, LogId};
+use crate::format::sqlite::expiry::ExpiryTable;
+use crate::storage::pagination::{self, Collector};
+use crate::storage::{PairPage, Query, Range, Reading};
+
+pub(crate) const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
+
+pub(super) fn run(connection: &Connection, query: Query<'_>) -> rusqlite::Result<Reading> {
+    in_read_transaction(connection, || {
+        let get = |keys: &[String]| {
+            let mut get = connection.prepare_cached(GET)?;
+            pagination::values(keys, |key| {
+                get.query_row([key], |row| row.get(0)).optional()
+            })
+        };
+        let (last, expiries) = (last_applied(connection)?, ExpiryTable::of(connection)?);
+        query.run(
+            last,
+            get,
+            |range| scan(connection, range),
+            |key| expiries.get(key),
+        )
+    })
+}
+
+fn scan(connection: &Connection, range: &Range) -> rusqlite::Result<PairPage> {
+    let (sql, start) = match Collector::start(range) {
+        Bound::Excluded(start) => (
+            "SELECT key, value FROM state_machine_kv WHERE key > ?1 ORDER BY key",
+            start,
+        ),
+        Bound::Included(start) => (
+            "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key",
+            start,
+        ),
+        Bound::Unbounded => return Ok(PairPage::default()),
+    };
+    let mut select = connection.prepare_cached(sql)?;
+    let mut rows = select.query([start])?;
+    let mut page = Collector::new(range);
+    while let Some(row) = rows.next()? {
+        let (key, value) = (row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?);
+        if !page.offer(key, value) {
+            break;
+        }
+    }
+    Ok(page.finish())
+}
+
+pub(crate) fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
+    let mut select =
+        connection.prepare_cached("SELECT value FROM state_machine_meta WHERE key = ?1")?;
+    let found = select.query_row([raft_metadata::LAST_APPLIED], |row| {
+        raft_metadata::last_applied(row.get_ref(0)?.as_blob()?)
+            .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, error.into()))
+    });
+    Ok(found.optional()?.flatten())
+}
+
+pub(crate) fn in_read_transaction<T>(
+    connection: &Connection,
+    read: impl FnOnce() -> rusqlite::Result<T>,
+) -> rusqlite::Result<T> {
+    let run = |sql| connection.prepare_cached(sql)?.execute([]);
+    run("BEGIN")?;
+    let result = read();
+    let ended = run("COMMIT");
+    result.and_then(|value| ended.map(|_| value))
+}
