@@ -30,6 +30,23 @@ fn log_with_wal(path: &Path) -> (Arc<Faults>, Log) {
     (faults, log)
 }
 
+/// Appends until an entry waits while the file has no room. Returns the next index, and that entry's
+/// answer. Both segments can be full before the flusher has even tried to write.
+fn fill_wal(log: &Log) -> (u64, Receiver<io::Result<()>>) {
+    for index in log.bounds().last.unwrap().index + 1..MANY {
+        let (done, result) = completion();
+        log.append(entries(1, index..index + 1), done);
+        loop {
+            match result.recv_timeout(Duration::from_millis(500)) {
+                Ok(outcome) => break outcome.unwrap(),
+                Err(_) if log.stalled().is_some() => return (index + 1, result),
+                Err(_) => {}
+            }
+        }
+    }
+    unreachable!("the WAL is never full")
+}
+
 /// The log as a process that is killed now leaves it.
 fn killed(path: &Path) -> (tempfile::TempDir, PathBuf) {
     let (dir, copy) = log_path();
@@ -207,22 +224,7 @@ fn entries_that_fit_in_the_wal_are_confirmed_while_the_file_has_no_room() {
     let (faults, log) = log_with_wal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
-    let mut next = log.bounds().last.unwrap().index + 1;
-    // Until both segments are full.
-    let held = loop {
-        let (done, result) = completion();
-        log.append(entries(1, next..next + 1), done);
-        next += 1;
-        assert!(next < MANY, "the WAL is never full");
-        let confirmed = match result.recv_timeout(Duration::from_millis(500)) {
-            Err(_) if log.stalled().is_none() => result.recv().ok(),
-            outcome => outcome.ok(),
-        };
-        match confirmed {
-            Some(outcome) => outcome.unwrap(),
-            None => break result,
-        }
-    };
+    let (next, held) = fill_wal(&log);
     assert_eq!(all(&log), entries(1, 0..next));
     let (_copied, copy) = killed(&path);
     let there = all(&open(&copy));
@@ -241,13 +243,9 @@ fn a_log_that_is_closed_while_its_file_has_no_room_keeps_confirmed_entries_in_it
     let (faults, log) = log_with_wal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
-    let mut next = log.bounds().last.unwrap().index + 1;
-    while log.stalled().is_none() {
-        wait(|done| log.append(entries(1, next..next + 1), done));
-        next += 1;
-        assert!(next < MANY, "the WAL is never full");
-    }
+    let (next, held) = fill_wal(&log);
     assert!(log.close().is_err());
+    let next = next - u64::from(wait_for_result(&held).is_err());
     let log = open(&path);
     assert_eq!(all(&log), entries(1, 0..next));
 }
