@@ -74,6 +74,13 @@ impl Configuration {
             _ => "",
         };
         let (old, new) = (&self.loaded.settings, &loaded.settings);
+        let share = match node.is_some_and(Node::is_migrating) {
+            true => format!(
+                ", a share of {} % for the migration",
+                new.migration.share_percent
+            ),
+            false => String::new(),
+        };
         let mut needs_restart = old.changes_that_need_a_restart(new);
         if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
             // A node that is still starting uses the secret and certificates of the old settings.
@@ -87,7 +94,7 @@ impl Configuration {
             target: "aspen::service::reload",
             MESSAGE_ID = events::RELOADED,
             ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
-            "Reloaded: log filter {:?}{log_file}{credentials}; {restart_note}",
+            "Reloaded: log filter {:?}{log_file}{credentials}{share}; {restart_note}",
             loaded.settings.log.filter
         );
         http.err().into_iter().chain(peers.err()).collect()

@@ -309,7 +309,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Integer(5..=100),
         "The share of the time in which a live migration checks, copies and verifies.",
     )
-    .more("Less leaves more to the clients, and takes longer. A reload applies it.")
+    .more("From 5 to 100. Less leaves more to the clients, and takes longer. A reload applies it.")
     .with_default("50"),
     Key::new(
         "migration.backup",

@@ -21,13 +21,14 @@ const MIN_SIMILARITY: f64 = 0.7;
 /// `backend`.
 const SUBSTRING_SIMILARITY: f64 = 0.8;
 /// Names that other programs have for a choice, each with Aspen's name.
-const SYNONYMS: [(&str, &str); 6] = [
+const SYNONYMS: [(&str, &str); 7] = [
     ("sqlite3", "sqlite"),
     ("in_memory", "memory"),
     ("inmemory", "memory"),
     ("hardlink", "link"),
     ("journal", "journald"),
     ("plain", "text"),
+    ("online", "live"),
 ];
 
 /// What a key may hold.

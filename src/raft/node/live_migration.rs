@@ -25,8 +25,12 @@ impl Node {
         entries.map_err(|error| Chain(&error).to_string())
     }
 
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.0.state_machine.is_migrating()
+    }
+
     pub(super) fn require_switched(&self) -> Result<(), RequestError> {
-        match self.0.state_machine.is_migrating() {
+        match self.is_migrating() {
             true => Err(request_error(StorageError::Migrating)),
             false => Ok(()),
         }
@@ -66,7 +70,7 @@ impl Node {
     /// Reads the keys on which the outcome of a write depends, while their pages are unchecked. In
     /// the log, a write that meets a damaged page would end this node, and each of its starts.
     pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
-        if !self.0.state_machine.is_migrating() {
+        if !self.is_migrating() {
             return Ok(());
         }
         let keys = keys_read(request, |once| {

@@ -128,6 +128,13 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     damage(&dir.join(R), OLD_KEY.as_bytes());
     launch(&dir, &hold).start().end().with(65);
 
+    // The manual's way without a good source: the legacy log gives one.
+    std::fs::remove_file(good.join(R)).unwrap();
+    node_on(&good)
+        .env("ASPEN_STORAGE_BACKEND", "redb")
+        .start()
+        .ready_then_stop()
+        .with(0);
     std::fs::remove_file(dir.join(R)).unwrap();
     std::fs::copy(good.join(R), dir.join(R)).unwrap();
     let mut node = launch(&dir, &hold).start();

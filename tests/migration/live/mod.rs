@@ -211,3 +211,29 @@ fn stopped_midway() -> Scratch {
     node.end().with(0);
     dir
 }
+
+#[test]
+fn online_means_live_and_a_reload_confirms_the_share() {
+    let (dir, hold) = (legacy().unpack(), Hold::at(COPY));
+    let (config, log) = (dir.join("config.toml"), dir.join("node.log"));
+    let set_share = |percent| {
+        std::fs::write(
+            &config,
+            format!("log.file = {log:?}\nmigration.share_percent = {percent}"),
+        )
+        .unwrap()
+    };
+    set_share(10);
+    let mut node = launch(&dir, &hold)
+        .config(&config)
+        .env("ASPEN_MIGRATION__MODE", "online")
+        .start();
+    node.ready();
+    set_share(90);
+    node.signal(Signal::SIGHUP);
+    eventually("a reload", || {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .contains("a share of 90 %")
+    });
+}
