@@ -16,4 +16,5 @@ pub mod copy_rows;
 pub mod progress_and_cancel;
 pub mod read_only_overlay;
 pub mod reader;
+pub(crate) mod redb_expiry;
 pub mod writer;

@@ -22,7 +22,7 @@ use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
 use super::{
-    Applied, Effect, Query, Range, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine, StorageError,
     snapshot_file,
 };
 use crate::format::entry::Entry;
@@ -192,7 +192,7 @@ impl StateMachine for Memory {
         true
     }
 
-    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let MemoryState { data, applied } = &*self.state.read();
         let value = |key: &str| Ok(data.pairs.get(key).map(|value| (**value).to_owned()));
         let scan = |range: &Range| {

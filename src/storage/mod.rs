@@ -43,7 +43,7 @@ use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
 pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
-pub use self::view::{Query, Reading};
+pub use self::view::{Query, QueryResult};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::expiry::Expiries;
@@ -169,7 +169,7 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let (last, no_ttl) = (self.applied().last_applied, |_: &str| Ok(None));
         query.run(
             last,

@@ -15,7 +15,7 @@ pub enum Query<'a> {
 
 /// What a read has found.
 #[derive(Debug, Default)]
-pub struct Reading {
+pub struct QueryResult {
     /// The last entry that the view includes; 0 before the first, which changes no key.
     pub index: u64,
     /// The answer to [`Query::Keys`].
@@ -34,7 +34,7 @@ impl Query<'_> {
         get: impl FnOnce(&[String]) -> Result<Vec<Option<String>>, E>,
         scan: impl FnOnce(&Range) -> Result<PairPage, E>,
         expiry: impl Fn(&str) -> Result<Option<Expiry>, E>,
-    ) -> Result<Reading, E> {
+    ) -> Result<QueryResult, E> {
         let (keys, values, page) = match self {
             Self::Keys(keys) => (keys, get(keys)?, PairPage::default()),
             Self::Page(range) => (&[][..], Vec::new(), scan(range)?),
@@ -43,7 +43,7 @@ impl Query<'_> {
             .iter()
             .chain(page.pairs.iter().map(|(key, _)| key));
         let ttls = keys.map(|key| Ok(expiry(key)?.map(|(_, ttl)| ttl)));
-        Ok(Reading {
+        Ok(QueryResult {
             index: last_applied.map_or(0, |last| last.index),
             ttls: ttls.collect::<Result<_, E>>()?,
             values,

@@ -102,7 +102,7 @@ fn a_node_can_be_downgraded_until_a_client_uses_a_ttl() {
     }
     restart(&mut cluster, 3, node_program());
     assert_eq!(put_with_ttl(&cluster, 2).status, 200);
-    for id in [2, 3] {
+    for (id, why) in [(2, "uses feature level 1"), (3, "aspen_expiry")] {
         assert!(value(cluster.address(id), "k").is_some());
         cluster.stop(id);
         cluster.program.clone_from(&previous);
@@ -112,7 +112,7 @@ fn a_node_can_be_downgraded_until_a_client_uses_a_ttl() {
             .end()
             .with(65);
         let last = refused.notifications.last().unwrap();
-        assert!(last.contains("uses feature level 1"), "{last}");
+        assert!(last.contains(why), "{last}");
         cluster.program = node_program().into();
         let address = cluster.start(id);
         for key in ["before", "written-by-1", "written-by-2", "written-by-3"] {

@@ -2,7 +2,6 @@
 //! It uses no other part of `format`.
 
 pub(crate) mod cursor;
-pub(crate) mod expiry;
 pub mod header;
 pub mod leaves;
 pub(crate) mod page;

@@ -14,6 +14,7 @@ use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
     SNAPSHOTS, expiry,
 };
+use crate::format::raft_metadata::{self, RecordError};
 use crate::fs::shell_quote;
 
 /// The tables of all releases.
@@ -167,6 +168,13 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         .map(|object| format!("the {} {:?}", object.kind, object.name))
         .collect();
     let found = names.join(", ");
+    // A later release may have made them, and still needs them.
+    if let Ok(records) = super::metadata(connection)
+        && let Some(level) = records.get(raft_metadata::FEATURE_LEVEL)
+        && let Err(later @ RecordError::LaterRelease { .. }) = raft_metadata::feature_level(level)
+    {
+        return foreign(found, later.to_string());
+    }
     if !unknown.iter().all(SchemaObject::is_removable) {
         return foreign(found, RESTORE.to_owned());
     }
@@ -353,5 +361,21 @@ mod tests {
         strip(&connection).unwrap();
         let left = unknown_objects(&connection).unwrap();
         assert_eq!(left.iter().map(|o| &*o.name).collect::<Vec<_>>(), ["t"]);
+    }
+
+    #[test]
+    fn nobody_is_advised_to_drop_the_table_of_a_later_release() {
+        let connection = Connection::open_in_memory().unwrap();
+        let later = "CREATE TABLE later(x); INSERT INTO state_machine_meta VALUES ('aspen_feature_level', x'09000000')";
+        connection
+            .execute_batch(&format!("{SCHEMA}{later}"))
+            .unwrap();
+        let why = check(&connection, Path::new("s.db"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            why.contains("feature level 9") && !why.contains("DROP"),
+            "{why}"
+        );
     }
 }

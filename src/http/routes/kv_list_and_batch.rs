@@ -18,7 +18,7 @@ use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
 use crate::raft::RequestError;
-use crate::storage::Reading;
+use crate::storage::QueryResult;
 
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",
@@ -38,7 +38,7 @@ pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Respon
     let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
     let read = timeout(NODE_TIMEOUT, node.read_page(range, consistency)).await;
-    let Reading {
+    let QueryResult {
         index, page, ttls, ..
     } = read.unwrap_or(Err(RequestError::Timeout))?;
     let last = page.pairs.last().filter(|_| page.more);

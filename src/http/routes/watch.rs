@@ -30,8 +30,8 @@ const HEARTBEAT: Duration = Duration::from_secs(5);
 #[utoipa::path(get, path = "/api/watch", tag = "keys",
     params(
         ("prefix" = Option<String>, Query, description = "Only keys that begin with this prefix", example = "user/"),
-        ("key" = Option<String>, Query, description = "Only this key; not with `prefix`", min_length = 1),
-        ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now"),
+        ("key" = Option<String>, Query, description = "Only this key; not with `prefix`", min_length = 1, example = "greeting"),
+        ("after" = Option<u64>, Query, description = "The `Aspen-Index` of a read, or the `index` of the last answer; by default, now", example = 1237),
         ("wait" = Option<u16>, Query, description = "Seconds to wait for a change, 10 by default", maximum = 300, example = 0),
     ),
     responses(

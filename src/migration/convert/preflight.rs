@@ -256,7 +256,7 @@ fn measure(
         idempotency_bytes += 4 * (2 * key.len() + record.len() + 32) as u64;
         Ok(())
     })?;
-    let expiring = source.metadata()?.expiries.into_keys();
+    let expiring = source.expiries()?.into_keys();
     let expiry_bytes: u64 = expiring.map(|key| 4 * (key.len() + 32) as u64).sum();
     let needed = backup_bytes(source, planned.backup)
         + planned.extra_bytes

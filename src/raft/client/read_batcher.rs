@@ -16,7 +16,7 @@ use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, KeyAt, RequestError};
-use crate::storage::{Query, Reading, StateMachine, StorageError};
+use crate::storage::{Query, QueryResult, StateMachine, StorageError};
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
@@ -146,7 +146,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         keys = returned_keys;
         // `send` fails only if the client has gone away, so its result is ignored.
         match read {
-            Ok(Reading {
+            Ok(QueryResult {
                 index,
                 values,
                 ttls,

@@ -5,7 +5,7 @@ use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
-use crate::storage::{PairPage, Query, Range, Reading};
+use crate::storage::{PairPage, Query, QueryResult, Range};
 
 impl Node {
     /// Executes a write. Returns once it is durable on a majority and applied on the leader.
@@ -55,7 +55,7 @@ impl Node {
         &self,
         range: Range,
         consistency: Consistency,
-    ) -> Result<Reading, RequestError> {
+    ) -> Result<QueryResult, RequestError> {
         if let Some(confirmation) = self.0.client.confirmation(consistency) {
             self.0
                 .client

@@ -36,6 +36,7 @@ use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::read_only_overlay::Overlay;
 use crate::format::Kind;
+use crate::format::expiry::Expiries;
 use crate::format::redb::header::{HEADER_BYTES, Header};
 use crate::format::redb::tables;
 use crate::format::redb::tree::Scope;
@@ -361,16 +362,18 @@ impl Source {
             path: self.path.clone(),
             source,
         })?;
-        match &self.engine {
-            Engine::Sqlite(reader) => metadata.expiries = reader.expiries()?,
-            Engine::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => {}
-            Engine::Redb(engine) => {
-                metadata.expiries = engine
-                    .read_expiries(tables::EXPIRY)
-                    .map_err(|error| self.damaged(error))?;
-            }
-        }
+        metadata.expiries = self.expiries()?;
         Ok(metadata)
+    }
+
+    pub(crate) fn expiries(&self) -> Result<Expiries, SourceError> {
+        match &self.engine {
+            Engine::Sqlite(reader) => Ok(reader.expiries()?),
+            Engine::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => Ok(Expiries::new()),
+            Engine::Redb(engine) => engine
+                .read_expiries(tables::EXPIRY)
+                .map_err(|error| self.damaged(error)),
+        }
     }
 
     /// Hands every row to `sink`, in key order, until it returns [`StopScan`].

@@ -15,10 +15,11 @@ use super::{Expected, Records, TargetError, compare_records, compare_sample};
 use crate::format::digest::Digester;
 use crate::format::expiry::Expiries;
 use crate::format::idempotency;
-use crate::format::redb::{expiry, tables};
+use crate::format::redb::tables;
 use crate::statefile::copy_rows::{Feed, SampledRow};
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
+use crate::statefile::redb_expiry;
 
 super::redb_common::functions!(redb, std::convert::identity, ?);
 
@@ -60,7 +61,7 @@ fn write_expiries(database: &Database, expiries: &Expiries) -> Result<(), redb::
         return Ok(());
     }
     let write = begin(database)?;
-    let mut table = write.open_table(expiry::TABLE)?;
+    let mut table = write.open_table(redb_expiry::TABLE)?;
     for (key, expiry) in expiries {
         table.insert(key.as_str(), expiry)?;
     }
@@ -122,7 +123,7 @@ pub(crate) fn verify(
     })?;
     compare_records(&expected.metadata.records, &found)?;
     let expiries = with_context("read the ttls of", path, || {
-        expiry::read_all(&database.begin_read()?)
+        redb_expiry::read_all(&database.begin_read()?)
     })?;
     expected.compare_expiries(&expiries)?;
     verify_idempotency(&database, path, expected)?;

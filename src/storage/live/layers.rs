@@ -26,7 +26,7 @@ use crate::storage::pagination::{self, Collector};
 use crate::storage::sqlite::pool::Pool;
 use crate::storage::sqlite::read::{GET, in_read_transaction, last_applied};
 use crate::storage::sqlite::write::Statements;
-use crate::storage::{Effect, PairPage, Query, Range, Reading, StorageError, discard_snapshot};
+use crate::storage::{Effect, PairPage, Query, QueryResult, Range, StorageError, discard_snapshot};
 
 /// A write-ahead log lets reads go on beside a write, and its rollback needs no disk space.
 const SETUP: &str = "\
@@ -84,7 +84,7 @@ impl Layers {
         self.readers.read(expiry::read_all)
     }
 
-    pub(super) fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    pub(super) fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let work = |changes: &Connection| -> Result<_, LayerError> {
             let expiries = ExpiryTable::of(changes)?;
             query.run(

@@ -24,7 +24,8 @@ use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::{
-    Applied, Checkpoint, Effect, Query, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
+    StorageError,
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
@@ -199,7 +200,7 @@ impl StateMachine for LiveEngine {
         self.switched.get().is_none()
     }
 
-    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.either(|layers| layers.read(query), |sqlite| sqlite.read(query))
     }
 

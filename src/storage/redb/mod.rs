@@ -36,17 +36,18 @@ use super::digest::Digesting;
 use super::disk_reserve::{self, Demand, PageGauge, Pages};
 use super::pagination::{self, Collector};
 use super::{
-    Applied, Effect, Query, Range, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine, StorageError,
     snapshot_file,
 };
 use crate::format::entry::{Entry, Payload};
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{self, LogId};
-use crate::format::redb::{expiry, tables};
+use crate::format::redb::tables;
 use crate::fs::durable;
 use crate::fs::same_file::ExaminedFile;
 use crate::os::blocking_pool::assert_may_wait;
 use crate::statefile::reader::Metadata;
+use crate::statefile::redb_expiry;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
@@ -280,14 +281,14 @@ impl StateMachine for RedbEngine {
         "redb"
     }
 
-    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.with("read", |database| {
             let read = database.begin_read()?;
             let last = match read.open_table(META)?.get(raft_metadata::LAST_APPLIED)? {
                 Some(record) => raft_metadata::last_applied(record.value()).map_err(damaged)?,
                 None => None,
             };
-            let (table, expiries) = (read.open_table(KV)?, expiry::open(&read)?);
+            let (table, expiries) = (read.open_table(KV)?, redb_expiry::open(&read)?);
             let value = |key: &str| Ok(table.get(key)?.map(|value| value.value().to_owned()));
             let scan = |range: &Range| {
                 let mut page = Collector::new(range);
@@ -309,7 +310,9 @@ impl StateMachine for RedbEngine {
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {
-        self.with("read", |database| expiry::read_all(&database.begin_read()?))
+        self.with("read", |database| {
+            redb_expiry::read_all(&database.begin_read()?)
+        })
     }
 
     fn applied(&self) -> Applied {
@@ -380,7 +383,7 @@ impl StateMachine for RedbEngine {
         on_view_taken();
         let failed = |source| self.failed("read", source);
         let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
-        let expiries = contained(|| expiry::read_all(&read)).map_err(failed)?;
+        let expiries = contained(|| redb_expiry::read_all(&read)).map_err(failed)?;
         let mut digesting = Digesting::new([stop, &self.stop]);
         let take = |row: Row<'_>| match row {
             Row::Pair(key, value) => digesting.pair(key, value).is_ok(),

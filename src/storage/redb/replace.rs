@@ -17,12 +17,12 @@ use super::scan::{metadata_records, send_rows};
 use super::write::apply_rows;
 use super::{DatabaseState, RedbEngine, open, read_applied};
 use crate::format::raft_metadata::LogId;
-use crate::format::redb::expiry;
 use crate::format::redb::tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
+use crate::statefile::redb_expiry;
 use crate::statefile::{copy_rows, writer};
 use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
@@ -132,7 +132,7 @@ impl RedbEngine {
         }
         let records = contained(|| metadata_records(&read)).map_err(failed)?;
         let mut metadata = Metadata::new(records)?;
-        metadata.expiries = contained(|| expiry::read_all(&read)).map_err(failed)?;
+        metadata.expiries = contained(|| redb_expiry::read_all(&read)).map_err(failed)?;
         Ok((read, metadata))
     }
 

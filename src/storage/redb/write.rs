@@ -7,7 +7,7 @@ use crate::format::entry::Entry;
 use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::RecordError;
-use crate::format::redb::expiry;
+use crate::statefile::redb_expiry;
 use crate::storage::apply::{self, Effect};
 use crate::storage::compaction::ChangedRecords;
 
@@ -44,12 +44,12 @@ impl<'a> RedbRows<'a> {
     fn of(write: &'a WriteTransaction) -> Result<Self, redb::Error> {
         let has_expiries = write
             .list_tables()?
-            .any(|table| table.name() == expiry::TABLE.name());
+            .any(|table| table.name() == redb_expiry::TABLE.name());
         Ok(Self {
             write,
             pairs: write.open_table(KV)?,
             expiries: has_expiries
-                .then(|| write.open_table(expiry::TABLE))
+                .then(|| write.open_table(redb_expiry::TABLE))
                 .transpose()?,
             idempotency_tables: None,
         })
@@ -93,7 +93,7 @@ impl apply::Rows for RedbRows<'_> {
 
     fn set_expiry(&mut self, key: &str, expiry: Option<Expiry>) -> Result<(), redb::Error> {
         if expiry.is_some() && self.expiries.is_none() {
-            self.expiries = Some(self.write.open_table(expiry::TABLE)?);
+            self.expiries = Some(self.write.open_table(redb_expiry::TABLE)?);
         }
         match (&mut self.expiries, expiry) {
             (Some(table), Some(expiry)) => table.insert(key, expiry)?,

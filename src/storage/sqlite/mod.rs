@@ -44,7 +44,8 @@ use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::{
-    Applied, Checkpoint, Effect, Query, Reading, Sizes, StateDigests, StateMachine, StorageError,
+    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
+    StorageError,
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
@@ -241,7 +242,7 @@ impl StateMachine for SqliteEngine {
         "sqlite"
     }
 
-    fn read(&self, query: Query<'_>) -> Result<Reading, StorageError> {
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database
             .pool
             .read(|connection| read::run(connection, query))

@@ -8,11 +8,11 @@ use rusqlite::{Connection, OptionalExtension as _};
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::sqlite::expiry::ExpiryTable;
 use crate::storage::pagination::{self, Collector};
-use crate::storage::{PairPage, Query, Range, Reading};
+use crate::storage::{PairPage, Query, QueryResult, Range};
 
 pub(crate) const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
-pub(super) fn run(connection: &Connection, query: Query<'_>) -> rusqlite::Result<Reading> {
+pub(super) fn run(connection: &Connection, query: Query<'_>) -> rusqlite::Result<QueryResult> {
     in_read_transaction(connection, || {
         let get = |keys: &[String]| {
             let mut get = connection.prepare_cached(GET)?;

@@ -348,16 +348,16 @@ fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_ope
         let level = || fixture.store.applied().feature_level;
         fixture.store.apply(&[raise(1, 0)]).unwrap();
         assert_eq!(level(), 0);
-        fixture.store.apply(&[raise(2, 1), raise(3, 0)]).unwrap();
+        fixture.store.apply(&[raise(2, 9), raise(3, 0)]).unwrap();
         fixture.store.apply(&[raise(4, 0)]).unwrap();
-        assert_eq!(level(), 1);
+        assert_eq!(level(), 9);
         if fixture.engine != super::Engine::Memory {
             fixture.store.close().unwrap();
             let refused = super::try_open(fixture.engine, fixture.dir.path())
                 .err()
                 .unwrap();
             let refused = crate::telemetry::Chain(&refused).to_string();
-            assert!(refused.contains("uses feature level 1"), "{refused}");
+            assert!(refused.contains("uses feature level 9"), "{refused}");
         }
     }
 }

@@ -7,6 +7,7 @@ use std::fmt::{Debug, Write as _};
 
 use super::*;
 use crate::format::entry::Outcome;
+use crate::format::entry::UnmetCondition;
 use crate::format::raft_metadata::Membership;
 
 const HELLO: &str = concat!(
@@ -135,6 +136,7 @@ fn commands() -> Vec<Command> {
         },
         Command::RemoveMember(3),
         Command::MayRestart(3),
+        Command::RaiseLevel(1),
     ]
 }
 
@@ -181,6 +183,7 @@ fn commanded() -> Vec<CommandOutcome> {
             }],
         },
         CommandOutcome::Restart(Some("no".into())),
+        CommandOutcome::LevelRaised,
     ]
 }
 
@@ -223,6 +226,11 @@ fn outcomes() -> Vec<Outcome> {
         Outcome::KeyReused,
         Outcome::LargeConflict,
         Outcome::ReplayedLargeConflict { index: 7 },
+        Outcome::Unmet(UnmetCondition::new("k".into(), None)),
+        Outcome::ReplayedUnmet {
+            index: 7,
+            condition: UnmetCondition::new("k".into(), None),
+        },
     ]
 }
 
@@ -243,9 +251,10 @@ fn snapshot() -> SnapshotHead {
 
 /// The messages that each protocol version added. A change to one of these lines breaks every
 /// cluster during its upgrade. New messages go into the file of a new version.
-const KNOWN: [&str; 2] = [
+const KNOWN: [&str; 3] = [
     include_str!("../../../../tests/fixtures/messages/protocol-2.txt"),
     include_str!("../../../../tests/fixtures/messages/protocol-3.txt"),
+    include_str!("../../../../tests/fixtures/messages/protocol-4.txt"),
 ];
 
 #[test]

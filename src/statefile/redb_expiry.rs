@@ -1,9 +1,9 @@
-//! The table of the keys with a ttl, which is made with the first such key.
+//! redb's table of the keys with a ttl, which is made with the first such key.
 
 use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableError};
 
-use super::tables;
 use crate::format::expiry::{Expiries, Expiry};
+use crate::format::redb::tables;
 
 pub(crate) const TABLE: TableDefinition<'_, &str, Expiry> = TableDefinition::new(tables::EXPIRY);
 
