@@ -303,19 +303,22 @@ pub(crate) fn add_member(
     let peer = peer.to_owned();
     let body = json!(NewMember { id, peer, role });
     // The other nodes cannot forward the request if it is the leader's address that is wrong.
-    match Survey::of(client) {
-        Ok(survey) => {
-            let leader = survey.members.and_then(|members| members.leader);
-            if let Some(leader) = leader.and_then(|id| survey.nodes.get(&id)) {
-                client.prefer(&leader.endpoint);
-            }
+    let prefer_leader = || {
+        let survey = Survey::of(client)?;
+        let leader = survey.members.and_then(|members| members.leader);
+        if let Some(leader) = leader.and_then(|id| survey.nodes.get(&id)) {
+            client.prefer(&leader.endpoint);
         }
+        Ok(())
+    };
+    match prefer_leader() {
         // A node that is starting may serve a moment later.
-        Err(CtlError::Refused { .. }) => {}
+        Ok(()) | Err(CtlError::Refused { .. }) => {}
         Err(error) => return Err(error),
     }
     // Repeating the request continues where the last attempt stopped.
-    let members: Members = client.ask(HttpRequest::post("/admin/members", Some(&body)))?;
+    let request = HttpRequest::post("/admin/members", Some(&body));
+    let members: Members = client.ask_redirected(request, &|| drop(prefer_leader()))?;
     show_members(&members, json)?;
     let is_silent = |member: &Member| member.id == id && member.condition.is_none();
     if !json && members.members.iter().any(is_silent) {

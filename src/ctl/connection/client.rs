@@ -169,13 +169,13 @@ impl Client {
             others: Vec::new(),
             seen: Mutex::default(),
         };
-        only.ask_with_retries(request, None, Wait::Long)
+        only.ask_with_retries(request, None, Wait::Long, &|| {})
     }
 
     /// Asks the nodes in order, and returns the first answer that is final (see [`is_retryable`]).
     /// Use it only for requests that are safe to repeat.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
-        self.ask_with_retries(request, None, Wait::Normal)
+        self.ask_with_retries(request, None, Wait::Normal, &|| {})
     }
 
     /// Like `ask`, and also outlasts a time in which no node answers, as in a restart.
@@ -192,13 +192,22 @@ impl Client {
         }
     }
 
+    /// Like `ask`. `redirect` runs before each repetition, and may [`prefer`](Self::prefer) a node.
+    pub(crate) fn ask_redirected<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+        redirect: &dyn Fn(),
+    ) -> Result<T, CtlError> {
+        self.ask_with_retries(request, None, Wait::Normal, redirect)
+    }
+
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub(crate) fn write<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
-        let mut written = self.ask_with_retries(request, Some(&key), Wait::Normal);
+        let mut written = self.ask_with_retries(request, Some(&key), Wait::Normal, &|| {});
         if let Err(CtlError::NoAnswer(why)) = &mut written {
             why.push("if the write has reached a node, it may still take effect".to_owned());
         }
@@ -210,6 +219,7 @@ impl Client {
         request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
         usual: Wait,
+        before_retry: &dyn Fn(),
     ) -> Result<T, CtlError> {
         if self.seen.lock().order.is_empty() {
             match self.endpoints.as_slice() {
@@ -279,6 +289,7 @@ impl Client {
             }
             refusal = Some(error).filter(|error| matches!(error, CtlError::Refused { .. }));
             sleep(PAUSE);
+            before_retry();
         }
     }
 

@@ -1,11 +1,14 @@
 //! Members that are added, moved, barred and removed, in a cluster that grew from one node.
 
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::process::Output;
+use std::process::{Command, Stdio};
 
 use common::client::{ask, put, until, value};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, Node, bare_node, own_network, request};
+use common::paths::ctl_program;
 
 use super::retry::until_printed;
 use super::{offline, printed, text};
@@ -165,13 +168,25 @@ fn a_removed_node_is_unhealthy_even_if_it_was_a_learner_that_was_down() {
 #[test]
 fn two_members_that_have_swapped_their_addresses_are_corrected_in_any_order() {
     let machines = Machines::new();
-    let [_first, second, third] = machines.three();
+    let nodes = machines.three();
     put(machines.api(1), "key", "kept");
     until_printed(|| machines.ctl(1, &["digest"]), 0, "");
-    second.stop().with(0);
-    third.stop().with(0);
+    // A hand-over could give node 1 the longest log, and then no node could be elected.
+    nodes
+        .iter()
+        .for_each(|node| node.signal(nix::sys::signal::SIGKILL));
+    drop(nodes.map(Node::end));
+    let _first = machines.start(1, 1);
+    // The command begins before the election.
+    let endpoint = format!("--endpoint={}", machines.api(1));
+    let mut add = Command::new(ctl_program())
+        .args([&endpoint, "members", "add", "2", &machines.peer(3)])
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    add.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     let _swapped = [machines.start(2, 3), machines.start(3, 2)];
-    printed(&machines.add(2, 3), 0);
+    printed(&add.wait_with_output().unwrap(), 0);
     printed(&machines.add(3, 2), 0);
     until_printed(|| machines.ctl(1, &["status"]), 0, "");
     assert_eq!(value(machines.api(2), "key").unwrap(), "kept");
