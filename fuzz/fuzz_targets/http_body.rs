@@ -16,6 +16,9 @@ fuzz_target!(|bytes: &[u8]| {
         Ok(Plain::Set { key, value } | Plain::CompareAndSet { key, value, .. }) => {
             assert!(fits(&key, &value));
         }
+        Ok(Plain::Transaction(it)) => {
+            assert!(it.set.iter().all(|(key, value, _)| fits(key, value)));
+        }
         Ok(other) => panic!("{other}"),
         Err(_) => {}
     }
@@ -26,6 +29,9 @@ fuzz_target!(|bytes: &[u8]| {
         Ok(Plain::Batch { set, delete }) => {
             assert!(set.iter().all(|(key, value)| fits(key, value)));
             assert!(set.len() + delete.len() <= limits::MAX_BATCH_KEYS);
+        }
+        Ok(Plain::Transaction(it)) => {
+            assert!(it.set.iter().all(|(key, value, _)| fits(key, value)));
         }
         Ok(other) => panic!("{other}"),
         Err(_) => {}

@@ -48,7 +48,7 @@ pub(super) enum CtlError {
     #[error(transparent)]
     Certificate(TlsError),
     /// A node, or a proxy in front of it, answered with an error status.
-    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code))]
+    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code, message))]
     Refused {
         /// The node.
         endpoint: String,
@@ -145,10 +145,13 @@ pub(super) enum CtlError {
 
 /// Advice to append to a node's error. It names options and commands of `aspenctl`, which the
 /// node's own message cannot do.
-fn hint(status: u16, code: &str) -> &'static str {
+fn hint(status: u16, code: &str, message: &str) -> &'static str {
     match (status, code) {
         (401, _) => {
             "; name the file that holds the token with --token-file, or correct the token in that file"
+        }
+        (400, _) if message.contains("unknown field") => {
+            "; the node is older than aspenctl: upgrade it"
         }
         (_, "no_leader") => {
             "; bring the other nodes back, or, if a majority is lost for good, see aspenctl \

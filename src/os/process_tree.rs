@@ -11,7 +11,7 @@ use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
@@ -30,7 +30,7 @@ impl ProcessTree {
         // What `nohup` has set to be ignored must stay so.
         let ignored =
             status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
-        let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter();
+        let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2].into_iter();
         let received =
             SignalsInfo::new(signals.filter(|n| ignored.unwrap_or(0) >> (n - 1) & 1 == 0))?;
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
@@ -45,14 +45,19 @@ impl ProcessTree {
     }
 
     /// Passes signals on. Returns the command's exit code, as a shell gives it, once the command has
-    /// ended; after a signal, once all its processes have.
+    /// ended. If a signal has ended it, its other processes are ended first.
     pub(crate) fn poll(&mut self) -> Option<u8> {
         for received in self.received.pending() {
             match Signal::try_from(received.si_signo) {
                 // The terminal has sent it to the whole group.
                 Ok(Signal::SIGINT | Signal::SIGQUIT)
                     if received.si_code == nix::libc::SI_KERNEL => {}
-                signal => signal.into_iter().for_each(|signal| self.signal(signal)),
+                Ok(Signal::SIGTERM) => self.signal(Signal::SIGTERM),
+                // Processes in the background of a shell ignore these, and will need SIGTERM.
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => signal_descendants(signal),
+                // The command may take it for a reload.
+                Ok(signal) if self.code.is_none() => drop(kill(self.command, signal)),
+                _ => {}
             }
         }
         loop {
@@ -66,29 +71,36 @@ impl ProcessTree {
                 _ => continue,
             };
             self.code = code.try_into().ok();
+            if code > 128 && !self.waits_for_all {
+                self.signal(Signal::SIGTERM);
+            }
         }
     }
 
     /// Sends a signal to all the processes.
-    #[allow(clippy::disallowed_methods)] // /proc is on no disk
     pub(crate) fn signal(&mut self, signal: Signal) {
         self.waits_for_all = true;
-        let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let mut others = Vec::from_iter(all.filter_map(|entry| {
-            let name = entry.file_name().into_string().ok()?;
-            let id = Pid::from_raw(name.parse().ok()?);
-            Some((
-                id,
-                Pid::from_raw(status_field(&name, "PPid:")?.parse().ok()?),
-            ))
-        }));
-        let mut parents = vec![Pid::this()];
-        while let Some(parent) = parents.pop() {
-            for (child, _) in others.extract_if(.., |(_, its_parent)| *its_parent == parent) {
-                // It may have ended meanwhile.
-                let _ = kill(child, signal);
-                parents.push(child);
-            }
+        signal_descendants(signal);
+    }
+}
+
+#[allow(clippy::disallowed_methods)] // /proc is on no disk
+fn signal_descendants(signal: Signal) {
+    let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut others = Vec::from_iter(all.filter_map(|entry| {
+        let name = entry.file_name().into_string().ok()?;
+        let id = Pid::from_raw(name.parse().ok()?);
+        Some((
+            id,
+            Pid::from_raw(status_field(&name, "PPid:")?.parse().ok()?),
+        ))
+    }));
+    let mut parents = vec![Pid::this()];
+    while let Some(parent) = parents.pop() {
+        for (child, _) in others.extract_if(.., |(_, its_parent)| *its_parent == parent) {
+            // It may have ended meanwhile.
+            let _ = kill(child, signal);
+            parents.push(child);
         }
     }
 }

@@ -104,6 +104,12 @@ impl Demand {
     }
 }
 
+/// How many keys a write may change.
+pub(crate) fn key_count(request: &Request) -> usize {
+    let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
+    set + deleted
+}
+
 /// How many keys a change sets, and how many it deletes.
 fn keys<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> (usize, usize)) -> (usize, usize) {
     match change {

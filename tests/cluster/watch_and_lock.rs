@@ -1,7 +1,7 @@
 //! `aspenctl watch` and `lock` in a shell, and the recipes of `docs/coordination.md` as written.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command};
 
@@ -120,6 +120,7 @@ fn exit_codes_tell_a_failed_condition_a_held_lock_and_the_result_of_its_command(
         ("watch k --after 0 | head -n 3 | cut -f 2- >seen", 0),
         ("lock k --wait 0 -- sh -c 'exit 7'", 7),
         ("lock k --wait 0 -- no-such-program", 127),
+        ("lock k -- aspenctl delete k", 75),
         ("get k", 1),
     ] {
         assert_eq!(
@@ -138,7 +139,7 @@ fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
     let holding = |name: &str, before: &str| {
         let command = format!("{before} (sleep 600 &); sleep 600 & echo >{name}; wait");
         let script = shell.start(&format!(
-            "exec aspenctl lock {name} --ttl 10 -- sh -c '{command}'"
+            "exec env --default-signal aspenctl lock {name} --ttl 10 -- sh -c '{command}'"
         ));
         shell.until_lines(name, 1);
         script
@@ -147,6 +148,18 @@ fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
     kill(stopped.id(), Signal::SIGTERM).unwrap();
     assert_eq!((stopped.code(), stopped.has_processes()), (143, false));
     assert_eq!(value(address, "stopped"), None);
+    for (signal, end) in [
+        (Signal::SIGUSR1, (Some(138), None)),
+        (Signal::SIGINT, (None, Some(2))),
+    ] {
+        let mut script = holding(signal.as_str(), "");
+        kill(script.id(), signal).unwrap();
+        let status = script.0.wait().unwrap();
+        assert_eq!(
+            ((status.code(), status.signal()), script.has_processes()),
+            (end, false)
+        );
+    }
     let [mut taken, mut cut_off] =
         ["taken", "cut-off"].map(|name| holding(name, "trap \"\" TERM;"));
     put(address, "taken", "by another");
@@ -219,4 +232,19 @@ fn the_recipe_elects_another_leader_when_one_dies() {
     let renewed = renewals.next().unwrap()["index"].as_u64().unwrap();
     drop(first);
     assert!(shell.until_lines("terms", 2)[1].parse::<u64>().unwrap() > renewed);
+}
+
+#[test]
+fn a_watch_passes_over_a_node_whose_history_is_too_short() {
+    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    put(cluster.address(1), "k", "v");
+    value(cluster.address(1), "k");
+    cluster.stop(1);
+    common::client::wait_until_ready(cluster.start(1));
+    assert_eq!(
+        Shell::on(&cluster)
+            .start("aspenctl watch --after 0 | grep -q put")
+            .code(),
+        0
+    );
 }

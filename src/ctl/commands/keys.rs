@@ -120,7 +120,7 @@ pub(crate) struct ListOptions {
     stale: bool,
 }
 
-fn key_path(key: &str) -> String {
+pub(super) fn key_path(key: &str) -> String {
     format!("/api/kv/{}", encoded(key))
 }
 
@@ -167,10 +167,6 @@ fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
     Ok(false)
 }
 
-pub(super) fn write_key(client: &Client, key: &str, set: &Set) -> Result<Written, CtlError> {
-    client.write(HttpRequest::post(&key_path(key), Some(&json!(set))))
-}
-
 pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<bool, CtlError> {
     let value = match options.value.as_str() {
         "-" => value_from_input()?,
@@ -178,7 +174,8 @@ pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<b
     };
     let expect = Some(options.expect.clone()).filter(|old| old.is_some() || options.expect_absent);
     let (key, ttl) = (&options.key, options.ttl);
-    let written = match write_key(client, key, &Set { value, expect, ttl }) {
+    let body = json!(Set { value, expect, ttl });
+    let written: Written = match client.write(HttpRequest::post(&key_path(key), Some(&body))) {
         Err(error) if error.has_code("conflict") => return report_conflict(key, json),
         answered => answered?,
     };

@@ -15,12 +15,15 @@ use clap::Args;
 use nix::sys::signal::Signal;
 use nix::unistd::gethostname;
 use parking_lot::Mutex;
+use serde_json::json;
+use signal_hook::consts::SIGINT;
 
-use super::keys::{delete_if, parse_ttl, write_key};
+use super::keys::{delete_if, key_path, parse_ttl};
 use super::watch::ChangeFeed;
-use crate::ctl::connection::client::Client;
+use crate::ctl::connection::client::{Client, HttpRequest, Wait};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::wire::api::answers::{KeyValue, Written};
 use crate::format::wire::api::requests::Set;
 use crate::os::process_tree::ProcessTree;
 use crate::os::threads;
@@ -31,6 +34,8 @@ use crate::typed::quantity;
 const RENEW_AT: f64 = 0.2;
 const TERMINATE_AT: f64 = 0.75;
 const KILL_AT: f64 = 0.9;
+/// With a shorter ttl, a renewal cannot afford the usual wait for a silent node.
+const LONG_TTL: u32 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -43,7 +48,7 @@ pub(crate) struct LockOptions {
     /// How long the lock outlives a holder that has died
     #[arg(long, value_name = "SECONDS", default_value = "15", value_parser = parse_ttl)]
     ttl: u32,
-    /// Exit 75 if another still holds the lock after so many seconds [default: wait for ever]
+    /// Exit 75 if another still holds the lock after so many seconds [default: no limit]
     #[arg(long, value_name = "SECONDS", value_parser = quantity::seconds)]
     wait: Option<u64>,
     /// The program and its arguments
@@ -110,12 +115,18 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
     drop(running);
     match delete_if(&lock.client, &lock.name, &lock.holder) {
         Ok(_) => {}
-        Err(error) if error.has_code("conflict") => {
-            output::stderr_line("aspenctl: the lock was gone before its release")
+        Err(error) if error.has_code("conflict") && lock.age() < lock.part_of_ttl(1.0) => {
+            return Err(CtlError::Transient(format!(
+                "the command has ended with {code}, but its lock was removed or overwritten"
+            )));
         }
         Err(error) => output::stderr_line(&format!(
             "aspenctl: the lock is left to expire, since {error}"
         )),
+    }
+    if i32::from(code) == 128 + SIGINT {
+        // A shell stops its script at Ctrl-C only if the program dies of the signal.
+        let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
     Ok(code)
 }
@@ -125,16 +136,27 @@ impl KeyLock {
         Duration::from_secs(self.ttl.into()).mul_f64(part)
     }
 
+    fn age(&self) -> Duration {
+        self.lease.lock().since.elapsed()
+    }
+
     fn until_renewal(&self) -> Duration {
-        self.part_of_ttl(RENEW_AT)
-            .saturating_sub(self.lease.lock().since.elapsed())
+        self.part_of_ttl(RENEW_AT).saturating_sub(self.age())
     }
 
     /// Takes the lock, or renews it if it `is_held`. Returns the index of the write.
     fn write(&self, is_held: bool) -> Result<u64, CtlError> {
         let (since, value, ttl) = (Instant::now(), self.holder.clone(), Some(self.ttl));
         let expect = Some(is_held.then(|| value.clone()));
-        let written = write_key(&self.client, &self.name, &Set { value, expect, ttl })?;
+        let (path, body) = (key_path(&self.name), json!(Set { value, expect, ttl }));
+        let wait = if is_held && self.ttl < LONG_TTL {
+            Wait::Brief
+        } else {
+            Wait::Normal
+        };
+        let written: Written = self
+            .client
+            .write_waiting(HttpRequest::post(&path, Some(&body)), wait)?;
         *self.lease.lock() = LockLease {
             since,
             failure: None,
@@ -142,45 +164,58 @@ impl KeyLock {
         Ok(written.index)
     }
 
+    /// `None` if another holds the lock.
+    fn try_acquire(&self) -> Result<Option<u64>, CtlError> {
+        let mut taken = self.write(false);
+        // After a slow attempt, little may be left of the ttl.
+        if taken.is_ok() && self.until_renewal().is_zero() {
+            taken = self.write(true);
+        }
+        match taken {
+            Err(error) if error.has_code("conflict") => Ok(None),
+            Ok(_) if self.age() >= self.part_of_ttl(TERMINATE_AT) => Err(CtlError::Transient(
+                "the cluster answers too slowly for this --ttl".to_owned(),
+            )),
+            taken => taken.map(Some),
+        }
+    }
+
     fn acquire(&self, wait: Option<Duration>) -> Result<u64, CtlError> {
         let (began, name) = (Instant::now(), &self.name);
-        let mut notice = Some(format!("aspenctl: waiting for the lock {name:?}"))
-            .filter(|_| io::stderr().is_terminal());
-        loop {
-            // Before the attempt, so that no release is missed.
-            let mut feed = ChangeFeed::from_now(&self.client, name)?;
-            let mut taken = self.write(false);
-            // After a slow attempt, little may be left of the ttl.
-            if taken.is_ok() && self.until_renewal().is_zero() {
-                taken = self.write(true);
+        if let Some(index) = self.try_acquire()? {
+            return Ok(index);
+        }
+        match self.client.ask(HttpRequest::get(&key_path(name))) {
+            Ok(KeyValue { ttl: None, .. }) => output::stderr_line(&format!(
+                "aspenctl: warning: the key {name:?} has no ttl, and blocks until it is deleted"
+            )),
+            Ok(KeyValue { value, .. }) if io::stderr().is_terminal() => {
+                output::stderr_line(&format!("aspenctl: {name:?} is held by {value:?}"))
             }
-            if !taken
-                .as_ref()
-                .is_err_and(|error| error.has_code("conflict"))
-            {
-                return taken;
+            _ => {}
+        }
+        let is_patient = || wait.is_none_or(|wait| began.elapsed() < wait);
+        while is_patient() {
+            // Before the attempt, so that no release is missed. Without a watch, attempts are polls.
+            let mut feed = ChangeFeed::from_now(&self.client, "key", name);
+            if let Some(index) = self.try_acquire()? {
+                return Ok(index);
             }
-            loop {
-                if wait.is_some_and(|wait| began.elapsed() >= wait) {
-                    return Err(CtlError::Transient(format!(
-                        "another holds the lock {name:?}; `aspenctl get` shows who"
-                    )));
+            match &mut feed {
+                Ok(feed) => {
+                    while is_patient()
+                        && feed
+                            .poll()
+                            .is_ok_and(|all| all.iter().all(|it| it.value.is_some()))
+                    {
+                    }
                 }
-                notice
-                    .take()
-                    .iter()
-                    .for_each(|text| output::stderr_line(text));
-                let may_be_free = match feed.poll() {
-                    Err(error) if error.has_code("history_gone") => true,
-                    changes => changes?
-                        .iter()
-                        .any(|it| it.key == *name && it.value.is_none()),
-                };
-                if may_be_free {
-                    break;
-                }
+                Err(_) => sleep(RETRY_PAUSE),
             }
         }
+        Err(CtlError::Transient(format!(
+            "another holds the lock {name:?}; `aspenctl get` shows who"
+        )))
     }
 
     fn renew_until(&self, ended: &Receiver<()>) {

@@ -25,7 +25,7 @@ pub(crate) struct WatchOptions {
     initial: bool,
 }
 
-/// A position among the changes of the keys with a prefix.
+/// A position among the changes of some keys.
 pub(super) struct ChangeFeed<'a> {
     client: &'a Client,
     target: String,
@@ -33,8 +33,9 @@ pub(super) struct ChangeFeed<'a> {
 }
 
 impl<'a> ChangeFeed<'a> {
-    pub(super) fn from_now(client: &'a Client, prefix: &str) -> Result<Self, CtlError> {
-        let target = format!("{PATH}?prefix={}", encoded(prefix));
+    /// `filter` is `prefix` or `key`.
+    pub(super) fn from_now(client: &'a Client, filter: &str, text: &str) -> Result<Self, CtlError> {
+        let target = format!("{PATH}?{filter}={}", encoded(text));
         let now: Changes = match client.ask(HttpRequest::get(&format!("{target}&wait=0"))) {
             Err(CtlError::Refused {
                 endpoint,
@@ -75,7 +76,7 @@ pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Resu
         }?;
         output::require_reader()
     };
-    let mut feed = ChangeFeed::from_now(client, &options.prefix)?;
+    let mut feed = ChangeFeed::from_now(client, "prefix", &options.prefix)?;
     feed.after = options.after.unwrap_or(feed.after);
     if options.initial {
         for_each_page(client, &options.prefix, false, |pairs| {

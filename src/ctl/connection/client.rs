@@ -17,14 +17,15 @@ use ureq::Body;
 use ureq::http::Response;
 
 use super::endpoints::Endpoints;
-use super::request::{Sender, Wait, require_success};
+use super::request::{Sender, require_success};
 use super::tls::ClientTls;
 use crate::ctl::error::CtlError;
 use crate::ctl::{ConnectionOptions, output};
 use crate::format::wire::api::answers::{NEWCOMER_UNREACHABLE, Status};
+use crate::format::wire::api::watch;
 use crate::os::threads;
 
-pub(crate) use super::request::{HttpRequest, encoded, parse_answer};
+pub(crate) use super::request::{HttpRequest, Wait, encoded, parse_answer};
 
 /// How long a request is repeated before `aspenctl` gives up: enough for several elections.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -206,8 +207,17 @@ impl Client {
         &self,
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
+        self.write_waiting(request, Wait::Normal)
+    }
+
+    /// Like `write`; each node gets `wait` for its answer.
+    pub(crate) fn write_waiting<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+        wait: Wait,
+    ) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
-        let mut written = self.ask_with_retries(request, Some(&key), Wait::Normal, &|| {});
+        let mut written = self.ask_with_retries(request, Some(&key), wait, &|| {});
         if let Err(CtlError::NoAnswer(why)) = &mut written {
             why.push("if the write has reached a node, it may still take effect".to_owned());
         }
@@ -250,7 +260,7 @@ impl Client {
                 };
                 let wait = std::mem::replace(&mut wait, usual);
                 match checked.and_then(|()| sender.ask(endpoint, request, idempotency_key, wait)) {
-                    Err(error) if is_retryable(&error) => {
+                    Err(error) if is_retryable(&error) || cannot_watch(request, &error) => {
                         if matches!(error, CtlError::NoAnswer(_)) {
                             self.seen.lock().checked.remove(endpoint);
                         }
@@ -265,6 +275,7 @@ impl Client {
             }
             // If time has run out during this round, the reason is that of the round before.
             failures.extend(refusal.take().filter(|_| left().is_zero()));
+            failures.sort_by_key(|error| cannot_watch(request, error));
             let error = CtlError::most_informative(failures);
             let is_late = began.elapsed() > RETRY_NOTICE_DELAY;
             let may_be_temporary = match &error {
@@ -273,7 +284,7 @@ impl Client {
                     !is_late
                 }
                 // At least one node has answered 502, 503 or 504.
-                CtlError::Refused { .. } => true,
+                CtlError::Refused { .. } => is_retryable(&error),
                 // If no node answers at all, only a write with an idempotency key is repeated.
                 // Other requests fail at once.
                 CtlError::NoAnswer(_) => idempotency_key.is_some(),
@@ -357,4 +368,16 @@ fn is_retryable(error: &CtlError) -> bool {
         CtlError::NoAnswer(_) | CtlError::Protocol { .. } | CtlError::Certificate(_) => true,
         _ => false,
     }
+}
+
+/// Whether another node may serve this watch: this one is too old, has restarted, or is full.
+fn cannot_watch(request: HttpRequest<'_>, error: &CtlError) -> bool {
+    request.target.starts_with(watch::PATH)
+        && matches!(
+            error,
+            CtlError::Refused {
+                status: 404 | 410 | 429,
+                ..
+            }
+        )
 }

@@ -221,7 +221,7 @@ failures! {
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
         NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a watch.
-    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked;
+    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage;
     /// Errors of a compaction.
     CompactErrors = Refused NotYet CheckpointBusy DiskFull Storage;
     /// Errors of a removal of one key.

@@ -12,6 +12,7 @@ use super::LeaderClient;
 use crate::format::compatibility;
 use crate::format::entry::Request;
 use crate::format::wire::peer::{Command, CommandOutcome, Refusal};
+use crate::format::wire::write_result::WriteResult::{DiskFull, Locked, Stalled};
 use crate::raft::leader::leadership_transfer::leader_metrics;
 use crate::raft::network::{CONNECT_TIME, LocalNode};
 use crate::raft::timing::LEADER_WAIT_LIMIT;
@@ -56,6 +57,7 @@ impl LeaderClient {
         {
             Ok(_) => Ok(()),
             Err(CommandError::Refused(why)) => Err(RequestError::UpgradeNeeded(why)),
+            Err(CommandError::NotYet(why)) => Err(RequestError::Stalled(why)),
             Err(CommandError::Request(error)) => Err(error),
             Err(_) => Err(RequestError::NoLeader),
         }
@@ -98,7 +100,10 @@ impl LeaderClient {
                 return Err(upgrade_needed(members));
             }
             if !self.propose_as_leader(Request::Level { level }).await {
-                return Err(Refusal::NotLeader);
+                return Err(match self.write_refusal() {
+                    Some(DiskFull(why) | Locked(why) | Stalled(why)) => Refusal::NotYet(why),
+                    _ => Refusal::NotLeader,
+                });
             }
             local.cluster.set_feature_level(level);
         }

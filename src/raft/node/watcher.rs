@@ -82,9 +82,10 @@ impl Watch {
 
     /// Fails if this node is cut off or removed: to a watcher, that looks like keys that never change.
     pub(crate) async fn require_contact(&self) -> Result<(), RequestError> {
-        let client = &self.node.0.client;
-        match client.confirmation(Consistency::Bounded(MAX_LAG)) {
-            Some(confirmation) => client.confirm(confirmation, LEADER_WAIT_LIMIT).await,
+        let (node, recent) = (&self.node.0, Consistency::Bounded(MAX_LAG));
+        match node.client.confirmation(recent) {
+            // A read, because many watchers ask at once, and reads share their rounds.
+            Some(_) => node.reads.get(String::new(), recent).await.map(drop),
             None => Ok(()),
         }
     }

@@ -18,7 +18,7 @@ use crate::format::expiry::{Expiries, Expiry};
 /// Added to each ttl, for a client that counts from the arrival of its answer.
 const GRACE: Duration = Duration::from_millis(100);
 /// The keys that one entry removes. Other writes wait behind it.
-const MAX_KEYS: usize = 1000;
+pub(crate) const MAX_KEYS: usize = 1000;
 
 #[derive(Default)]
 pub(crate) struct ExpiryTimers {

@@ -31,7 +31,7 @@ use super::digest_at_index::Barrier;
 use super::expiry_timers::ExpiryTimers;
 use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
-use super::watch_history::WatchHistory;
+use super::watch_history::{CHANGE_OVERHEAD_BYTES, WatchHistory};
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::raft::disk::apply_blocked::ApplyCondition;
@@ -39,6 +39,7 @@ use crate::raft::identity::records;
 use crate::raft::types::{
     RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
 };
+use crate::storage::disk_reserve::key_count;
 use crate::storage::log::Log;
 use crate::storage::{Applied, Effect, StateMachine};
 use crate::telemetry::counters;
@@ -254,7 +255,8 @@ impl RaftStateMachine<Types> for RaftAdapter {
             let (entry, responder) = entry?;
             let is_at_barrier = self.barrier.is_at(entry.log_id.index);
             if let EntryPayload::Normal(request) = &entry.payload {
-                bytes += request.bytes();
+                // With small keys, a batch could otherwise overrun the history at once.
+                bytes += request.bytes() + CHANGE_OVERHEAD_BYTES * key_count(request);
             }
             batch.push((entry, responder));
             if batch.len() == MAX_BATCH_ENTRIES || bytes >= MAX_BATCH_BYTES || is_at_barrier {

@@ -17,7 +17,7 @@ use super::changes::KeyChange;
 /// Two entries of the largest size.
 const HISTORY_BYTES: usize = 17 << 20;
 /// What a change takes beside its text.
-const CHANGE_OVERHEAD_BYTES: usize = 112;
+pub(super) const CHANGE_OVERHEAD_BYTES: usize = 112;
 /// A batch ends with the entry that brings it to this size.
 const BATCH_BYTES: usize = 256 << 10;
 /// A watcher releases the lock after the entry in which it has looked at this many changes.

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use crate::format::entry::Request;
 use crate::raft::client::LeaderClient;
 use crate::raft::leader::leadership_transfer::is_established_leader;
+use crate::raft::store::expiry_timers::MAX_KEYS;
 
 /// Keys that become due within this time share an entry.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -30,9 +31,11 @@ pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
                     .await
             {
                 timers.forget(&due);
-            } else {
-                sleep(INTERVAL).await;
+                if due.len() == MAX_KEYS {
+                    continue;
+                }
             }
+            sleep(INTERVAL).await;
         }
     });
     task.abort_handle()

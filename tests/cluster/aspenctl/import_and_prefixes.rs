@@ -75,3 +75,21 @@ fn a_prefix_selects_what_is_exported_and_deleted_and_an_unset_variable_deletes_n
         "2 keys deleted\n"
     );
 }
+
+#[test]
+fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let rows = r#"{"key":"a","value":"","ttl":600.0} {"key":"b","value":"","ttl":"600"}
+        {"key":"c","value":"","ttl":"n/a"}"#;
+    let imported = ctl(&cluster, &[1], &["import", "--keep-ttl", "-"], rows);
+    printed(&imported, 65);
+    assert!(text(&imported).contains("\"c\" cannot be imported: its ttl"));
+    let listed = printed(&ctl(&cluster, &[1], &["list", "--json"], ""), 0);
+    assert_eq!(
+        (
+            listed.lines().count(),
+            listed.matches("\"ttl\":600").count()
+        ),
+        (2, 2)
+    );
+}

@@ -30,6 +30,7 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::{output, progress};
+use crate::format::limits::InvalidWrite;
 use crate::typed::standard_stream;
 
 /// Options of `aspenctl import`.
@@ -70,6 +71,14 @@ pub(crate) fn import(
     let mut dropped_ttls = 0;
     let read = read(bar.wrap_read(input), options.format, &mut |decoded| {
         let text = match decoded {
+            Decoded::Pair(pair) if options.keep_ttl && pair.ttl == Some(0) => {
+                skipped += 1;
+                format!(
+                    "{:?} cannot be imported: its {}",
+                    pair.key,
+                    InvalidWrite::Ttl
+                )
+            }
             Decoded::Pair(mut pair) => {
                 dropped_ttls += u64::from(pair.ttl.take_if(|_| !options.keep_ttl).is_some());
                 return writer.add(pair);

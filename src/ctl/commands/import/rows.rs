@@ -9,8 +9,8 @@ use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor
 use serde_json::Value;
 use serde_json::error::Category;
 
+use crate::ctl::commands::keys::parse_ttl;
 use crate::ctl::error::CtlError;
-use crate::format::limits;
 use crate::typed::encoding::as_utf8;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
@@ -304,10 +304,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                         row.has_attributes |= lower_case == "flags" && is_set(&number);
                     }
                 }
-                "ttl" => {
-                    let seconds = fields.next_value::<Value>()?.as_u64();
-                    row.ttl = seconds.and_then(|seconds| limits::check_ttl(seconds).ok());
-                }
+                "ttl" => row.ttl = fields.next_value::<Option<Value>>()?.map(seconds_or_zero),
                 "lease" | "session" => row.has_attributes |= is_set(&fields.next_value()?),
                 _ => {
                     fields.next_value::<IgnoredAny>()?;
@@ -324,6 +321,12 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         self.open_row = None;
         Ok(None)
     }
+}
+
+/// Some tools write a number as `60.0`, or in quotes. 0 is no valid ttl.
+fn seconds_or_zero(field: Value) -> u32 {
+    let text = field.to_string();
+    parse_ttl(text.trim_matches('"').trim_end_matches(".0")).unwrap_or(0)
 }
 
 fn is_set(field: &Value) -> bool {
