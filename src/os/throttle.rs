@@ -36,7 +36,7 @@ impl Throttle {
     }
 
     /// The throttle of this thread.
-    pub(super) fn current() -> Option<Self> {
+    pub(crate) fn current() -> Option<Self> {
         OF_THREAD.with_borrow(Clone::clone)
     }
 

@@ -28,6 +28,7 @@ use crate::format::redb::leaves::OrderHash;
 use crate::fs::{RESERVE_BYTES, attributes_and_quota, durable};
 use crate::os::system_resources::memory;
 use crate::os::threads;
+use crate::os::throttle::{self, Throttle};
 
 /// Maximum bytes of a run that are read at once, unless a group is longer. Runs are also written in
 /// pieces of about this size.
@@ -226,6 +227,19 @@ pub(super) struct Sorted {
     runs: Vec<(u64, u64)>,
     /// The [`OrderHash`] of the groups' positions, in the order of the source's tree or index.
     order: u64,
+}
+
+impl Drop for Sorted {
+    /// Beside a node that serves, frees the file in steps. On a file system that discards, freeing
+    /// gigabytes at once blocks the disk for most of a second.
+    fn drop(&mut self) {
+        if Throttle::current().is_some() {
+            for (start, _) in self.runs.iter().rev() {
+                let _ = self.file.set_len(*start);
+                throttle::rest();
+            }
+        }
+    }
 }
 
 impl Sorted {
