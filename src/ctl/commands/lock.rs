@@ -201,16 +201,14 @@ impl KeyLock {
             if let Some(index) = self.try_acquire()? {
                 return Ok(index);
             }
-            match &mut feed {
-                Ok(feed) => {
-                    while is_patient()
-                        && feed
-                            .poll()
-                            .is_ok_and(|all| all.iter().all(|it| it.value.is_some()))
-                    {
-                    }
+            while is_patient() {
+                let Ok(Ok(changes)) = feed.as_mut().map(ChangeFeed::poll) else {
+                    sleep(RETRY_PAUSE);
+                    break;
+                };
+                if changes.iter().any(|change| change.value.is_none()) {
+                    break;
                 }
-                Err(_) => sleep(RETRY_PAUSE),
             }
         }
         Err(CtlError::Transient(format!(
