@@ -138,6 +138,9 @@ impl LeaderClient {
                  data directory, and start it with cluster.join = true"
             )),
             HandshakeError::Refused(_) if was_provisional && !is_former => Ok(false),
+            HandshakeError::Refused(_) if was_provisional => Err(Refusal::NotYet(
+                "the cluster has agreed on no id yet. Repeat the request".into(),
+            )),
             HandshakeError::Refused(_) => refused(format!("the node at {peer} has {why}")),
             _ if is_former || voter && !members::is_voter(raft, id) => {
                 Err(Refusal::NotYet(format!(

@@ -135,6 +135,13 @@ async fn the_id_of_a_node_that_was_removed_is_not_given_to_another() {
         2
     );
     cluster.start_alone(removed, true).await;
+    // A joining node answers no leader that has yet to record the cluster's id. That passes.
+    let view = &cluster.node(leader).comparison().0.peers.local().cluster;
+    let id = eventually("an id of the cluster", || view.agreed_id()).await;
+    view.set_id(&id, true);
+    let early = cluster.add(leader, removed, true).await;
+    assert!(matches!(early, Err(CommandError::NotYet(_))), "{early:?}");
+    view.set_id(&id, false);
     let why = refused(cluster.until_decided(leader, removed).await);
     assert!(why.contains("an id that was never used"), "{why}");
     assert_eq!(cluster.voters(leader).await.len(), 2);
