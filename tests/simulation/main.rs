@@ -67,6 +67,18 @@ fn child(test: &str, seed: u64) -> Output {
     command.output().unwrap()
 }
 
+/// Runs `test`, the body of the calling test, in a [`child`].
+fn in_own_process(test: impl FnOnce()) {
+    if number(CHILD).is_some() {
+        return test();
+    }
+    // The harness names each thread after its test.
+    let output = child(std::thread::current().name().unwrap(), seed());
+    let (lines, errors) = (printed(&output), String::from_utf8_lossy(&output.stderr));
+    assert!(lines.contains("ok. 1 passed"), "{lines}{errors}");
+    eprint!("{errors}");
+}
+
 fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -151,7 +163,7 @@ fn assert_writes_resume_soon(failure: LeaderFailure) {
         .flat_map(|seed| write_outages(seed, each, failure))
         .collect();
     all.sort_unstable();
-    println!("{all:?}");
+    eprintln!("{all:?}");
     // A round of votes in which nobody wins is rare, and takes as long again.
     assert!(all[all.len() / 2] < median_limit(failure), "{all:?}");
     // A client whose write was in flight to the leader waits until that connection is found broken.
@@ -162,44 +174,48 @@ fn assert_writes_resume_soon(failure: LeaderFailure) {
 
 #[test]
 fn writes_resume_soon_after_the_leader_loses_power() {
-    assert_writes_resume_soon(LeaderFailure::Off);
+    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Off));
 }
 
 #[test]
 fn writes_resume_soon_after_the_leader_is_unplugged() {
-    assert_writes_resume_soon(LeaderFailure::Unplugged);
+    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Unplugged));
 }
 
 #[test]
 fn writes_resume_soon_after_the_leaders_disk_hangs() {
-    assert_writes_resume_soon(LeaderFailure::Hung);
+    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Hung));
 }
 
 /// Regression: every vote came too late, and all nodes reported that they were healthy.
 #[test]
 fn nodes_whose_syncs_are_too_slow_for_an_election_name_the_setting_to_change() {
-    let complaint = complaint_of_slow_disks(1, 700..800);
-    assert!(
-        complaint.contains("too slow for an election"),
-        "{complaint}"
-    );
-    assert!(
-        complaint.contains("raft.election_timeout_ms = "),
-        "{complaint}"
-    );
+    in_own_process(|| {
+        let complaint = complaint_of_slow_disks(seed(), 700..800);
+        assert!(
+            complaint.contains("too slow for an election"),
+            "{complaint}"
+        );
+        assert!(
+            complaint.contains("raft.election_timeout_ms = "),
+            "{complaint}"
+        );
+    });
 }
 
 /// Regression: a read that arrived while a heartbeat was in flight waited for that heartbeat and
 /// the next. On a follower, it waited for the trip to the leader and for the leader's heartbeat.
 #[test]
 fn reads_of_distant_nodes_take_little_more_than_one_round_trip() {
-    const ONE_WAY: Duration = Duration::from_millis(10);
-    let times = read_times(1, ONE_WAY);
-    println!("alone, with others, on a follower: {times:?}");
-    let round_trips = |tenths| 2 * ONE_WAY * tenths / 10;
-    for (time, most) in times.into_iter().zip([12, 18, 12]) {
-        assert!(time <= round_trips(most), "{times:?}");
-    }
+    in_own_process(|| {
+        const ONE_WAY: Duration = Duration::from_millis(10);
+        let times = read_times(1, ONE_WAY);
+        eprintln!("alone, with others, on a follower: {times:?}");
+        let round_trips = |tenths| 2 * ONE_WAY * tenths / 10;
+        for (time, most) in times.into_iter().zip([12, 18, 12]) {
+            assert!(time <= round_trips(most), "{times:?}");
+        }
+    });
 }
 
 /// The limit for the median time without acknowledged writes.

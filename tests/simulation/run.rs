@@ -141,7 +141,12 @@ pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> 
 /// `sync` milliseconds. Fails unless the cluster recovers with the disks.
 pub(crate) fn complaint_of_slow_disks(seed: u64, sync: Range<u64>) -> String {
     let (sender, receiver) = mpsc::channel();
-    simulate(seed, Run::default(), move |world| {
+    // Of three nodes, the two that are left sometimes elect a leader, and have nothing to report.
+    let five = Run {
+        nodes: Some(5),
+        ..Run::default()
+    };
+    simulate(seed, five, move |world| {
         let complaint = |world: &World| {
             let nodes = world.machines.values().filter_map(|machine| machine.node());
             nodes.filter_map(|node| node.status().stalled).next()

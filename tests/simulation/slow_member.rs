@@ -12,6 +12,7 @@ use common::load::times;
 
 use crate::disk::QUICK;
 use crate::faults::off;
+use crate::in_own_process;
 use crate::machine::{Command, ELECTION, address};
 use crate::run::{Run, TICK, World, simulate};
 
@@ -20,19 +21,19 @@ const FAR: Duration = Duration::from_millis(50);
 
 #[test]
 fn a_follower_with_slow_syncs_keeps_up() {
-    assert_keeps_up(SLOW, TICK, 1_000);
+    in_own_process(|| assert_keeps_up(SLOW, TICK, 1_000));
 }
 
 #[test]
 fn a_distant_follower_with_slow_syncs_keeps_up() {
-    assert_keeps_up(SLOW, FAR, 1_000);
+    in_own_process(|| assert_keeps_up(SLOW, FAR, 1_000));
 }
 
 /// A round trip takes as long as 100 writes. A fixed number of appends in flight would let the
 /// follower wait for a second one.
 #[test]
 fn a_distant_follower_is_little_more_than_a_round_trip_behind() {
-    assert_keeps_up(QUICK, FAR, 130);
+    in_own_process(|| assert_keeps_up(QUICK, FAR, 130));
 }
 
 /// One of two followers takes `sync` milliseconds for a sync, and is `one_way` from the leader.
@@ -65,7 +66,7 @@ fn assert_keeps_up(sync: Range<u64>, one_way: Duration, most: u64) {
         sender.send((lag, world.sim.elapsed() - began)).unwrap();
     });
     let (lag, outage) = receiver.recv().unwrap();
-    println!("{lag} entries behind; writes go on after {outage:?}");
+    eprintln!("{lag} entries behind; writes go on after {outage:?}");
     assert!(lag < most, "{lag} entries behind");
     assert!(outage < 2 * ELECTION, "no write for {outage:?}");
 }
