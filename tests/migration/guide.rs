@@ -314,14 +314,15 @@ fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_lo
         "state-machine.db",
         "state-machine.redb",
     ];
-    let positions = ["index=1234".to_owned(), format!("index={purged}")];
     for text in [&ended.log, ended.notifications.last().unwrap()] {
         assert!(
             text.contains("State machine corruption detected"),
             "{ended:?}"
         );
-        let named = ways.into_iter().chain(positions.iter().map(String::as_str));
-        for name in named {
+        // Another purge may have followed the status.
+        let is_named = |index| text.contains(&format!("index={index}:"));
+        assert!((purged..=last).any(is_named), "{purged}: {ended:?}");
+        for name in ways.into_iter().chain(["index=1234"]) {
             assert!(text.contains(name), "no {name:?}: {ended:?}");
         }
     }
