@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use common::client::{ask, eventually, healthy, put, until, value};
+use common::events::Events;
 use common::fixture::{self, Fixture, Scratch};
 use common::hold::{CATCH_UP, COPY, Hold, PUBLISH, SYNC, VERIFY};
 use common::load::{under_load, writers};
@@ -127,6 +128,25 @@ fn keys_are_served_in_every_phase_and_the_log_is_purged_only_after_the_sync() {
     let found = read::sqlite_table(&dir.join(S), "state_machine_kv");
     assert!(rows.remove(OLD_KEY.as_bytes()).is_some());
     assert!(rows.iter().all(|(key, value)| found[key] == *value));
+}
+
+#[test]
+fn a_watch_gets_each_change_once_although_the_catch_up_applies_it_again() {
+    let dir = legacy().unpack();
+    let (hold, _node, address) = changed(&dir);
+    let mut events = Events::open(address, "key=step", "");
+    let mut assert_next_change = |step: &str| {
+        let index = put(address, "step", step);
+        let changes = json!([{"key": "step", "value": step, "index": index}]);
+        assert_eq!(events.next().unwrap()["changes"], changes);
+    };
+    for step in [COPY, VERIFY, PUBLISH, CATCH_UP, SYNC] {
+        hold.run_to(step);
+        assert_next_change(step);
+    }
+    hold.release();
+    until_switched(address);
+    assert_next_change("switched");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use common::client::{Client, ask_with_retry, eventually, put, value};
+use common::events::Events;
 use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
 use common::node::{Answer, get, node_on};
@@ -141,6 +142,24 @@ fn a_key_expires_after_a_kill_unless_it_was_written_again() {
                 .contains("\naspen_expiring_keys 1\n")
         );
     }
+}
+
+#[test]
+fn keys_that_are_due_together_expire_in_few_entries_of_bounded_size() {
+    let dir = quick_scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let set: Vec<_> = (0..1024)
+        .map(|key| json!({"key": key.to_string(), "value": "v", "ttl": 1}))
+        .collect();
+    let written = &post(address, "", &json!({ "set": set })).json()["index"];
+    let removals: Vec<_> = Events::open(address, &format!("after={written}"), "")
+        .flat_map(|event| event["changes"].as_array().unwrap().clone())
+        .take(set.len())
+        .collect();
+    assert!(removals.iter().all(|change| change["value"].is_null()));
+    let entries = removals.chunk_by(|one, next| one["index"] == next["index"]);
+    assert_eq!(entries.map(<[_]>::len).collect::<Vec<_>>(), [1000, 24]);
 }
 
 #[test]
