@@ -55,7 +55,8 @@ fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
         related_keys: vec!["cluster.peer_listen".into()],
         message: format!(
             "found {id}, but cluster.peer_listen is the address of node {other} in \
-             cluster.initial_members; set node.id = {other}, or change cluster.peer_listen"
+             cluster.initial_members; set node.id = {other}, or change cluster.peer_listen. If this \
+             node replaces node {other}, set cluster.join = true instead"
         ),
     })
 }

@@ -486,7 +486,9 @@ fn the_configuration_of_another_node_with_its_id_is_refused() {
     assert_eq!(Given::file(text(3)).settings().node.id, 3);
     let problems = Given::file(text(2)).problems();
     assert!(
-        problems[0].contains("is the address of node 3"),
+        problems[0].contains("is the address of node 3") && problems[0].contains("join = true"),
         "{problems:?}"
     );
+    let replacement = text(4).replace("[cluster]", "[cluster]\njoin = true");
+    assert_eq!(Given::file(replacement).settings().node.id, 4);
 }

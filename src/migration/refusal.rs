@@ -46,8 +46,8 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         StartRefusal::MigratedAway => {
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
                 format!(
-                    " To go back to the state before the migration: {move_sqlite} && \
-                     {COPY} {} {redb_arg} #",
+                    " To go back by the backup, if the Raft log has all later writes: \
+                     {move_sqlite} && {COPY} {} {redb_arg} #",
                     shell_quote::path(&backup)
                 )
             });
@@ -55,15 +55,15 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
                 "storage_backend = \"redb\", but there is no {redb_name}: the data is in \
                  {sqlite_name}{}. \
                  To go on with SQLite: set storage_backend = \"sqlite\".{back_to_backup} \
-                 To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
+                 To go back by conversion, with all writes: aspen-migrate --source {sqlite_arg} \
                  --target {redb_arg} --full-verify && {move_sqlite}",
                 migrated_on(inventory),
             )
         }
         StartRefusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
-             To finish a rollback: {move_sqlite} # This sets aside what was written since the \
-             migration, unless you have converted it to redb with aspen-migrate. \
+             To finish a rollback: {move_sqlite} # Writes that redb lacks then come from the Raft \
+             log, if it has them all; else convert the database with aspen-migrate. \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),

@@ -201,7 +201,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Bool,
         "Whether a node without data waits to be added to a cluster instead of forming one.",
     )
-    .more("`aspenctl members add` on a member [adds it](cluster.md#members); then this has no effect.")
+    .more("`aspenctl members add` on a member [adds it](cluster.md#members). Leave this set afterwards.")
     .with_default("false"),
     Key::new(
         "cluster.secret",

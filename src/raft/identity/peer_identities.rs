@@ -222,9 +222,9 @@ pub(crate) fn older_copy_message(id: u64) -> String {
         "node {id} runs on a copy of its data directory, and the original was started again after the \
          copy was made: it may have forgotten votes and entries. Put the newer directory back \
          (if the node has moved, start it on its new machine instead), or remove the node \
-         (aspenctl members remove {id}) and add a new one. If too few nodes are left \
-         for that, for example because all were restored from copies, run aspenctl new-cluster on \
-         the node that aspenctl status names"
+         (aspenctl members remove {id}, on another member) and add a new one. If too few nodes are \
+         left for that, as when all were restored from copies, run aspenctl \
+         new-cluster on the node that aspenctl status names"
     )
 }
 
@@ -232,8 +232,8 @@ pub(crate) fn older_copy_message(id: u64) -> String {
 pub(crate) fn other_data_message(id: u64) -> String {
     format!(
         "node {id} was known with other data before, and may have forgotten votes and entries: remove \
-         it (aspenctl members remove {id}), and add a node with an id that was never used and an \
-         empty data directory"
+         it (aspenctl members remove {id}, on another member), and add a node with an id that was \
+         never used and an empty data directory"
     )
 }
 

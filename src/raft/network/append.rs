@@ -374,7 +374,7 @@ fn lost_writes_advice(id: u64) -> String {
     format!(
         "The data directory of node {id} still has those writes: keep this data directory. To \
          continue with it, stop the other nodes and run aspenctl new-cluster on it. To discard \
-         the writes, run aspenctl members remove {id}"
+         the writes, run aspenctl members remove {id} on another member"
     )
 }
 

@@ -49,7 +49,7 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
     start(&dir, Backend::Sqlite).unwrap();
 
     let migrated = start(&dir, Backend::Redb).unwrap_err();
-    paste(&migrated, "keep what was written since: ");
+    paste(&migrated, "with all writes: ");
     start(&dir, Backend::Redb).unwrap();
     std::fs::rename(dir.join("set-aside").join(S), dir.join(S)).unwrap();
     let both = start(&dir, Backend::Redb).unwrap_err();
@@ -58,7 +58,7 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
 
     start(&dir, Backend::Sqlite).unwrap();
     let migrated = start(&dir, Backend::Redb).unwrap_err();
-    paste(&migrated, "the state before the migration: ");
+    paste(&migrated, "has all later writes: ");
     start(&dir, Backend::Redb).unwrap();
 
     start(&dir, Backend::Sqlite).unwrap();

@@ -355,12 +355,12 @@ fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_ad
         &StorageLocation::Sqlite(s.clone())
     );
 
-    run_advice(&text, "To go back to the state before the migration: ");
+    run_advice(&text, "has all later writes: ");
     start(&dir, Backend::Redb).unwrap();
     assert_eq!(read::sha256(&r), fixture.manifest.files[R].sha256);
 
     let (dir, text) = migrated();
-    let (_, command) = text.split_once("keep what was written since: ").unwrap();
+    let (_, command) = text.split_once("with all writes: ").unwrap();
     let tool = Path::new(migrate_program()).parent().unwrap().display();
     let command = format!("PATH={tool}:$PATH; {command}");
     let output = Command::new("sh").args(["-c", &command]).output().unwrap();
