@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
 const MIGRATING: &str = include_str!("../../docs/migrating.md");
+const ROLLBACK: &str = include_str!("../../docs/rollback.md");
 const CLUSTER: &str = include_str!("../../docs/cluster.md");
 
 /// The first code block of `page` that contains `what`.
@@ -54,7 +55,7 @@ fn assert_prints(machine: &Machine, block: &str) {
 /// The package of the legacy node has left its configuration, which asks for redb: the second step
 /// of the page changes that.
 #[test]
-fn a_legacy_node_is_replaced_and_then_migrated() {
+fn a_legacy_node_is_replaced_migrated_and_rolled_back() {
     let Some(host) = upgrade::legacy() else {
         return;
     };
@@ -64,6 +65,20 @@ fn a_legacy_node_is_replaced_and_then_migrated() {
     assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
     assert_prints(&host, block(MIGRATING, "systemctl restart aspen-node "));
     host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
+    host.ok("aspenctl put later kept");
+    for way_back in ["--full-verify", "runuser"] {
+        let back = block(ROLLBACK, way_back).replace(
+            "state-machine.redb.backup-TIME",
+            "$(ls state-machine.redb.backup-* | head -1)",
+        );
+        host.ok("systemctl stop aspen-node");
+        let forward = block(ROLLBACK, "s/redb/sqlite/");
+        for (commands, engine) in [(&*back, "redb"), (forward, "sqlite")] {
+            run_in_clone(&host, &format!("cd /var/lib/aspen\n{commands}"));
+            assert!(host.ok(HEALTH).contains(engine), "{commands}");
+            assert_eq!(host.ok("aspenctl get later"), "kept", "{commands}");
+        }
+    }
 }
 
 /// The legacy node was installed without a package. Its hand-written unit would hide the new one.
@@ -122,7 +137,7 @@ fn let_root_log_in(machines: &[Machine]) {
 }
 
 #[test]
-fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
+fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
     if artifacts::package(Kind::Deb).is_none() {
         return;
     }
@@ -158,5 +173,13 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
         }
         let output = run_in_clone(&machines[0], block(CLUSTER, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
+        run_in_clone(&machines[0], block(CLUSTER, "members remove 3"));
+        run_in_clone(&machines[2], block(CLUSTER, "id = 4"));
+        run_in_clone(&machines[0], block(CLUSTER, "add 4 10.0.0.3"));
+        until(
+            || ask(api(3), "GET", "/readyz", None),
+            |answer| answer.status == 200,
+        );
+        assert_eq!(ask(api(3), "GET", "/status", None).json()["node_id"], 4);
     });
 }
