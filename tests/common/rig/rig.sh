@@ -158,11 +158,11 @@ inside() {
 plug() {
   local there=(nsenter -t "$2" -n --)
   # The interface of the previous boot may still exist: the kernel removes it with a delay.
-  "${there[@]}" ip link delete "$1" 2>/dev/null || true
+  "${there[@]}" ip link delete dev "$1" 2>/dev/null || true
   # A fixed MAC address, so that the peers' ARP caches stay valid after a reboot.
   # shellcheck disable=SC2086
   ip link add host0 address "$(printf '02:00:%02x:%02x:%02x:%02x' ${3//./ })" type veth peer name "$1" netns "$2"
-  "${there[@]}" ip link set "$1" master machines up
+  "${there[@]}" ip link set dev "$1" master machines up
   ip address add "$3/24" dev host0
   ip link set host0 up
 }
