@@ -270,6 +270,7 @@ fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
         let [ours, theirs] = [Peer::Sqlite, Peer::Etcd].map(figure);
         let cell = |figure: Option<f64>| figure.map_or_else(String::new, show);
         let ratio = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
+        let ratio = ratio.filter(|ratio| !ratio.is_nan());
         let ratio = ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}"));
         println!("| {what} | {} | {} | {ratio} |", cell(ours), cell(theirs));
     };

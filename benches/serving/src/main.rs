@@ -223,7 +223,15 @@ fn build() -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
     let target = target.unwrap_or_else(|| root().join("target"));
+    // `cargo run` describes this package in variables that ring's build script watches. If they
+    // were passed on, this build and one from a shell would each compile the node again.
+    let inherited = std::env::vars_os().filter(|(name, _)| {
+        let name = name.to_string_lossy();
+        !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
+    });
     let status = Command::new(cargo)
+        .env_clear()
+        .envs(inherited)
         .args(["build", "--release", "--locked", "--bin", "aspen-node"])
         .args(["--bin", "aspenctl"])
         .arg("--target-dir")
