@@ -175,6 +175,7 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         assert!(output.ends_with("All nodes are restarted"), "{output}");
         run_in_clone(&machines[0], block(CLUSTER, "members remove 3"));
         run_in_clone(&machines[2], block(CLUSTER, "id = 4"));
+        run_in_clone(&machines[2], "aspen-node --check-config");
         run_in_clone(&machines[0], block(CLUSTER, "add 4 10.0.0.3"));
         until(
             || ask(api(3), "GET", "/readyz", None),
