@@ -173,6 +173,8 @@ fn row(
         (_, Some(member), _) => member.membership().to_owned(),
         _ => "-".to_owned(),
     };
+    // A barred node may have lost the entries that the leader counts as acknowledged.
+    let barred = status.is_some_and(|status| status.barred.is_some());
     MemberRow {
         id,
         role,
@@ -181,7 +183,7 @@ fn row(
         backend: status.map(|status| status.storage.backend.clone()),
         live_migration: status.and_then(|status| status.live_migration.clone()),
         last_applied: status.and_then(|status| status.last_applied),
-        lag: member.and_then(|member| member.lag),
+        lag: member.and_then(|member| member.lag).filter(|_| !barred),
         last_heard_ms: member.and_then(|member| member.last_heard_ms),
         address: member.map(|member| member.address.clone()),
     }

@@ -143,6 +143,12 @@ fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
         assert_eq!(printed(&output, code), "");
         assert!(text(&output).contains(why), "{output:?}");
     }
+    let status = until_printed(|| machines.ctl(1, &["status", "--json"]), 1, why);
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    assert!(
+        status["members"][2].get("lag").unwrap().is_null(),
+        "{status}"
+    );
 }
 
 #[test]
