@@ -71,9 +71,17 @@ impl ClusterView {
         self.state.read().cluster.clone()
     }
 
+    /// The id, and whether it is provisional. Two separate reads could take a provisional id for
+    /// the agreed one, which may replace it between them.
+    pub(crate) fn id_and_provisional(&self) -> Option<(String, bool)> {
+        let state = self.state.read();
+        Some((state.cluster.clone()?, state.provisional))
+    }
+
     /// The id on which the cluster has agreed.
     pub(crate) fn agreed_id(&self) -> Option<String> {
-        self.id().filter(|_| !self.is_provisional())
+        let (id, provisional) = self.id_and_provisional()?;
+        (!provisional).then_some(id)
     }
 
     pub(crate) fn is_provisional(&self) -> bool {
@@ -162,14 +170,15 @@ impl ClusterView {
     }
 
     /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
-    /// Fails if another id is final already, or if writing to the Raft log fails.
+    /// Fails if two final ids differ, or if writing to the Raft log fails.
     pub(crate) async fn record_id(&self, cluster: &str, agreed: bool) -> Result<(), String> {
         let _recording = self.recorder.recording.lock().await;
         {
             let state = self.state.read();
             let is_final = state.cluster.is_some() && !state.provisional;
             match &state.cluster {
-                Some(ours) if is_final && ours == cluster => return Ok(()),
+                // A handshake that chose a provisional id may end after the agreed one has come.
+                Some(ours) if is_final && (ours == cluster || !agreed) => return Ok(()),
                 Some(ours) if is_final => {
                     return Err(format!("node {} belongs to cluster {ours}", self.node));
                 }

@@ -125,7 +125,7 @@ where
     if let Some(why) = local.cluster.barred() {
         return Err(rejected(why));
     }
-    let Some(cluster) = local.cluster.id() else {
+    let Some(cluster) = local.cluster.id_and_provisional() else {
         return Err(rejected("this node belongs to no cluster yet"));
     };
     let is_for_requests = purpose == Purpose::Requests;
@@ -194,7 +194,12 @@ where
     })
 }
 
-fn hello(local: &LocalNode, cluster: String, to: u64, purpose: Purpose) -> Hello {
+fn hello(
+    local: &LocalNode,
+    (cluster, provisional): (String, bool),
+    to: u64,
+    purpose: Purpose,
+) -> Hello {
     Hello {
         protocols: compatibility::protocols(),
         cluster,
@@ -202,7 +207,7 @@ fn hello(local: &LocalNode, cluster: String, to: u64, purpose: Purpose) -> Hello
         to,
         process: local.process(),
         purpose,
-        provisional: local.cluster.is_provisional(),
+        provisional,
         members_at: local.cluster.membership_index(),
         addresses: [
             local.cluster.address_of(local.id()),

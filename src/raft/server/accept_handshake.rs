@@ -251,11 +251,10 @@ fn check_hello(
              that id; each node needs its own id"
         ));
     }
-    let (cluster_id, is_cluster_id_final) = match local.cluster.id() {
-        Some(cluster) if cluster == hello.cluster => (
-            cluster,
-            !local.cluster.is_provisional() || !hello.provisional,
-        ),
+    let (cluster_id, is_cluster_id_final) = match local.cluster.id_and_provisional() {
+        Some((cluster, provisional)) if cluster == hello.cluster => {
+            (cluster, !provisional || !hello.provisional)
+        }
         Some(cluster) => {
             choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
@@ -308,7 +307,7 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
 fn choose_cluster_id(
     hello: &Hello,
     local: &LocalNode,
-    ours: String,
+    (ours, provisional): (String, bool),
 ) -> Result<(String, bool), Verdict> {
     let (own, from) = (local.id(), hello.from);
     let known_addresses = [
@@ -319,7 +318,7 @@ fn choose_cluster_id(
         && known_addresses.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
     let (our_index, their_index) = (local.cluster.membership_index(), hello.members_at);
-    match (local.cluster.is_provisional(), hello.provisional) {
+    match (provisional, hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
         (true, true) if related && our_index > their_index => Ok((ours, false)),

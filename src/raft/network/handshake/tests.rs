@@ -320,3 +320,17 @@ fn the_reason_for_barring_a_node_is_not_truncated_with_the_longest_id() {
         assert_eq!(sanitize(&reason), reason);
     }
 }
+
+#[tokio::test]
+async fn a_node_that_learns_the_agreed_id_during_a_handshake_keeps_it_and_the_connection() {
+    let [client, server] = [1, 2].map(|id| peers(LocalNode::new(id)));
+    let cluster = &client.local().cluster;
+    cluster.set_id("provisional", true);
+    server.local().cluster.set_id("provisional", true);
+    // This runs when the hello is sent, and the verdict is not read yet.
+    let agree = async { cluster.set_id("agreed", false) };
+    let (met, ()) = tokio::join!(biased; meet(&client, 2, &server), agree);
+    assert_eq!(met, (Ok(()), Ok(1)));
+    assert_eq!(cluster.agreed_id().as_deref(), Some("agreed"));
+    assert!(cluster.record_id("other", true).await.is_err());
+}
