@@ -17,7 +17,7 @@
 //!   `src/fs`, or accesses a database or the Raft log's file.
 //! - No rule forbids sleeping, waiting for a lock or a channel, or computing on the event loop.
 //!   Locks that async code takes are held for work in memory only. Tests with real nodes poll
-//!   `/livez` all the time, and fail if an answer is late (`tests/common/clients/probe.rs`).
+//!   `/livez` all the time, and fail if no answer comes (`tests/common/clients/probe.rs`).
 //!
 //! On tokio's current-thread runtime, which `aspen-node` never uses, the caller does the work
 //! itself. The order of events is then deterministic, which simulated clusters rely on.
