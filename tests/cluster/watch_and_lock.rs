@@ -13,18 +13,13 @@ use common::paths::ctl_program;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
-/// The script under a heading of the manual.
-fn recipe(heading: &str) -> &'static str {
-    let (_, section) = include_str!("../../docs/coordination.md")
-        .split_once(&format!("## {heading}\n"))
-        .unwrap();
-    section
-        .split_once("```sh\n")
-        .unwrap()
-        .1
+/// The manual's script that contains `what`.
+fn recipe(what: &str) -> &'static str {
+    include_str!("../../docs/coordination.md")
         .split("```")
-        .next()
-        .unwrap()
+        .filter_map(|part| part.strip_prefix("sh\n"))
+        .find(|script| script.contains(what))
+        .expect(what)
 }
 
 struct Shell {
@@ -185,7 +180,7 @@ fn the_recipe_reloads_on_each_change_and_outlasts_its_node() {
     let shell = Shell::on(&cluster);
     shell.define("systemctl", "cat myapp.conf >>reloaded");
     put(cluster.address(2), "config/myapp", "first\n");
-    let _watching = shell.start(recipe("Reload on change"));
+    let _watching = shell.start(recipe("watch --initial"));
     assert_eq!(shell.until_lines("reloaded", 1), ["first"]);
     cluster.kill(1);
     put(cluster.address(2), "config/myapp", "second\n");
@@ -204,7 +199,7 @@ fn the_recipe_for_a_lock_loses_no_increment_when_the_leader_dies() {
     );
     let runs = format!(
         "for _ in 1 2 3 4; do until {}; do sleep 1; done; done",
-        recipe("A lock").trim()
+        recipe("locks/nightly").trim()
     );
     let workers = [(); 3].map(|()| shell.start(&runs));
     shell.until_lines("count", 2);
@@ -225,9 +220,9 @@ fn the_recipe_elects_another_leader_when_one_dies() {
         "scheduler",
         "echo $ASPENCTL_LOCK_INDEX >>terms; exec sleep 600",
     );
-    let first = shell.start(recipe("Leader election"));
+    let first = shell.start(recipe("leaders/scheduler"));
     shell.until_lines("terms", 1);
-    let _second = shell.start(recipe("Leader election"));
+    let _second = shell.start(recipe("leaders/scheduler"));
     let mut renewals = Events::open(cluster.address(1), "", "");
     let renewed = renewals.next().unwrap()["index"].as_u64().unwrap();
     drop(first);

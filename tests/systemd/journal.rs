@@ -1,20 +1,15 @@
 //! Runs every query of `docs/journal.md` on a real journal. The node has gone through all the
 //! events first, so each query must find something.
 
-use std::collections::BTreeMap;
-
 use aspen::telemetry::events;
 use common::rig::node::{HEALTH, Node, SOURCE};
 
-/// What the output of every query under a heading must contain.
+/// A part of a query, and what the queries of the first section with that part must print.
 const EXPECTED: &[(&str, &[&str])] = &[
-    ("Looking", &["aspen-node"]),
+    ("-u aspen-node", &["aspen-node"]),
+    (events::MIGRATION_COMPLETED, &["1234", SOURCE, ".backup-"]),
     (
-        "What was migrated when, from what, how long did it take?",
-        &["1234", SOURCE, ".backup-"],
-    ),
-    (
-        "How did the migration go, phase by phase?",
+        events::MIGRATION_PHASE,
         &[
             "phase check",
             "phase copy",
@@ -22,14 +17,14 @@ const EXPECTED: &[(&str, &[&str])] = &[
             "Migrated 1234 keys",
         ],
     ),
-    ("Where is the backup?", &["ASPEN_BACKUP", ".backup-"]),
+    ("fields=ASPEN_BACKUP", &["ASPEN_BACKUP", ".backup-"]),
     (
-        "Why did it refuse, or fail?",
+        events::START_REFUSED,
         &["state-machine.redb", "state-machine.db"],
     ),
-    ("Who led when?", &["leads in term"]),
+    (events::LEADERSHIP_GAINED, &["leads in term"]),
     (
-        "When did it start and stop, and why?",
+        events::NODE_STARTING,
         &[
             "starts as node 1",
             "Ready after",
@@ -37,38 +32,15 @@ const EXPECTED: &[(&str, &[&str])] = &[
             "Stopped in",
         ],
     ),
-    (
-        "When was the disk full, and for how long?",
-        &["No write is taken", "space again"],
-    ),
-    ("Is the write-ahead log kept short?", &["WAL checkpoint"]),
-    ("When was the last backup taken?", &["Sent a backup of"]),
+    (events::DISK_FULL, &["No write is taken", "space again"]),
+    (events::WAL_CHECKPOINT, &["WAL checkpoint"]),
+    (events::BACKUP_SENT, &["Sent a backup of"]),
 ];
 
-/// The queries of the page, by the heading that they stand under.
-fn queries() -> BTreeMap<String, Vec<String>> {
-    let page = include_str!("../../docs/journal.md");
-    let (mut found, mut heading) = (BTreeMap::<String, Vec<String>>::new(), String::new());
-    let mut query: Option<String> = None;
-    for line in page.lines() {
-        match (&mut query, line) {
-            (None, "```sh") => query = Some(String::new()),
-            (Some(text), "```") => {
-                found.entry(heading.clone()).or_default().push(text.clone());
-                query = None;
-            }
-            (Some(text), line) => {
-                text.push_str(line);
-                text.push('\n');
-            }
-            (None, line) => {
-                if let Some(text) = line.strip_prefix("## ") {
-                    heading = text.to_owned();
-                }
-            }
-        }
-    }
-    found
+fn queries(section: &str) -> impl Iterator<Item = &str> {
+    section
+        .split("```")
+        .filter_map(|part| part.strip_prefix("sh\n"))
 }
 
 /// A start that is refused, a migration, a full disk, a checkpoint, a backup, a restart.
@@ -112,28 +84,28 @@ fn cause_all_events(node: &Node) {
 
 #[test]
 fn every_documented_journal_query_finds_the_expected_entries() {
-    let queries = queries();
-    let known: BTreeMap<_, _> = EXPECTED.iter().copied().collect();
-    let headings = |keys: Vec<&str>| keys.join("\n");
-    assert_eq!(
-        headings(queries.keys().map(String::as_str).collect()),
-        headings(known.keys().copied().collect())
-    );
     let Some(node) = Node::legacy() else { return };
     cause_all_events(&node);
     node.ok("journalctl --sync");
-    for (heading, queries) in &queries {
+    let mut expected = EXPECTED.to_vec();
+    for section in include_str!("../../docs/journal.md").split("\n## ") {
         let mut all = String::new();
-        for query in queries {
+        for query in queries(section) {
             let output = node.ok(query);
             assert!(!output.is_empty(), "{query}");
             assert!(!output.contains("-- No entries --"), "{query}");
             all.push_str(&output);
         }
-        for words in known[heading.as_str()] {
-            assert!(all.contains(words), "{heading}: no {words:?} in {all}");
+        let is_asked = |part: &str| queries(section).any(|query| query.contains(part));
+        let Some(at) = expected.iter().position(|(part, _)| is_asked(part)) else {
+            assert!(all.is_empty(), "nothing is expected of {section}");
+            continue;
+        };
+        for words in expected.remove(at).1 {
+            assert!(all.contains(words), "{section}: no {words:?} in {all}");
         }
     }
+    assert!(expected.is_empty(), "no query for {expected:?}");
     let priority = |event: &str| node.events(event)[0]["PRIORITY"].clone();
     assert_eq!(priority(events::START_REFUSED), "3");
     assert_eq!(priority(events::DISK_FULL), "3");
