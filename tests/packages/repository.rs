@@ -79,6 +79,23 @@ fn the_same_packages_make_the_same_repositories_byte_for_byte_at_any_time() {
     ));
 }
 
+/// The first run begins in the second that is its date, and gpg gets the package in a later one.
+#[test]
+fn a_repository_with_the_present_date_is_reproducible_too() {
+    let (Some(rpm), Some(publisher)) = (package(Kind::Rpm), Publisher::new()) else {
+        return;
+    };
+    let make = format!("'{SCRIPT}' --key packages '{}'", rpm.display());
+    publisher.run(&format!(
+        r#"printf '%s\n' '#!/bin/sh' 'PATH=${{PATH#*:}}' \
+             'case $* in *-sbo*) (sleep 1; cat) | gpg "$@" ;; *) gpg "$@" ;; esac' >gpg
+           chmod +x gpg
+           export SOURCE_DATE_EPOCH=$((EPOCHSECONDS + 1))
+           while ((EPOCHSECONDS < SOURCE_DATE_EPOCH)); do sleep 0.01; done
+           PATH=$PWD:$PATH {make}; mv repository first; {make}; diff -r first repository >&2"#
+    ));
+}
+
 #[test]
 fn apt_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_changed_in_it() {
     let (Some(this), Some(next), Some(publisher)) =
