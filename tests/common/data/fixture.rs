@@ -155,23 +155,28 @@ pub fn quick_scratch() -> Scratch {
     Scratch::new(crate::memory::quick_dir())
 }
 
+/// The directory `name` of the archive at `path`.
+pub fn unpack(path: &Path, name: &str) -> Scratch {
+    let mut scratch = scratch();
+    // Decompress here: a bare Debian has tar, but no zstd.
+    let archive = File::open(path).unwrap();
+    let mut archive = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
+    let mut tar = Command::new("tar")
+        .arg("-xC")
+        .arg(&scratch.dir)
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("tar can be run");
+    std::io::copy(&mut archive, &mut tar.stdin.take().unwrap()).unwrap();
+    assert!(tar.wait().unwrap().success(), "{}", path.display());
+    scratch.dir.push(name);
+    scratch
+}
+
 impl Fixture {
     /// The directory in the archive, unpacked.
     pub fn unpack(&self) -> Scratch {
-        let mut scratch = scratch();
-        // Decompress here: a bare Debian has tar, but no zstd.
-        let archive = File::open(&self.archive).unwrap();
-        let mut archive = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
-        let mut tar = Command::new("tar")
-            .arg("-xC")
-            .arg(&scratch.dir)
-            .stdin(Stdio::piped())
-            .spawn()
-            .expect("tar can be run");
-        std::io::copy(&mut archive, &mut tar.stdin.take().unwrap()).unwrap();
-        assert!(tar.wait().unwrap().success(), "{}", self.archive.display());
-        scratch.dir.push(&self.name);
-        scratch
+        unpack(&self.archive, &self.name)
     }
 
     /// The name of the state machine's file.

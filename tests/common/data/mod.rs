@@ -5,4 +5,5 @@ pub mod fixture;
 pub mod killed;
 pub mod outcome;
 pub mod read;
+pub mod recorded;
 pub mod scenario;
