@@ -189,7 +189,7 @@ fn environment() -> Vec<(String, String)> {
             "ASPEN_SECTION__KEY",
             "Any key of the configuration: ASPEN_ and its path in capitals, joined by two \
              underscores, such as ASPEN_CLUSTER__SQLITE__POOL_SIZE. An unknown name that begins \
-             with ASPEN_ is refused.",
+             with ASPEN_ is refused. The variables of the legacy release are known.",
         ),
         (
             "STATE_DIRECTORY",

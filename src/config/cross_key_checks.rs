@@ -8,7 +8,7 @@ use super::settings::{ClusterSettings, Settings};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
 /// in a row can be lost without an election.
-const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
+pub(super) const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// The keys that TLS between nodes needs.
 const PEER_TLS: [&str; 3] = [
@@ -17,12 +17,12 @@ const PEER_TLS: [&str; 3] = [
     "cluster.tls_ca",
 ];
 
-/// Runs the checks that involve more than one value.
-pub(super) fn conflicts(settings: &Settings) -> Vec<SettingsConflict> {
+/// Runs the checks that involve more than one value. `consent` ends the refusal of an open HTTP port.
+pub(super) fn conflicts(settings: &Settings, consent: &str) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     found.extend(incomplete_http_tls(settings));
     found.extend(second_secret_without_main(settings));
-    found.extend(unprotected_http_listener(settings));
+    found.extend(unprotected_http_listener(settings, consent));
     found.extend(slow_heartbeat(settings));
     found.extend(incomplete_peer_tls(&settings.cluster));
     found.extend(both_secret_and_certificates(&settings.cluster));
@@ -110,7 +110,7 @@ fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = Setti
     })
 }
 
-fn unprotected_http_listener(settings: &Settings) -> Option<SettingsConflict> {
+fn unprotected_http_listener(settings: &Settings, consent: &str) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
@@ -139,7 +139,7 @@ fn unprotected_http_listener(settings: &Settings) -> Option<SettingsConflict> {
         message: format!(
             "found \"{listen}\", which other machines can reach, so {danger}; set {missing}, or \
              listen on a loopback address such as \"127.0.0.1:{}\", or set http.insecure = true \
-             to accept that",
+             to accept that{consent}",
             listen.port()
         ),
     })

@@ -6,7 +6,9 @@
 //!
 //! - `keys` has the table of what may be set.
 //! - `sources` reads the values, checks each alone, and merges them by precedence.
+//! - `legacy` translates the settings of the legacy release.
 //! - `cross_key_checks` finds conflicts between values.
+//! - `loader` runs these steps.
 //! - [`settings`] has the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file.
 
@@ -19,6 +21,8 @@ use figment::Figment;
 
 mod cross_key_checks;
 mod keys;
+pub(crate) mod legacy;
+mod loader;
 pub mod log_filter;
 mod report;
 pub mod rewrite;
@@ -30,7 +34,6 @@ pub(crate) mod tests;
 pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
 pub use self::sources::fragments::{ConfigProblem, Origin};
-use self::sources::{config_file, fragments};
 pub use settings::Settings;
 
 pub use crate::typed::address::is_address;
@@ -39,9 +42,11 @@ pub use crate::typed::path::visible_path;
 
 pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Doubt;
-use self::sources::credentials::{CREDENTIAL_STORES, credential_prefixes};
-use self::sources::fragments::{ConfigSource, Fragment};
-use self::sources::secret_files::ReadBy;
+use self::legacy::{LegacyFlags, LegacySettings};
+pub(crate) use self::loader::{Loader, without_conflicts};
+pub(crate) use self::sources::credentials::CREDENTIAL_STORES;
+use self::sources::fragments::{self, Fragment};
+pub(crate) use self::sources::secret_files::ReadBy;
 use crate::os::exit::Exit;
 use crate::os::system_resources::cure;
 
@@ -133,9 +138,27 @@ pub struct Loaded {
     foreign_variables: Vec<String>,
     /// The empty variables for secrets and the data directory, each after its key.
     empty_variables: Vec<(&'static str, String)>,
+    legacy: LegacySettings,
+    /// The node's id, if it comes from the data directory.
+    pub(crate) adopted_id: Option<u64>,
 }
 
 impl Loaded {
+    pub(crate) fn legacy(&self) -> &LegacySettings {
+        &self.legacy
+    }
+
+    /// The setting that chooses SQLite, as it is written in the source that now chooses the backend.
+    pub(crate) fn setting_for_sqlite(&self) -> String {
+        let mut effective = fragments::effective(&self.given);
+        let backend = effective.find(|it| it.path == "cluster.storage_backend");
+        match backend.map(|it| &it.origin) {
+            Some(Origin::Environment(name)) => format!("{name}=sqlite in the environment"),
+            Some(Origin::CommandLine(flag)) => format!("{flag} sqlite on the command line"),
+            _ => "storage_backend = \"sqlite\"".into(),
+        }
+    }
+
     /// Whether a key is set that only a node with peers needs, even to its default value.
     pub(crate) fn provides_for_peers(&self) -> bool {
         let cluster = &self.settings.cluster;
@@ -201,111 +224,15 @@ fn load_with(
     credential_stores: &[&Path],
     reader: ReadBy,
 ) -> Result<Loaded, ConfigError> {
-    let variables: Vec<_> = environment.into_iter().collect();
-    let file = config_file::read_file(overrides, &variables, default_file)?;
-
-    let from_file = file
-        .as_ref()
-        .map(|(path, bytes)| ConfigSource::file(path, bytes));
-    let from_file = from_file.unwrap_or_default().with_secret_files(reader);
-    let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
-    let prefixes = credential_prefixes(credential_stores, config_path, default_file);
-    let credentials = ConfigSource::credentials(&variables, &prefixes);
-    let environment = ConfigSource::environment(&variables).with_secret_files(reader);
-    let command_line = ConfigSource::command_line(overrides);
-
-    let given = [
-        from_file.fragments,
-        credentials.fragments,
-        environment.fragments,
-        command_line.fragments,
-    ]
-    .concat();
-    let mut figment = fragments::merge(&given, environment.members_origin.is_some());
-    // The one default that depends on another value.
-    let id = figment
-        .extract_inner("node.id")
-        .unwrap_or(settings::MIN_NODE_ID);
-    let fallback = ConfigSource::default_data_dir(&variables, id);
-    for fragment in &fallback.fragments {
-        figment = figment.join(fragment);
-    }
-
-    let problems = [
-        from_file.problems,
-        credentials.problems,
-        environment.problems,
-        fallback.problems,
-        command_line.problems,
-        Vec::from_iter(fragments::effective(&given).filter_map(Fragment::refusal)),
-    ]
-    .concat();
-    let unreadable = credentials.unreadable_secrets;
-    let settings = settings_of(&figment, problems, unreadable, reader)?;
-    Ok(Loaded {
-        settings,
-        file: file.map(|(path, _)| path),
-        figment,
-        given,
-        members_origin: environment.members_origin,
-        foreign_variables: environment.foreign_variables,
-        empty_variables: sources::environment::empty_variables(&variables),
-    })
-}
-
-/// The settings, unless something is wrong with a value or between values.
-fn settings_of(
-    figment: &Figment,
-    mut problems: Vec<ConfigProblem>,
-    unreadable_secrets: Vec<String>,
-    reader: ReadBy,
-) -> Result<Settings, ConfigError> {
-    let settings = match figment.extract::<Settings>() {
-        Ok(settings) => settings,
-        // Every fragment was checked, so this should not happen. Report it instead of panicking.
-        Err(errors) => {
-            problems.extend(errors.into_iter().map(|error| {
-                ConfigProblem {
-                    place: error
-                        .metadata
-                        .map_or_else(|| "default".into(), |m| m.name.into_owned()),
-                    key: Some(error.path.join(".")),
-                    message: error.kind.to_string(),
-                }
-            }));
-            return Err(ConfigError::Invalid(problems));
-        }
+    let loader = Loader {
+        overrides,
+        legacy_flags: &LegacyFlags::default(),
+        default_file,
+        credential_stores,
+        reader,
+        stored_id: &|_| None,
     };
-    // A conflict may exist only because this process lacks a value: the value was refused, or only
-    // the service can read the secret. Such a conflict is not reported. After a problem without a
-    // key (invalid TOML, an unknown variable), any value may be missing, so none is reported.
-    let has_problem_without_key = problems.iter().any(|problem| problem.key.is_none());
-    let mut unavailable_keys = unreadable_secrets;
-    unavailable_keys.retain(|key| figment.find_value(key).is_err());
-    unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
-    let conflicts = match reader {
-        ReadBy::Node => cross_key_checks::conflicts(&settings),
-        ReadBy::Client => Vec::new(),
-    };
-    for conflict in conflicts {
-        let is_consequence = conflict
-            .related_keys
-            .iter()
-            .chain([&conflict.key])
-            .any(|key| unavailable_keys.contains(key));
-        if !has_problem_without_key && !is_consequence {
-            problems.push(ConfigProblem {
-                place: origin_of(figment, &conflict.key),
-                key: Some(conflict.key),
-                message: conflict.message,
-            });
-        }
-    }
-    if problems.is_empty() {
-        Ok(settings)
-    } else {
-        Err(ConfigError::Invalid(problems))
-    }
+    loader.load(environment).and_then(without_conflicts)
 }
 
 fn origin_of(figment: &Figment, path: &str) -> String {

@@ -56,6 +56,9 @@ impl Loaded {
         for (_, doubt) in self.doubts() {
             let _ = writeln!(text, "# Warning: {doubt}");
         }
+        if let Some(notice) = self.legacy.notice() {
+            let _ = writeln!(text, "# Note: {notice}");
+        }
         for name in &self.foreign_variables {
             let _ = writeln!(
                 text,

@@ -3,9 +3,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::settings::{Backend, BackupKind, InitialMember, LogFormat, Secret, Verify};
+use super::sources::fragments::ConfigSource;
 use super::*;
 
 mod as_typed;
+mod legacy_settings;
 mod problems;
 mod protection;
 

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use clap::Parser;
 
-use crate::config::{self, ConfigError, Loaded, Overrides};
+use crate::config::legacy::LegacyFlags;
+use crate::config::{self, ConfigError, ConfigProblem, Loaded, Loader, Overrides, ReadBy};
 
 /// One node of an Aspen cluster: a Raft key-value store run by systemd.
 ///
@@ -14,14 +15,22 @@ use crate::config::{self, ConfigError, Loaded, Overrides};
 ///
 /// Precedence, highest first: command line, environment (ASPEN_..., see
 /// --check-config), systemd's credentials, configuration file, defaults.
+///
+/// The file, variables and flags of the legacy release are accepted too; see
+/// /usr/share/doc/aspen/docs/legacy-settings.md.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
 pub struct NodeArguments {
     #[command(flatten)]
     overrides: Overrides,
+    #[command(flatten)]
+    legacy_flags: LegacyFlags,
     /// Print the effective configuration and where each value comes from, and exit
     #[arg(long)]
     pub check_config: bool,
+    /// Check the data directory as a start would, print the plan or the obstacles, change nothing
+    #[arg(long, conflicts_with = "check_config")]
+    pub(super) dry_run: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -31,6 +40,7 @@ Examples:
   systemctl start aspen-node                     start the service, with its own data
   ASPEN_STORAGE_BACKEND=sqlite aspen-node        migrate any redb data, then serve it
   aspen-node --check-config                      show the settings and their origins
+  aspen-node --config config.toml --dry-run      show what a start would do
 
 Signals:
   SIGTERM, SIGINT  stop cleanly (a migration is left for the next start)
@@ -43,11 +53,27 @@ Exit status:
   configuration";
 
 impl NodeArguments {
-    pub(super) fn load(&self) -> Result<Loaded, ConfigError> {
-        let file = Path::new(config::DEFAULT_FILE);
-        match self.check_config {
-            true => config::load_as_service(&self.overrides, std::env::vars_os(), file),
-            false => config::load(&self.overrides, std::env::vars_os(), file),
-        }
+    /// Loads a configuration that has no problem. `adopted_id` counts if no source gives an id.
+    pub(super) fn load(&self, adopted_id: Option<u64>) -> Result<Loaded, ConfigError> {
+        config::without_conflicts(self.load_for_start(&|_| adopted_id)?)
+    }
+
+    /// Loads the configuration, and returns the conflicts between its values beside it: the caller
+    /// must refuse them. If no source gives an id, `stored_id` looks for it in the data directory.
+    pub(super) fn load_for_start(
+        &self,
+        stored_id: &dyn Fn(&Path) -> Option<u64>,
+    ) -> Result<(Loaded, Vec<ConfigProblem>), ConfigError> {
+        let stores = config::CREDENTIAL_STORES.map(Path::new);
+        let is_check = self.check_config || self.dry_run;
+        let loader = Loader {
+            overrides: &self.overrides,
+            legacy_flags: &self.legacy_flags,
+            default_file: Path::new(config::DEFAULT_FILE),
+            credential_stores: if is_check { &stores } else { &[] },
+            reader: ReadBy::Node,
+            stored_id,
+        };
+        loader.load(std::env::vars_os())
     }
 }

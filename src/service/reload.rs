@@ -105,7 +105,7 @@ impl Configuration {
     /// file, or it was removed by mistake. Using the defaults instead would remove the file's
     /// tokens from the running node.
     fn load_current(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
-        let newer = self.arguments.load();
+        let newer = self.arguments.load(self.loaded.adopted_id);
         let newer = newer.map_err(|error| Chain(&error).to_string())?;
         match (&self.loaded.file, &newer.file) {
             (Some(file), None) => Err(format!(

@@ -79,7 +79,9 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
     let inherited = HttpSocket::inherit(notify);
     system_resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
-    let loaded = arguments.load().map_err(early_failure(ConfigError::exit))?;
+    let loaded = arguments
+        .load(None)
+        .map_err(early_failure(ConfigError::exit))?;
     let (access, warnings) =
         ListenerAccess::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
@@ -176,6 +178,14 @@ impl Lifecycle {
             settings.node.data_dir.display(),
         );
         let loaded = &self.configuration.loaded;
+        if let Some(notice) = loaded.legacy().notice() {
+            tracing::info!(
+                target: "aspen::service::start_order",
+                MESSAGE_ID = events::LEGACY_SETTINGS_IGNORED,
+                ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
+                "{notice}"
+            );
+        }
         for (key, doubt) in loaded.doubts() {
             tracing::warn!(
                 target: "aspen::service::start_order",
@@ -274,7 +284,8 @@ impl Lifecycle {
                 target: "aspen::service::start_order",
                 MESSAGE_ID = events::BACKEND_DEPRECATED,
                 ASPEN_SOURCE = %locked.dir().redb().display(),
-                "The redb backend is deprecated; set storage_backend = \"sqlite\" and restart to migrate"
+                "The redb backend is deprecated; set {} and restart to migrate",
+                self.configuration.loaded.setting_for_sqlite()
             );
         }
         let Some(node) = self

@@ -266,6 +266,10 @@ fn every_key_and_variable_that_is_named_exists() {
     let secrets = KEYS.iter().filter(|key| key.secret);
     variables.extend(secrets.map(|key| key.env_name() + "_FILE"));
     variables.extend(KEYS.iter().filter_map(|key| key.short.map(str::to_owned)));
+    // A test of `config` compares this table with the code.
+    let legacy = page("docs/legacy-settings.md");
+    let legacy = table(&legacy, "key").into_iter();
+    variables.extend(legacy.map(|row| row[1].to_owned()));
     let fields = events::ALL.iter().flat_map(|event| event.fields);
     variables.extend(fields.map(|field| (*field).to_owned()));
     for (path, text) in pages() {

@@ -1,6 +1,7 @@
 //! Finds the key that a name in the file or in the environment stands for.
 
 use super::keys_and_defaults::{ANY_ID, ENV_JOINER, ENV_PREFIX, FILE_SUFFIX, KEYS, Key};
+use super::legacy_keys::{LEGACY_KEYS, LegacyKey};
 use super::value_types::{SettingKind, closest};
 use crate::typed::invisible::Invisible;
 use crate::typed::words;
@@ -136,7 +137,12 @@ pub(crate) fn unknown_env_message(name: &str) -> String {
     let meant = usual
         .map(|(_, meant)| *meant)
         .or_else(|| with_table_name().map(String::as_str));
-    match meant.or_else(|| closest(word, names.iter().map(String::as_str))) {
+    let legacy = Vec::from_iter(LEGACY_KEYS.iter().filter_map(LegacyKey::variable));
+    let legacy = legacy.iter().filter_map(|it| it.strip_prefix(ENV_PREFIX));
+    let meant = meant
+        .or_else(|| closest(word, names.iter().map(String::as_str)))
+        .or_else(|| closest(name.to_ascii_uppercase().strip_prefix(ENV_PREFIX)?, legacy));
+    match meant {
         Some(meant) => format!("unknown name, did you mean {ENV_PREFIX}{meant}?"),
         None => format!(
             "unknown name, expected {ENV_PREFIX} and a key's path joined by {ENV_JOINER}, \

@@ -3,4 +3,5 @@
 
 pub(crate) mod key_names;
 pub mod keys_and_defaults;
+pub(crate) mod legacy_keys;
 pub(crate) mod value_types;

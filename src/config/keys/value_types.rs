@@ -20,8 +20,11 @@ const MIN_SIMILARITY: f64 = 0.7;
 /// Two names get at least this similarity if one contains the other, such as `storage_backend` and
 /// `backend`.
 const SUBSTRING_SIMILARITY: f64 = 0.8;
-/// Names that other programs have for a choice, each with Aspen's name.
-const SYNONYMS: [(&str, &str); 7] = [
+/// Names that other programs or the legacy release have for a choice, each with Aspen's name.
+const SYNONYMS: [(&str, &str); 10] = [
+    ("persistent", "redb"),
+    ("disk", "redb"),
+    ("sql", "sqlite"),
     ("sqlite3", "sqlite"),
     ("in_memory", "memory"),
     ("inmemory", "memory"),
@@ -276,7 +279,7 @@ fn is_token(text: &str) -> bool {
 /// The candidate most similar to `word`, if any is similar enough. Only the part after the last dot
 /// is compared, for two reasons: a correct key in the wrong table is a common mistake, and two keys
 /// are not similar just because they are in the same table.
-pub(super) fn closest<'a>(
+pub(crate) fn closest<'a>(
     word: &str,
     candidates: impl Iterator<Item = &'a str>,
 ) -> Option<&'a str> {
@@ -299,7 +302,8 @@ pub(super) fn closest<'a>(
         .map(|(_, candidate)| candidate)
 }
 
-fn split_leaf(name: &str) -> (&str, &str) {
+/// The table and the name of a key.
+pub(crate) fn split_leaf(name: &str) -> (&str, &str) {
     name.rsplit_once('.').unwrap_or(("", name))
 }
 

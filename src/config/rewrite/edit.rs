@@ -15,6 +15,7 @@ use std::path::Path;
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
 use super::{Migrated, RewriteFailure};
+use crate::config::legacy;
 use crate::config::settings::Backend;
 use crate::config::sources::fragments::{ConfigSource, Origin};
 use crate::typed::words;
@@ -108,6 +109,7 @@ pub(super) fn has_record(text: &str) -> bool {
 /// # Errors
 /// When `text` is not valid TOML, or has `cluster` in a form that cannot be extended.
 pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFailure> {
+    let text = &with_legacy_backend(text, migrated)?;
     let document = parse(text)?;
     let cluster = Form::of(cluster_for(&document, MIGRATED), CLUSTER)?;
     let old_record = Form::of(in_cluster(&document, MIGRATED), RECORD)?;
@@ -132,6 +134,17 @@ pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFai
     let new = edits.apply();
     check(text, &new, migrated)?;
     Ok(new)
+}
+
+/// Sets the `storage_backend` at the top of a legacy file, if there is one.
+fn with_legacy_backend(text: &str, migrated: &Migrated) -> Result<String, RewriteFailure> {
+    let document = parse(text)?;
+    let root = document.as_table();
+    let mut edits = Edits::new(text, None);
+    if legacy::file::is_legacy(root) && find(root, BACKEND).is_some() {
+        edits.set(&Form::Implicit(root), "", &[backend_row(migrated)])?;
+    }
+    Ok(edits.apply())
 }
 
 /// The byte offset of the last header among the tables in `table`.

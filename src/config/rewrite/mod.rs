@@ -27,7 +27,7 @@ use crate::typed::encoding::decode;
 mod edit;
 mod named_data_dir;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 /// The suffix of the temporary file that replaces the configuration file. If a killed run leaves a
 /// temporary file behind, the next run removes it.

@@ -9,7 +9,7 @@ use crate::config::tests::unprivileged;
 
 mod shapes;
 
-pub(super) fn migrated() -> Migrated {
+pub(crate) fn migrated() -> Migrated {
     Migrated {
         from: Backend::Redb,
         to: Backend::Sqlite,

@@ -9,7 +9,7 @@ use super::command_line::Overrides;
 use super::foreign_variables::{CONFIG_VARIABLE, is_config_variable, is_ours};
 use super::fragments::{ConfigProblem, ConfigSource, Origin};
 use super::near_toml;
-use crate::config::ConfigError;
+use crate::config::{ConfigError, legacy};
 use crate::fs::durable;
 use crate::typed::encoding::{self, Encoding};
 use crate::typed::{path, standard_stream, words};
@@ -77,6 +77,7 @@ impl ConfigSource {
                 let place = |span: Option<Range<usize>>| {
                     locate(path, text, span.map_or(0, |span| span.start))
                 };
+                source.legacy.has_file = legacy::file::is_legacy(&document);
                 source.walk(&[], document.as_table(), text, &place);
             }
             Err(error) => {

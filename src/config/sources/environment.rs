@@ -4,8 +4,8 @@ use std::ffi::{OsStr, OsString};
 
 use super::foreign_variables::{is_config_variable, is_ours, is_service_link};
 use super::fragments::{ConfigSource, NOT_UNICODE, Origin};
-use crate::config::keys::key_names;
 use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, KEYS};
+use crate::config::keys::{key_names, legacy_keys};
 use crate::typed::invisible::is_invisible;
 
 /// The only variable of Aspen's configuration that other Rust programs read as well.
@@ -38,7 +38,9 @@ impl ConfigSource {
             let shown = text.replace(is_invisible, "\u{fffd}");
             let origin = Origin::Environment(shown.clone());
             let Some(path) = name.to_str().and_then(key_names::env_path) else {
-                if !is_config_variable(name) {
+                if let Some(key) = legacy_keys::of_variable(&text) {
+                    source.add_legacy_text(key, value, origin);
+                } else if !is_config_variable(name) {
                     source.refuse(&origin, None, key_names::unknown_env_message(&text));
                 } else if value.to_str().is_none() {
                     source.refuse(&origin, None, NOT_UNICODE.into());

@@ -14,6 +14,7 @@ use toml_edit::TableLike;
 use crate::config::keys::key_names::{self, KeyLookup};
 use crate::config::keys::keys_and_defaults::{ANY_ID, FILE_SUFFIX, KEYS, Key};
 use crate::config::keys::value_types::{Doubt, Raw, Reading, SettingKind};
+use crate::config::legacy::LegacySettings;
 use crate::typed::words::{self, Misread};
 
 /// The path of the table of members. One environment variable can set the whole table.
@@ -29,7 +30,7 @@ const RECORD_KEYS: [&str; 8] = [
     "backup",
     "version",
 ];
-pub(super) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
+pub(crate) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
 /// Where a value comes from. `Display` gives the text for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,11 +144,12 @@ pub(crate) struct ConfigSource {
     pub(crate) unreadable_secrets: Vec<String>,
     /// The paths of files that hold secrets, until they are read.
     pub(crate) secret_files: Vec<Fragment>,
+    pub(crate) legacy: LegacySettings,
 }
 
 impl ConfigSource {
     /// The default values.
-    fn defaults() -> Self {
+    pub(crate) fn defaults() -> Self {
         let mut source = Self::default();
         for key in KEYS {
             if let Some(text) = key.default {
@@ -200,8 +202,11 @@ impl ConfigSource {
                 false => Raw::Toml(value),
             });
             let Some(known) = key_names::lookup(&path) else {
-                let message = key_names::unknown_key_message(&path);
-                self.refuse(&name_at(), Some(toml_path(&path)), message);
+                if self.add_unknown(&path, item, raw, name_at())
+                    && let Some(inner) = item.as_table_like()
+                {
+                    self.walk(&path, inner, text, place);
+                }
                 continue;
             };
             let is_members =
@@ -319,7 +324,7 @@ impl ConfigSource {
         None
     }
 
-    pub(super) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
+    pub(crate) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
         self.problems.push(problem(origin, key, message));
     }
 }
@@ -364,7 +369,7 @@ fn is_member(path: &str) -> bool {
 }
 
 /// A path as TOML writes it. The result is one line, whatever the path contains.
-fn toml_path(path: &[&str]) -> String {
+pub(crate) fn toml_path(path: &[&str]) -> String {
     let bare = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let segments = path.iter().map(|segment| {
         if segment.chars().all(bare) && !segment.is_empty() {

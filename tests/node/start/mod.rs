@@ -1,6 +1,7 @@
 //! What a start accepts and refuses: its configuration, and the files that it finds.
 
 mod configuration;
+mod legacy_settings;
 mod missing_data;
 mod permissions;
 mod restored_files;

@@ -1,0 +1,190 @@
+//! Reads all sources, merges them, and checks the result.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use figment::providers::Serialized;
+use figment::value::{Dict, Map};
+use figment::{Figment, Metadata, Profile, Provider};
+
+use super::legacy::LegacyFlags;
+use super::settings::{MIN_NODE_ID, Settings};
+use super::sources::credentials::credential_prefixes;
+use super::sources::fragments::{self, ConfigSource, Fragment};
+use super::sources::{self, config_file};
+use super::{ConfigError, ConfigProblem, Loaded, Overrides, ReadBy, cross_key_checks, origin_of};
+
+/// Where a configuration is loaded from, apart from the environment.
+pub(crate) struct Loader<'a> {
+    pub(crate) overrides: &'a Overrides,
+    pub(crate) legacy_flags: &'a LegacyFlags,
+    pub(crate) default_file: &'a Path,
+    /// Where to look for the credentials that systemd would pass to the service.
+    pub(crate) credential_stores: &'a [&'a Path],
+    pub(crate) reader: ReadBy,
+    /// Finds the node's id in a data directory. It is asked only if no source gives an id.
+    pub(crate) stored_id: &'a dyn Fn(&Path) -> Option<u64>,
+}
+
+impl Loader<'_> {
+    /// The configuration, and the conflicts between its values. A node must not run with a conflict.
+    /// If there is any other problem, the error lists the conflicts too.
+    pub(crate) fn load(
+        &self,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<(Loaded, Vec<ConfigProblem>), ConfigError> {
+        let (default_file, reader) = (self.default_file, self.reader);
+        let variables: Vec<_> = environment.into_iter().collect();
+        let file = config_file::read_file(self.overrides, &variables, default_file)?;
+
+        let from_file = file
+            .as_ref()
+            .map(|(path, bytes)| ConfigSource::file(path, bytes));
+        let from_file = from_file.unwrap_or_default().with_secret_files(reader);
+        let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
+        let prefixes = credential_prefixes(self.credential_stores, config_path, default_file);
+        let credentials = ConfigSource::credentials(&variables, &prefixes);
+        let environment = ConfigSource::environment(&variables).with_secret_files(reader);
+        let command_line =
+            ConfigSource::command_line(self.overrides).with_legacy_flags(self.legacy_flags);
+
+        let mut given = [
+            from_file.fragments,
+            credentials.fragments,
+            environment.fragments,
+            command_line.fragments,
+        ]
+        .concat();
+        let mut legacy = from_file
+            .legacy
+            .and(environment.legacy)
+            .and(command_line.legacy);
+        legacy.fit_heartbeat(&mut given);
+        let mut figment = fragments::merge(&given, environment.members_origin.is_some());
+        // The one default that depends on another value.
+        let id = figment.extract_inner("node.id").unwrap_or(MIN_NODE_ID);
+        let fallback = ConfigSource::default_data_dir(&variables, id);
+        for fragment in &fallback.fragments {
+            figment = figment.join(fragment);
+        }
+        let adopted_id = self.id_to_adopt(&given, &figment);
+        if let Some(id) = adopted_id {
+            figment = figment.merge(AdoptedId(id));
+        }
+
+        let problems = [
+            from_file.problems,
+            credentials.problems,
+            environment.problems,
+            fallback.problems,
+            command_line.problems,
+            Vec::from_iter(fragments::effective(&given).filter_map(Fragment::refusal)),
+            legacy.disagreements(&given),
+        ]
+        .concat();
+        let unreadable = credentials.unreadable_secrets;
+        let file = file.map(|(path, _)| path);
+        let consent = legacy.consent_to_open_port(file.as_deref(), &given);
+        let (settings, conflicts) = settings_of(&figment, problems, unreadable, reader, &consent)?;
+        let loaded = Loaded {
+            settings,
+            file,
+            figment,
+            given,
+            members_origin: environment.members_origin,
+            foreign_variables: environment.foreign_variables,
+            empty_variables: sources::environment::empty_variables(&variables),
+            legacy,
+            adopted_id,
+        };
+        Ok((loaded, conflicts))
+    }
+
+    fn id_to_adopt(&self, given: &[Fragment], figment: &Figment) -> Option<u64> {
+        if given.iter().any(|it| it.path == "node.id") {
+            return None;
+        }
+        let data_dir: PathBuf = figment.extract_inner("node.data_dir").ok()?;
+        (self.stored_id)(&data_dir).filter(|id| *id >= MIN_NODE_ID)
+    }
+}
+
+/// Turns the conflicts that [`Loader::load`] returns into an error.
+pub(crate) fn without_conflicts(
+    (loaded, conflicts): (Loaded, Vec<ConfigProblem>),
+) -> Result<Loaded, ConfigError> {
+    match conflicts.is_empty() {
+        true => Ok(loaded),
+        false => Err(ConfigError::Invalid(conflicts)),
+    }
+}
+
+/// `node.id` as the data directory has it.
+struct AdoptedId(u64);
+
+impl Provider for AdoptedId {
+    fn metadata(&self) -> Metadata {
+        Metadata::named("the data directory")
+    }
+
+    fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
+        Serialized::default("node.id", self.0).data()
+    }
+}
+
+/// The settings and their conflicts, unless something is wrong with a value.
+fn settings_of(
+    figment: &Figment,
+    mut problems: Vec<ConfigProblem>,
+    unreadable_secrets: Vec<String>,
+    reader: ReadBy,
+    consent: &str,
+) -> Result<(Settings, Vec<ConfigProblem>), ConfigError> {
+    let settings = match figment.extract::<Settings>() {
+        Ok(settings) => settings,
+        // Every fragment was checked, so this should not happen. Report it instead of panicking.
+        Err(errors) => {
+            problems.extend(errors.into_iter().map(|error| {
+                ConfigProblem {
+                    place: error
+                        .metadata
+                        .map_or_else(|| "default".into(), |m| m.name.into_owned()),
+                    key: Some(error.path.join(".")),
+                    message: error.kind.to_string(),
+                }
+            }));
+            return Err(ConfigError::Invalid(problems));
+        }
+    };
+    // A conflict may exist only because this process lacks a value: the value was refused, or only
+    // the service can read the secret. Such a conflict is not reported. After a problem without a
+    // key (invalid TOML, an unknown variable), any value may be missing, so none is reported.
+    let has_problem_without_key = problems.iter().any(|problem| problem.key.is_none());
+    let mut unavailable_keys = unreadable_secrets;
+    unavailable_keys.retain(|key| figment.find_value(key).is_err());
+    unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
+    let conflicts = match reader {
+        ReadBy::Node => cross_key_checks::conflicts(&settings, consent),
+        ReadBy::Client => Vec::new(),
+    };
+    let are_values_valid = problems.is_empty();
+    for conflict in conflicts {
+        let is_consequence = conflict
+            .related_keys
+            .iter()
+            .chain([&conflict.key])
+            .any(|key| unavailable_keys.contains(key));
+        if !has_problem_without_key && !is_consequence {
+            problems.push(ConfigProblem {
+                place: origin_of(figment, &conflict.key),
+                key: Some(conflict.key),
+                message: conflict.message,
+            });
+        }
+    }
+    if are_values_valid {
+        Ok((settings, problems))
+    } else {
+        Err(ConfigError::Invalid(problems))
+    }
+}
