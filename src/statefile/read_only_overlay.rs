@@ -1,4 +1,5 @@
-//! Lets redb open and recover a source without writing to the file.
+//! Counts, throttles and stops the reads of a redb source, and lets redb check it without writing
+//! to the file.
 //!
 //! redb writes even to a file that it opens to read: redb marks the file as in use, repairs the
 //! file after a crash, and sometimes grows the file on close. So redb gets the overlay instead of
@@ -83,14 +84,14 @@ impl Overlay {
         })))
     }
 
-    /// Bytes read so far. The number grows as redb works, so it serves as a measure of progress.
+    /// Bytes read so far. The number serves as a measure of progress.
     #[must_use]
     pub fn bytes_read(&self) -> u64 {
         self.0.bytes_read.load(Ordering::Relaxed)
     }
 
-    /// The largest single read so far. redb reads a value in one piece, so no
-    /// value that it has visited is larger.
+    /// The largest single read so far. A pair is read in one piece, so no pair that was visited is
+    /// larger.
     #[must_use]
     pub fn largest_read(&self) -> u64 {
         self.0.largest_read.load(Ordering::Relaxed)
@@ -171,7 +172,7 @@ impl Overlay {
     }
 
     /// Makes the kernel read the whole source sequentially into its cache, until `finished` or the
-    /// stop flag is set. redb visits pages in key order, which is random order on disk: with a cold
+    /// stop flag is set. A walk visits pages in key order, which is random on disk: with a cold
     /// cache, reading ahead makes the integrity check many times faster. Does nothing if the source
     /// does not fit into memory, because its later pages would evict the earlier ones.
     pub fn read_ahead(&self, finished: &AtomicBool) {

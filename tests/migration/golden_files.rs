@@ -105,8 +105,8 @@ fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_
     });
 }
 
-/// A source that is larger than memory is read in file order, unless it needs recovery or has a
-/// huge row. This test makes every source count as larger than memory.
+/// A source that is larger than memory is read in file order, unless it has a huge row.
+/// This test makes every source count as larger than memory.
 #[test]
 fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
     each(&expecting(|expect| expect == "migrates"), name, |fixture| {
@@ -118,9 +118,9 @@ fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
         assert_eq!(run.code, 0, "{}{}", run.out, run.err);
         assert_eq!(digest(&run.out), digest_by_redb);
         assert_holds(&sorted, fixture.state());
-        let left_to_redb = fixture.manifest.closed == "unclean" || fixture.name.starts_with("huge");
+        let has_huge_row = fixture.name.starts_with("huge");
         let in_key_order = run.out.contains("read in key order");
-        assert_eq!(in_key_order, left_to_redb, "{}", run.out);
+        assert_eq!(in_key_order, has_huge_row, "{}", run.out);
     });
 }
 

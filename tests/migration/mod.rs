@@ -12,6 +12,7 @@ mod full_disk;
 mod golden_files;
 mod guide;
 mod interruptions;
+mod large_snapshot;
 mod live;
 mod long_keys;
 mod long_log;

@@ -10,10 +10,8 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::ops::{ControlFlow, Range};
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_128;
@@ -35,26 +33,28 @@ pub(crate) enum Direction<'a> {
 /// Receives a key and its value.
 pub(crate) type BytesSink<'a, B> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<B>;
 
+/// Reads the page at a byte offset of the file.
+pub(crate) type ReadPage = Arc<dyn Fn(u64, &mut [u8]) -> io::Result<()> + Send + Sync>;
+
 /// One table of one commit. Its keys are text, or numbers if their width is fixed.
 pub(crate) struct CheckedTable {
-    file: Arc<File>,
+    read_page: ReadPage,
     layout: Layout,
     /// `None` if the table is empty.
     root: Option<([u8; ROOT_BYTES], Tree)>,
     /// redb's names of the types of keys and values; `None` for a multimap.
-    pub(crate) types: Option<[String; 2]>,
+    types: Option<[String; 2]>,
 }
 
 /// The user's tables in `commit`, by name.
 pub(crate) fn tables(
-    file: File,
+    read_page: &ReadPage,
     layout: Layout,
     commit: &Commit,
 ) -> Result<BTreeMap<String, CheckedTable>, TreeError> {
     require_layout(layout)?;
-    let file = Arc::new(file);
     let table = |root, types| CheckedTable {
-        file: Arc::clone(&file),
+        read_page: Arc::clone(read_page),
         layout,
         root,
         types,
@@ -79,6 +79,14 @@ pub(crate) fn tables(
 }
 
 impl CheckedTable {
+    /// Whether keys and values have these types. The width of the keys must fit, too, because it
+    /// decides their order.
+    pub(crate) fn has_types(&self, types: [&str; 2]) -> bool {
+        let key_width = (types[0] == "u64").then_some(size_of::<u64>());
+        self.types.as_ref().is_some_and(|own| *own == types)
+            && self.root.is_none_or(|(_, tree)| tree.key == key_width)
+    }
+
     pub(crate) fn rows(&self) -> u64 {
         let rows = self.root.and_then(|(root, _)| read_u64(&root, 24));
         rows.unwrap_or(0)
@@ -130,10 +138,11 @@ impl CheckedTable {
                 }
                 Some(n) => {
                     let key = page.key(n)?;
-                    if previous.is_some_and(|previous| page.compare(&previous, key) != order) {
+                    let found = previous.as_ref().map(|last| page.compare(last, key));
+                    if found.is_some_and(|found| found != order) {
                         return Err(page.malformed("has keys out of order"));
                     }
-                    previous = Some(key.to_vec());
+                    key.clone_into(previous.get_or_insert_default());
                     if let ControlFlow::Break(why) = sink(key, page.value(n)?) {
                         return Ok(Some(why));
                     }
@@ -170,7 +179,7 @@ impl CheckedTable {
         }
         let mut bytes = Vec::new();
         buffer::resize(&mut bytes, length.try_into().map_err(io::Error::other)?)?;
-        self.file.read_exact_at(&mut bytes, at)?;
+        (self.read_page)(at, &mut bytes)?;
         let covered = page::checksummed_part(&bytes, tree);
         let covered = covered.filter(|covered| xxh3_128(covered) == checksum);
         bytes.truncate(covered.ok_or(TreeError::Checksum(at))?.len());

@@ -5,10 +5,9 @@
 //! 64 bytes hold the magic number, at byte 9 a byte of flags, and the layout;
 //! two commit slots of 128 bytes follow, each protected by xxh3-128.
 //!
-//! Why Aspen reads the header itself: Aspen needs two releases of redb to read all format versions,
-//! and each release panics on the files of the other. Also, redb silently falls back to the
-//! previous commit when the slot of the newest commit is damaged. A migration must neither panic
-//! nor fall back silently.
+//! Why Aspen reads the header itself: no release of redb reads all format versions. Also, redb
+//! silently falls back to the previous commit when the slot of the newest commit is damaged. A
+//! migration must not do that.
 
 use std::fs::File;
 use std::io;

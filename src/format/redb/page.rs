@@ -6,6 +6,10 @@
 
 use std::io;
 
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+
+use crate::os::buffer;
+
 /// Reads at a byte offset of the file.
 pub(crate) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
 
@@ -22,6 +26,10 @@ const LEAF_HEADER_BYTES: usize = 4;
 const BRANCH_HEADER_BYTES: usize = 8;
 /// Bytes that a branch stores for each child: its checksum and its page number.
 const CHILD_BYTES: usize = 16 + 8;
+
+/// Bytes of a legacy snapshot that are in memory at once. The first piece of a leaf holds all its
+/// offsets, which take 8 bytes for each of at most 65,535 rows.
+const PIECE_BYTES: usize = 1 << 20;
 
 /// The key and value types of a tree, which determine the layout of its pages.
 #[derive(Clone, Copy)]
@@ -40,6 +48,8 @@ pub(crate) enum ValueKind {
     Rows,
     /// Opaque bytes, in leaves that are read later.
     DeferredRows,
+    /// Legacy snapshots, each as large as all rows together. Nothing needs their content.
+    Snapshots,
     /// Opaque bytes; only the root page of the tree is checked.
     SkippedRows,
     /// Definitions of tables, each with the root of its tree. They are the user's tables if
@@ -61,6 +71,39 @@ pub(crate) struct PendingPage {
     /// 1 for the root of a tree.
     pub(super) depth: u8,
     pub(super) tree: Tree,
+}
+
+impl PendingPage {
+    /// Reads the page into `page`, and returns whether it matches its checksum. Of a leaf with
+    /// [`ValueKind::Snapshots`], `page` keeps only the first piece.
+    pub(super) fn read_and_verify(&self, page: &mut Vec<u8>, read: ReadAt<'_>) -> io::Result<bool> {
+        let length = usize::try_from(self.length).map_err(io::Error::other)?;
+        if matches!(self.tree.value_kind, ValueKind::Snapshots) && length > PIECE_BYTES {
+            buffer::resize(page, PIECE_BYTES)?;
+            read(self.at, page)?;
+            if page.first() != Some(&BRANCH) {
+                return match checksummed_bytes(page, self.tree).filter(|end| *end <= length) {
+                    Some(end) => Ok(self.hash_in_pieces(end, read)? == self.checksum),
+                    None => Ok(false),
+                };
+            }
+        }
+        // A row may have gigabytes. Without the memory for it, this returns an error and does not
+        // abort.
+        buffer::resize(page, length)?;
+        read(self.at, page)?;
+        Ok(checksummed_part(page, self.tree).is_some_and(|part| xxh3_128(part) == self.checksum))
+    }
+
+    fn hash_in_pieces(&self, end: usize, read: ReadAt<'_>) -> io::Result<u128> {
+        let (mut hasher, mut piece) = (Xxh3Default::new(), vec![0; PIECE_BYTES]);
+        for start in (0..end).step_by(PIECE_BYTES) {
+            piece.truncate(end - start);
+            read(self.at + start as u64, &mut piece)?;
+            hasher.update(&piece);
+        }
+        Ok(hasher.digest128())
+    }
 }
 
 /// Pages of a file: a bit for each.
@@ -105,13 +148,16 @@ impl PageSet {
 /// The part of a page that its checksum covers, or `None` if the page is malformed and so cannot be
 /// the one that its parent refers to.
 pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
-    let last = count(page).checked_sub(1)?;
-    let end = match *page.first()? {
-        LEAF => values_end(page, tree, last + 1)?,
-        BRANCH => separators_end(page, tree, last + 1)?,
-        _ => return None,
-    };
-    page.get(..end)
+    page.get(..checksummed_bytes(page, tree)?)
+}
+
+/// The length of [`checksummed_part`]. `page` may end after its offsets.
+fn checksummed_bytes(page: &[u8], tree: Tree) -> Option<usize> {
+    match (*page.first()?, count(page)) {
+        (LEAF, rows @ 1..) => values_end(page, tree, rows),
+        (BRANCH, keys @ 1..) => separators_end(page, tree, keys),
+        _ => None,
+    }
 }
 
 /// Where the first `n` keys of a branch end.

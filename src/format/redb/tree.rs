@@ -8,8 +8,8 @@
 //!
 //! Invariants: no recursion; no page is visited twice, so that the time is
 //! bounded by the length of the file; no path has more than [`MAX_DEPTH`] pages;
-//! a page whose checksum fails is not followed; memory holds one page, a bit for
-//! every page of the file and the children that are still to be visited.
+//! a page whose checksum fails is not followed; memory holds one page (of a legacy snapshot, only
+//! a piece), a bit for every page of the file and the children that are still to be visited.
 //!
 //! Branch pages make up about 1 % of a file, and they give the positions of all leaves. So the
 //! leaves of one table can be left for later, to be read in the order of the file ([`Leaves`]).
@@ -20,15 +20,13 @@
 
 use std::io;
 
-use xxhash_rust::xxh3::xxh3_128;
-
 use super::header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::leaves::Leaves;
 use super::page::{
-    BRANCH, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind, checksummed_part, child,
-    count, key, read_checksum, read_offset, read_u64, value,
+    BRANCH, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind, child, count, key,
+    read_checksum, read_offset, read_u64, value,
 };
-use crate::os::buffer;
+use super::tables::SNAPSHOTS;
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit.
 /// A branch has two children at least, so no tree that redb makes comes near it.
@@ -255,13 +253,7 @@ fn walk_trees(
         if walk.defer_if_leaf(&next) {
             continue;
         }
-        let length = usize::try_from(next.length).map_err(io::Error::other)?;
-        // A row may have gigabytes. Without the memory for it, this returns an error and does not
-        // abort.
-        buffer::resize(&mut page, length)?;
-        read(next.at, &mut page)?;
-        let content = checksummed_part(&page, next.tree);
-        if content.is_some_and(|content| xxh3_128(content) == next.checksum) {
+        if next.read_and_verify(&mut page, read)? {
             let pending_before = walk.pending.len();
             walk.follow(&page, &next)?;
             // Prefetch the children only if they are branches: the leaves are read later.
@@ -389,18 +381,20 @@ impl Walk<'_> {
                         self.require_own(is_user_table, name, table.map(|(_, tree)| tree))?;
                     }
                     let is_deferred = is_user_table && self.is_deferred_table(name);
+                    let is_snapshots = name == Some(SNAPSHOTS.as_bytes());
                     let table = table.filter(|_| follow || self.must_be_own);
                     table.map(|(root, tree)| {
                         let value_kind = match tree.value_kind {
                             _ if !follow => ValueKind::SkippedRows,
                             ValueKind::Rows if is_deferred => ValueKind::DeferredRows,
+                            ValueKind::Rows if is_snapshots => ValueKind::Snapshots,
                             value_kind => value_kind,
                         };
                         (root, Tree { value_kind, ..tree })
                     })
                 }
                 ValueKind::Multimap { value: width } => tree_of_values(value, width),
-                ValueKind::Rows | ValueKind::DeferredRows | ValueKind::SkippedRows => None,
+                _ => None,
             };
             if let Some((root, tree)) = subtree {
                 self.push_root(root, tree)?;

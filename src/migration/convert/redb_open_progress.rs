@@ -1,5 +1,5 @@
-//! Reports progress while redb opens or checks a file. That takes seconds or minutes, and redb
-//! reports nothing itself. So this module counts the bytes that redb has read.
+//! Reports progress while a redb file is opened or checked, which takes seconds or minutes. The
+//! measure is the number of bytes that have been read.
 
 use std::fs::File;
 use std::path::Path;
@@ -16,8 +16,8 @@ use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceE
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Locks and opens the source. A file that was not closed cleanly is recovered in memory, which
-/// takes as long as the integrity check.
+/// Locks and opens the source. That takes long only if its last commit may be torn, and a page
+/// fails its checksum.
 pub(crate) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
     with_progress(ProgressProbe::of(&locked), control, || locked.open())
@@ -63,17 +63,15 @@ pub(crate) fn check(
 }
 
 /// Estimates the bytes that are read until the integrity check is done. Aspen's own walk of the
-/// trees is one pass over the pages in use. redb adds two passes if it recovers the file (it was
-/// not closed cleanly), and two if it checks the file (format 3 only). Typically, the pages in use
-/// are half of a legacy file's size on disk.
+/// trees is one pass over the pages in use. redb adds two passes if it checks the allocator.
+/// Typically, the pages in use are half of a legacy file's size on disk.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file.metadata().map_or(identity.length, |metadata| {
         backup::allocated_bytes(&metadata)
     });
-    let passes = match (identity.version, identity.closed_cleanly) {
-        (Some(2), true) => 1,
-        (Some(2), false) | (_, true) => 3,
-        (_, false) => 5,
+    let passes = match identity.has_trusted_allocator() {
+        true => 3,
+        false => 1,
     };
     on_disk / 2 * passes
 }
@@ -96,7 +94,7 @@ impl ProgressProbe {
     }
 }
 
-/// Does `work` while another thread reports the bytes that redb has read, and a third thread asks
+/// Does `work` while another thread reports the bytes that were read, and a third thread asks
 /// the kernel to read the file ahead. For a SQLite source nothing is reported: the other thread
 /// only interrupts SQLite when a stop is requested.
 fn with_progress<T: Send>(

@@ -1,43 +1,174 @@
-//! Checks the trees of a redb file before redb follows them.
+//! Verifies all pages of a redb file, and that its current commit is the one that redb would open.
+//!
+//! redb's recovery changes no row. It chooses a commit, and rebuilds the allocator's state, which a
+//! reader does not need. It takes the newest commit whose pages all match their checksums. If that
+//! has other rows than the commit that the header names, the file is refused.
 
 use std::fs::File;
+use std::io;
+use std::mem::ManuallyDrop;
 use std::path::Path;
 
-use super::SourceError;
-use super::redb::EngineError;
-use crate::format::redb::header::Header;
+use super::error::EngineError;
+use super::{FileRole, SourceError};
+use crate::format::redb::header::{Commit, Header, HeaderError};
+use crate::format::redb::leaves::{Leaf, Leaves};
+use crate::format::redb::tables;
 use crate::format::redb::tree::{self, Scope, TreeError};
+use crate::fs::durable;
+use crate::os::panics;
 use crate::statefile::read_only_overlay::Overlay;
 
-/// Checks the trees that `scope` selects, in the current commit and in the other commits that redb
-/// may use when it opens the file. Reads through `overlay`, which lies over `file` and counts the
-/// bytes read.
-///
-/// # Errors
-/// When the file cannot be read, has a tree that redb could not follow, or is of a kind that Aspen
-/// does not make. Also when a page of the current commit fails its checksum, unless redb would then
-/// go back to an earlier commit.
-pub(super) fn walk(
-    path: &Path,
-    file: &File,
-    overlay: &Overlay,
-    scope: Scope,
-) -> Result<(), SourceError> {
-    let damaged = |source: TreeError| match source {
-        TreeError::Read(source) => SourceError::read(path)(source),
-        TreeError::Foreign => SourceError::WrongContent {
-            path: path.to_owned(),
-            wanted: "database",
-            why: source.to_string(),
-        },
-        source => SourceError::Damaged {
-            path: path.to_owned(),
-            source: EngineError::Tree(source),
-        },
-    };
-    let header_error = SourceError::header(path);
-    let header = Header::read(file).map_err(header_error)?;
-    let commit = header.commit().map_err(header_error)?;
-    let mut read = |at, page: &mut [u8]| overlay.read_page(at, page);
-    tree::walk_all(&header, &commit, scope, &mut read).map_err(damaged)
+/// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
+/// would only drive the pages in use out of the processor's cache.
+const CACHE_BYTES: usize = 512 << 10;
+
+/// The trees of a redb file. They are read through `overlay`, which counts the bytes.
+pub(super) struct Trees<'a> {
+    pub(super) path: &'a Path,
+    pub(super) file: &'a File,
+    pub(super) overlay: &'a Overlay,
+}
+
+impl Trees<'_> {
+    /// Verifies every checksum, and that the pages form trees.
+    pub(super) fn verify(&self, role: FileRole) -> Result<(), SourceError> {
+        // A Raft log was written in key order, so the kernel's own read-ahead is enough for it.
+        if role == FileRole::StateMachine && !self.overlay.fits_into_memory() {
+            let leaves = self.find_leaves();
+            let read = leaves.map(|leaves| self.read_leaves(&leaves, &mut |_| Ok(())));
+            self.overlay.read_children_ahead(true);
+            if matches!(read, Ok(Ok(true))) {
+                return Ok(());
+            }
+        }
+        self.verify_in_key_order()
+    }
+
+    /// Unlike a pass in file order, this one can tell what is wrong.
+    fn verify_in_key_order(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let Some(page) = self.first_damaged_page(&header, &commit)? else {
+            return Ok(());
+        };
+        match header.fallback() {
+            Some(earlier) if self.first_damaged_page(&header, &earlier)?.is_none() => {
+                match earlier.user_root() == commit.user_root() {
+                    // Only redb's own trees are torn.
+                    true => Ok(()),
+                    false => Err(SourceError::LastCommitDamaged {
+                        path: self.path.to_owned(),
+                        transaction: commit.transaction_id,
+                    }),
+                }
+            }
+            _ => Err(self.error(TreeError::Checksum(page))),
+        }
+    }
+
+    /// Whether a crash may have left only a part of the current commit.
+    pub(super) fn may_be_torn(&self) -> bool {
+        !Header::read(self.file).is_ok_and(|header| header.fallback().is_none())
+    }
+
+    /// Tells a torn commit from other damage, if `error` is a failed checksum: the advice differs.
+    pub(super) fn explain(&self, error: SourceError) -> SourceError {
+        match error {
+            SourceError::Damaged {
+                source: EngineError::Tree(TreeError::Checksum(_)),
+                ..
+            } if self.may_be_torn() => self.verify_in_key_order().err().unwrap_or(error),
+            error => error,
+        }
+    }
+
+    /// Fails if a newer commit with other rows only seems rolled back: it is whole, so the primary
+    /// flag has flipped.
+    pub(super) fn require_newest_commit(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let newer = header.rolled_back_commit();
+        let Some(newer) = newer.filter(|newer| newer.user_root() != commit.user_root()) else {
+            return Ok(());
+        };
+        match self.first_damaged_page(&header, &newer) {
+            Ok(Some(_)) | Err(SourceError::Damaged { .. }) => Ok(()),
+            Ok(None) => Err(SourceError::header(self.path)(HeaderError::StalePrimary {
+                primary: commit.transaction_id,
+                secondary: newer.transaction_id,
+            })),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Verifies all pages but the leaves of the pairs, and returns where these are.
+    pub(super) fn find_leaves(&self) -> Result<Leaves, TreeError> {
+        let (header, commit) = self.current_commit().map_err(io::Error::other)?;
+        durable::advise_random(self.file);
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        let prefetch = |at, length| durable::read_ahead(self.file, at, length);
+        tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &prefetch)
+    }
+
+    /// Does [`Leaves::read`] on a file that is larger than memory.
+    pub(super) fn read_leaves(
+        &self,
+        leaves: &Leaves,
+        sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        durable::advise_sequential(self.file);
+        let mut dropped_until = 0;
+        let mut read_once = |at: u64, chunk: &mut [u8]| {
+            // Drop the data that was read from the page cache, in whole chunks: the kernel does not
+            // drop a large page if the range covers only a part of that page.
+            let passed = at - at % durable::COPY_CHUNK;
+            if passed > dropped_until {
+                durable::drop_cached_range(self.file, dropped_until, passed - dropped_until);
+                dropped_until = passed;
+            }
+            self.overlay.read_at(at, chunk)
+        };
+        leaves.read(&mut read_once, sink)
+    }
+
+    /// Has redb check a verified file of format 3. Returns whether its allocator's state is right.
+    pub(super) fn check_allocator(&self) -> Result<bool, SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)
+            .map_err(|error| self.error(error))?;
+        let checked = panics::contained(|| {
+            let opened = redb::Builder::new()
+                .set_cache_size(CACHE_BYTES)
+                .create_with_backend(self.overlay.clone());
+            // A database that has panicked is leaked, since it is no longer safe to drop.
+            let mut database = ManuallyDrop::new(opened?);
+            let checked = database.check_integrity();
+            drop(ManuallyDrop::into_inner(database));
+            checked
+        });
+        checked
+            .map_err(EngineError::Panic)
+            .and_then(|checked| checked.map_err(|error| EngineError::Redb(error.into())))
+            .map_err(|error| error.in_file(self.path))
+    }
+
+    fn current_commit(&self) -> Result<(Header, Commit), SourceError> {
+        let header = Header::read(self.file).map_err(SourceError::header(self.path))?;
+        let commit = header.commit().map_err(SourceError::header(self.path))?;
+        Ok((header, commit))
+    }
+
+    fn first_damaged_page(
+        &self,
+        header: &Header,
+        commit: &Commit,
+    ) -> Result<Option<u64>, SourceError> {
+        let mut read = |at, page: &mut [u8]| self.overlay.read_page(at, page);
+        tree::walk(commit, header.layout(), Scope::Everything, &mut read)
+            .map_err(|error| self.error(error))
+    }
+
+    fn error(&self, error: TreeError) -> SourceError {
+        EngineError::Tree(error).in_file(self.path)
+    }
 }

@@ -33,6 +33,11 @@ impl Identity {
     pub fn is_legacy(&self) -> bool {
         self.version == Some(2)
     }
+
+    /// Whether a node on redb would rely on the allocator's state that the file holds.
+    pub(crate) fn has_trusted_allocator(&self) -> bool {
+        self.version == Some(3) && !self.recovers
+    }
 }
 
 /// Opens `path` for reading and identifies it.

@@ -14,11 +14,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use super::check_trees::Trees;
 use super::merge_sort::{Sorted, Sorter, require_room};
 use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
-use crate::format::redb::header::Header;
 use crate::format::redb::leaves::Leaf;
-use crate::format::redb::{tables, tree};
 use crate::fs::durable;
 use crate::statefile::read_only_overlay::Overlay;
 
@@ -47,13 +46,9 @@ impl Source {
             (Engine::Sqlite(reader), _) => !reader.is_worth_sorting(),
             (_, overlay) => overlay.as_ref().is_none_or(Overlay::fits_into_memory),
         };
-        if is_needless {
-            return;
+        if !is_needless {
+            self.sorting = Sorting::Wanted(dir.to_owned());
         }
-        self.sorting = match self.identity.recovers {
-            true => Sorting::LeftToEngine(Unsortable::NotClosed),
-            false => Sorting::Wanted(dir.to_owned()),
-        };
     }
 
     /// Bytes that the sorted rows take on the disk, or will take at most.
@@ -75,7 +70,7 @@ impl Source {
 
     fn set_sorting(&mut self, sorting: Sorting) {
         if let Some(overlay) = &self.overlay {
-            // Once the rows are sorted, redb only looks up single keys.
+            // Once the rows are sorted, only single keys are looked up.
             overlay.read_children_ahead(!matches!(sorting, Sorting::Done(_)));
         }
         self.sorting = sorting;
@@ -107,11 +102,11 @@ impl Source {
     /// redb file are sorted, every page in use has also been verified.
     pub(super) fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
-            let sorted = match (&self.engine, &self.overlay) {
+            let sorted = match (&self.engine, self.trees()) {
                 (Engine::Sqlite(reader), _) => {
                     reader.sort(dir, &|| self.stop.load(Ordering::Relaxed))
                 }
-                (_, Some(overlay)) => self.sorted_leaves(dir, overlay),
+                (_, Some(trees)) => sorted_leaves(&trees, dir),
                 (_, None) => return false,
             };
             self.set_sorting(match sorted {
@@ -122,37 +117,8 @@ impl Source {
         matches!(self.sorting, Sorting::Done(_))
     }
 
-    fn sorted_leaves(&self, dir: &Path, overlay: &Overlay) -> Result<Sorted, Unsortable> {
-        let header = Header::read(&self.file).map_err(io::Error::other)?;
-        let commit = header.commit().map_err(io::Error::other)?;
-        let mut read = |at, page: &mut [u8]| overlay.read_at(at, page);
-        let prefetch = |at, length| durable::read_ahead(&self.file, at, length);
-        let leaves =
-            tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &prefetch)?;
-        if leaves.has_oversized() {
-            return Err(Unsortable::LongRow);
-        }
-        require_room(dir, leaves.bytes())?;
-        let (mut sorter, mut dropped_until) = (Sorter::new(durable::create_unnamed(dir)?), 0);
-        durable::advise_sequential(&self.file);
-        let mut read_once = |at: u64, chunk: &mut [u8]| {
-            // Drop the data that was read from the page cache, in whole chunks: the kernel does not
-            // drop a large page if the range covers only a part of that page.
-            let passed = at - at % durable::COPY_CHUNK;
-            if passed > dropped_until {
-                durable::drop_cached_range(&self.file, dropped_until, passed - dropped_until);
-                dropped_until = passed;
-            }
-            overlay.read_at(at, chunk)
-        };
-        match leaves.read(&mut read_once, &mut |leaf| add_leaf(leaf, &mut sorter))? {
-            true => Ok(sorter.finish(leaves.order())?),
-            false => Err(Unsortable::Leaves),
-        }
-    }
-
     /// Hands every row to `sink`, in key order. Their number and a sample of them are compared with
-    /// what the engine reads, which shares no code with the sorting.
+    /// what the engine finds in the source.
     pub(super) fn scan_sorted(
         &self,
         sorted: &Sorted,
@@ -176,6 +142,19 @@ impl Source {
         };
         let path = self.path.clone();
         Err(SourceError::Unsortable { path, source })
+    }
+}
+
+fn sorted_leaves(trees: &Trees<'_>, dir: &Path) -> Result<Sorted, Unsortable> {
+    let leaves = trees.find_leaves()?;
+    if leaves.has_oversized() {
+        return Err(Unsortable::LongRow);
+    }
+    require_room(dir, leaves.bytes())?;
+    let mut sorter = Sorter::new(durable::create_unnamed(dir)?);
+    match trees.read_leaves(&leaves, &mut |leaf| add_leaf(leaf, &mut sorter))? {
+        true => Ok(sorter.finish(leaves.order())?),
+        false => Err(Unsortable::Leaves),
     }
 }
 

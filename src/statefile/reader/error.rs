@@ -3,9 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::redb::EngineError;
 use super::sqlite::SqliteError;
-use crate::format::raft_metadata::RecordError;
+use crate::format::raft_metadata::{RecordError, TooMuchMetadata};
 use crate::format::redb::header::HeaderError;
 use crate::format::redb::leaves::LONGEST_LEAF_BYTES;
 use crate::format::redb::tree::TreeError;
@@ -171,7 +170,7 @@ pub enum SourceError {
 /// in key order.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
-    /// The file needs recovery. Only redb can read the recovered content.
+    /// Never reported: a file that was not closed is sorted, too. It stays for code that names it.
     #[error("it was not closed, and redb has to recover it")]
     NotClosed,
     /// A row is too large: sorting must hold a whole redb leaf, or a whole SQLite row, in memory.
@@ -257,6 +256,41 @@ impl SourceError {
             Self::Thread(_) => Exit::Io,
             Self::Stopped => Exit::Ok,
             _ => Exit::Data,
+        }
+    }
+}
+
+/// Why a redb file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// A table or a row has the wrong type, or redb returned an error.
+    #[error("redb: {0}")]
+    Redb(Box<dyn std::error::Error + Send + Sync>),
+    /// Damage in the file's trees, found by Aspen's own walk, not by redb.
+    #[error(transparent)]
+    Tree(TreeError),
+    /// The metadata table exceeds its size limit.
+    #[error(transparent)]
+    Metadata(#[from] TooMuchMetadata),
+    /// A panic inside redb, which damaged files can cause.
+    #[error("redb failed internally: {0}")]
+    Panic(String),
+    /// The sink ended the scan.
+    #[error("the scan was stopped")]
+    Stopped,
+}
+
+impl EngineError {
+    pub(super) fn in_file(self, path: &Path) -> SourceError {
+        let path = path.to_owned();
+        match self {
+            Self::Tree(TreeError::Read(source)) => SourceError::Read { path, source },
+            Self::Tree(TreeError::Foreign) => SourceError::WrongContent {
+                path,
+                wanted: "database",
+                why: self.to_string(),
+            },
+            source => SourceError::Damaged { path, source },
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The idempotent writes that a source remembers.
 
-use super::redb::EngineError;
+use super::error::EngineError;
 use super::{Engine, IdempotentSink, Source, SourceError, StopScan};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::redb::tables;

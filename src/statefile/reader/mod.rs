@@ -22,24 +22,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use self::check_trees::Trees;
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
 use self::disk_order::Sorting;
+use self::error::EngineError;
 pub use self::error::{SourceError, Unsortable};
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;
 pub(crate) use self::page_by_page::CheckedPairs;
 pub(crate) use self::redb::EntryScan;
-use self::redb::{EngineError, FormatV2, FormatV3, Redb};
+use self::redb::RedbReader;
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::read_only_overlay::Overlay;
 use crate::format::Kind;
 use crate::format::expiry::Expiries;
-use crate::format::redb::header::{HEADER_BYTES, Header};
 use crate::format::redb::tables;
-use crate::format::redb::tree::Scope;
 
 /// Receives rows in key order; an error ends the scan.
 pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
@@ -64,7 +64,7 @@ impl StopScan {
 
 #[derive(Debug)]
 enum Engine {
-    Redb(Box<dyn Redb>),
+    Redb(RedbReader),
     Sqlite(SqliteReader),
 }
 
@@ -112,7 +112,7 @@ impl LockedSource {
         })
     }
 
-    /// The overlay that redb reads through, if the source is redb. Its counters show the progress
+    /// The overlay through which a redb source is read. Its counters show the progress
     /// of opening.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
@@ -131,8 +131,7 @@ impl LockedSource {
         &self.file
     }
 
-    /// Opens the engine. A redb file that was not closed is recovered, in
-    /// memory, which reads all of it.
+    /// Opens the engine. Of a sound redb file, closed or not, it reads only the list of tables.
     ///
     /// # Errors
     /// When it cannot be read, is damaged, is no file of Aspen, or a stop was requested.
@@ -140,27 +139,20 @@ impl LockedSource {
         let engine = match &self.overlay {
             None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
             Some(overlay) => {
-                overlay.read_children_ahead(self.identity.recovers && !overlay.fits_into_memory());
-                let scope = match self.identity.version {
-                    _ if self.identity.recovers => Scope::Everything,
-                    // redb 4.6.0 may repair a file even if it was closed cleanly.
-                    Some(3) => Scope::OwnTables,
-                    _ => Scope::Tables,
+                let (path, file, pages) = (&self.path, &self.file, overlay.clone());
+                let trees = Trees {
+                    path,
+                    file,
+                    overlay,
                 };
-                check_trees::walk(&self.path, &self.file, overlay, scope)
-                    .map_err(|error| unless_stopped(&self.stop, error))?;
-                let opened = match self.identity.version {
-                    Some(2) => FormatV2::open(overlay.clone()),
-                    _ => FormatV3::open(overlay.clone()),
-                };
-                let engine = opened.map_err(|source| {
-                    let path = self.path.clone();
-                    unless_stopped(&self.stop, SourceError::Damaged { path, source })
-                })?;
-                Engine::Redb(engine)
+                let failed = |error| unless_stopped(&self.stop, trees.explain(error));
+                trees.require_newest_commit().map_err(failed)?;
+                let reader =
+                    RedbReader::open(path, file, move |at, page| pages.read_page(at, page));
+                Engine::Redb(reader.map_err(failed)?)
             }
         };
-        let source = Source {
+        Ok(Source {
             path: self.path,
             identity: self.identity,
             engine,
@@ -169,9 +161,7 @@ impl LockedSource {
             rebuilt_bookkeeping: false,
             sorting: Sorting::default(),
             file: self.file,
-        };
-        source.require_newest_commit()?;
-        Ok(source)
+        })
     }
 }
 
@@ -217,7 +207,7 @@ impl Source {
         &self.file
     }
 
-    /// The overlay that redb reads through, if the source is redb.
+    /// The overlay through which a redb source is read.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay.clone()
@@ -239,9 +229,21 @@ impl Source {
         self.rebuilt_bookkeeping
     }
 
+    /// `None` for SQLite.
+    fn trees(&self) -> Option<Trees<'_>> {
+        Some(Trees {
+            path: &self.path,
+            file: &self.file,
+            overlay: self.overlay.as_ref()?,
+        })
+    }
+
     fn damaged(&self, source: EngineError) -> SourceError {
-        let path = self.path.clone();
-        unless_stopped(&self.stop, SourceError::Damaged { path, source })
+        let mut error = source.in_file(&self.path);
+        if let Some(trees) = self.trees() {
+            error = trees.explain(error);
+        }
+        unless_stopped(&self.stop, error)
     }
 
     /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
@@ -252,72 +254,37 @@ impl Source {
     /// # Errors
     /// When the file cannot be read, is damaged or does not fit `role`, or a stop was requested.
     pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
-        // Only a state machine gains from reading child pages ahead. A Raft log was written in key
-        // order, so the kernel's own read-ahead works better for it.
-        if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, role) {
-            overlay.read_children_ahead(!overlay.fits_into_memory());
-        }
-        // Every checksum of a redb file is verified: by the sorting, by the walk below, or, if the
-        // file was recovered, by the walk in `open`. A SQLite file is sorted after its check.
-        let sorted = self.identity.kind == Kind::Redb && self.sort();
-        let overlay = self.overlay.as_ref().filter(|_| !self.identity.recovers);
-        if let Some(overlay) = overlay.filter(|_| !sorted) {
-            check_trees::walk(&self.path, &self.file, overlay, Scope::Everything)
-                .map_err(|error| unless_stopped(&self.stop, error))?;
-        }
-        let checked = match &mut self.engine {
-            Engine::Sqlite(reader) => {
-                let stop = &self.stop;
-                let stopped = || stop.load(Ordering::Relaxed);
-                if let Some(complaint) = reader.check_integrity(&stopped)?.filter(|_| !stopped()) {
-                    return Err(SourceError::SqliteDamaged {
-                        path: self.path.clone(),
-                        complaint,
-                    });
-                }
-                self.sort();
-                return match self.stop.load(Ordering::Relaxed) {
-                    true => Err(SourceError::Stopped),
-                    false => Ok(()),
-                };
-            }
-            // Every checksum is verified already; redb's own check would take longer.
-            Engine::Redb(_) if sorted || self.identity.is_legacy() => Ok(true),
-            Engine::Redb(engine) => engine.check_integrity(),
+        let Engine::Sqlite(reader) = &self.engine else {
+            let checked = self.check_redb(role);
+            return checked.map_err(|error| unless_stopped(&self.stop, error));
         };
-        match checked {
-            Ok(sound) => self.rebuilt_bookkeeping = self.identity.closed_cleanly && !sound,
-            Err(error) => return Err(self.damaged(error)),
+        let stop = &self.stop;
+        let stopped = || stop.load(Ordering::Relaxed);
+        if let Some(complaint) = reader.check_integrity(&stopped)?.filter(|_| !stopped()) {
+            return Err(SourceError::SqliteDamaged {
+                path: self.path.clone(),
+                complaint,
+            });
         }
-        self.require_newest_commit()?;
-        self.require_role(role)
+        self.sort();
+        match self.stop.load(Ordering::Relaxed) {
+            true => Err(SourceError::Stopped),
+            false => Ok(()),
+        }
     }
 
-    /// Fails when redb went back to an earlier commit than the header names.
-    fn require_newest_commit(&self) -> Result<(), SourceError> {
-        let Some(overlay) = &self.overlay else {
-            return Ok(());
-        };
-        let header = SourceError::header(&self.path);
-        let wanted = Header::read(&self.file)
-            .and_then(|h| h.commit())
-            .map_err(header)?;
-        let mut bytes = [0; HEADER_BYTES];
-        overlay
-            .read_at(0, &mut bytes)
-            .map_err(SourceError::read(&self.path))?;
-        let opened = Header::parse(bytes, overlay.length())
-            .and_then(|h| h.commit())
-            .map_err(header)?;
-        if opened.user_root() == wanted.user_root() {
-            Ok(())
-        } else {
-            let transaction = wanted.transaction_id;
-            Err(SourceError::LastCommitDamaged {
-                path: self.path.clone(),
-                transaction,
-            })
+    fn check_redb(&mut self, role: FileRole) -> Result<(), SourceError> {
+        // Sorting verifies every checksum, too.
+        if !self.sort()
+            && let Some(trees) = self.trees()
+        {
+            trees.verify(role)?;
+            // redb would hold a snapshot in memory.
+            if self.identity.has_trusted_allocator() && self.rows_of(tables::SNAPSHOTS)? == 0 {
+                self.rebuilt_bookkeeping = !trees.check_allocator()?;
+            }
         }
+        self.require_role(role)
     }
 
     /// Fails when another program has written to a SQLite source since it was locked. The lock
@@ -381,7 +348,7 @@ impl Source {
         match (&self.sorting, &self.engine) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
             (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
-            (_, Engine::Redb(engine)) => match engine.scan(tables::KV, sink) {
+            (_, Engine::Redb(engine)) => match engine.scan_from(tables::KV, "", sink) {
                 Ok(()) | Err(EngineError::Stopped) => Ok(()),
                 Err(error) => Err(self.damaged(error)),
             },

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::redb::{EngineError, EntryScan, Redb};
+use super::error::EngineError;
+use super::redb::{EntryScan, RedbReader};
 use super::{Engine, EntrySink, Source, SourceError};
 use crate::format::redb::tables;
 
@@ -31,9 +32,9 @@ impl Source {
             .map_err(|error| self.damaged(error))
     }
 
-    fn redb(&self) -> Result<&dyn Redb, SourceError> {
+    fn redb(&self) -> Result<&RedbReader, SourceError> {
         match &self.engine {
-            Engine::Redb(engine) => Ok(engine.as_ref()),
+            Engine::Redb(engine) => Ok(engine),
             Engine::Sqlite(_) => Err(SourceError::WrongContent {
                 path: self.path.clone(),
                 wanted: "Raft log",

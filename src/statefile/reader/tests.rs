@@ -1,6 +1,9 @@
 //! Reading in the order of the file, held against the engines.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
+pub(super) mod by_redb;
+mod torn_commits;
+
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -46,6 +49,11 @@ pub(crate) fn scan(source: &Source) -> Result<Vec<(String, String)>, SourceError
         Ok(())
     })?;
     Ok(rows)
+}
+
+pub(super) fn checked(path: &Path, role: FileRole) -> Result<Source, SourceError> {
+    let mut source = Source::open(path, Arc::default())?;
+    source.check_integrity(role).map(|()| source)
 }
 
 /// Opens a source and checks it, as if it were larger than memory.
@@ -95,10 +103,7 @@ proptest! {
             true => write_with!(redb2, &path, rows, removed),
             false => write_with!(redb4, &path, rows, removed),
         }
-        let mut by_redb = Source::open(&path, Arc::default()).unwrap();
-        by_redb.check_integrity(FileRole::StateMachine).unwrap();
-        let expected = scan(&by_redb).unwrap();
-        drop(by_redb);
+        let expected = by_redb::pairs(&path).unwrap();
         let source = sorted(&path).unwrap();
         prop_assert!(is_sorted(&source), "{:?}", source.sorting);
         prop_assert_eq!(scan(&source).unwrap(), expected);

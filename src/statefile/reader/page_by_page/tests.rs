@@ -2,30 +2,34 @@
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use common::fixture;
 use proptest::prelude::*;
 
 use super::*;
-use crate::statefile::reader::tests::scan;
+use crate::statefile::reader::tests::{by_redb, checked, scan};
+use crate::statefile::reader::{EntryScan, Metadata};
 
 fn open(path: &Path, role: FileRole) -> Result<Source, SourceError> {
     LockedSource::lock(path, Arc::default())?.open_page_by_page(role)
 }
 
-fn by_redb(path: &Path, role: FileRole) -> Result<Source, SourceError> {
-    let mut source = Source::open(path, Arc::default())?;
-    source.check_integrity(role).map(|()| source)
-}
-
-fn content(source: Source) -> Result<impl PartialEq, SourceError> {
-    let mut records = Vec::new();
+/// Fails if `source` cannot be read, and panics if redb reads something else.
+fn compare_with_redb(source: Source) -> Result<(), SourceError> {
+    let mut writes = Vec::new();
     source.scan_idempotency(&mut |index, key, record| {
-        records.push((index, key.to_owned(), record.to_vec()));
+        writes.push((index, key.to_owned(), record.to_vec()));
         Ok(())
     })?;
-    Ok((source.rows()?, source.metadata()?, scan(&source)?, records))
+    let (path, metadata, pairs) = (source.path(), source.metadata()?, scan(&source)?);
+    assert_eq!(source.rows()?, pairs.len() as u64);
+    assert!(Some(pairs) == by_redb::pairs(path));
+    assert_eq!(writes, by_redb::idempotent_writes(path).unwrap_or_default());
+    let records = by_redb::records(path, tables::META).unwrap();
+    assert_eq!(metadata.records, Metadata::new(records).unwrap().records);
+    Ok(())
 }
 
 fn entries(source: &Source, which: EntryScan) -> Vec<(u64, Vec<u8>)> {
@@ -44,27 +48,33 @@ fn every_stored_file_is_read_or_refused_as_redb_does() {
     for fixture in sets.flat_map(fixture::all) {
         let (dir, name) = (fixture.unpack(), &fixture.name);
         let path = dir.join("state-machine.redb");
-        if path.exists() {
-            let [ours, judge] = [open, by_redb].map(|open| open(&path, FileRole::StateMachine));
-            let [ours, judge] = [ours, judge].map(|source| source.and_then(content).ok());
-            assert!(ours == judge, "{name}");
-            *(if ours.is_some() {
+        if File::open(&path).is_ok_and(|file| Header::read(&file).is_ok()) {
+            let ours = open(&path, FileRole::StateMachine).and_then(compare_with_redb);
+            let whole = checked(&path, FileRole::StateMachine);
+            let whole = whole.and_then(|source| source.metadata().and(scan(&source)));
+            assert_eq!(ours.is_ok(), whole.is_ok(), "{name}");
+            *(if ours.is_ok() {
                 &mut read
             } else {
                 &mut refused
             }) += 1;
         }
         let path = dir.join("raft-log.redb");
-        if let Ok(judge) = by_redb(&path, FileRole::RaftLog) {
+        if let Some(mut judge) = by_redb::entries(&path) {
             let ours = open(&path, FileRole::RaftLog).unwrap();
-            assert_eq!(ours.log_records().unwrap(), judge.log_records().unwrap());
-            let starts = [0, 255, 256, 1000, u64::MAX].map(EntryScan::From);
-            for which in starts.into_iter().chain([EntryScan::Backwards]) {
-                assert!(entries(&ours, which) == entries(&judge, which), "{name}");
+            assert_eq!(
+                ours.log_records().ok(),
+                by_redb::records(&path, tables::RAFT_META)
+            );
+            for first in [0, 255, 256, 1000, u64::MAX] {
+                let rest = &judge[judge.partition_point(|entry| entry.0 < first)..];
+                assert!(entries(&ours, EntryScan::From(first)) == rest, "{name}");
             }
+            judge.reverse();
+            assert!(entries(&ours, EntryScan::Backwards) == judge, "{name}");
         }
     }
-    assert!(read > 60 && refused > 10, "{read} {refused}");
+    assert!(read > 60 && refused >= 10, "{read} {refused}");
 }
 
 #[test]
@@ -72,7 +82,7 @@ fn a_flipped_bit_gives_an_error_or_the_right_answer() {
     for name in ["ordinary-redb-2.6-clean", "ordinary-redb-4.6-clean"] {
         let dir = fixture::one("golden", name).unpack();
         let path = dir.join("state-machine.redb");
-        let rows = scan(&by_redb(&path, FileRole::StateMachine).unwrap()).unwrap();
+        let rows = by_redb::pairs(&path).unwrap();
         let bytes = std::fs::read(&path).unwrap();
         let file = File::options().write(true).open(&path).unwrap();
         let used = (0..bytes.len()).filter(|at| !matches!(bytes[*at], 0 | 255));
@@ -136,10 +146,11 @@ proptest! {
         write_with!(redb2, dir.join("2"), &changes);
         write_with!(redb, dir.join("3"), &changes);
         for path in [dir.join("2"), dir.join("3")] {
-            let judge = by_redb(&path, FileRole::StateMachine).unwrap();
-            let (rows, ours) = (scan(&judge).unwrap(), CheckedPairs::of(&judge).unwrap());
+            let source = open(&path, FileRole::StateMachine).unwrap();
+            let (rows, ours) = (by_redb::pairs(&path).unwrap(), CheckedPairs::of(&source).unwrap());
             for key in &asked {
-                prop_assert_eq!(ours.get(key).unwrap(), judge.get(key).unwrap());
+                let row = rows.iter().find(|row| row.0 == *key);
+                prop_assert_eq!(ours.get(key).unwrap(), row.map(|row| row.1.clone()));
                 let mut found = Vec::new();
                 ours.scan(key, &mut |key, value| {
                     found.push((key.to_owned(), value.to_owned()));

@@ -1,0 +1,87 @@
+//! A power cut leaves any part of the last commit. redb's own recovery is the judge: a source has
+//! the rows that it recovers, or is refused because it would roll back.
+
+use super::*;
+
+const PAGE: usize = 4096;
+/// The header's byte that names the primary commit.
+const FLAGS: usize = 9;
+
+/// The bytes of an open file before and after its last commit, which sets `$rows` rows. If it sets
+/// any, it also replaces a snapshot that is verified in pieces.
+macro_rules! last_commit {
+    ($redb:ident, $path:expr, $rows:expr) => {{
+        let database = $redb::Database::create($path).unwrap();
+        let [_, before, after] = [(1, 40), (2, 40), (3, $rows)].map(|(round, rows)| {
+            let write = database.begin_write().unwrap();
+            if rows > 0 {
+                let open =
+                    |name| write.open_table($redb::TableDefinition::<&str, &[u8]>::new(name));
+                open(tables::META).unwrap();
+                let (mut snapshots, snapshot) =
+                    (open(tables::SNAPSHOTS).unwrap(), vec![round; 1_100_000]);
+                snapshots.insert("current", &*snapshot).unwrap();
+                let pairs = $redb::TableDefinition::<&str, &str>::new(tables::KV);
+                let (mut pairs, value) = (write.open_table(pairs).unwrap(), format!("{round:300}"));
+                for row in 0..rows {
+                    pairs.insert(&*row.to_string(), &*value).unwrap();
+                }
+            }
+            write.commit().unwrap();
+            std::fs::read($path).unwrap()
+        });
+        (before, after)
+    }};
+}
+
+/// Loses each page of the commit in turn, and none. Returns how often redb rolls rows back.
+fn count_rolled_back(path: &Path, (mut before, after): (Vec<u8>, Vec<u8>)) -> usize {
+    before.resize(after.len(), 0);
+    std::fs::write(path, &after).unwrap();
+    let newest = by_redb::pairs(path).unwrap();
+    let pages = (PAGE..after.len()).step_by(PAGE).map(|at| at..at + PAGE);
+    let mut lost = Vec::from_iter(pages.filter(|page| before[page.clone()] != after[page.clone()]));
+    // One page of the snapshot's middle stands for all.
+    lost.dedup_by_key(|page| &after[page.clone()]);
+    lost.push(0..0);
+    let (file, mut rolled_back) = (File::options().write(true).open(path).unwrap(), 0);
+    for page in lost {
+        let at = page.start as u64;
+        file.write_all_at(&before[page.clone()], at).unwrap();
+        for flags in [before[FLAGS], after[FLAGS]] {
+            file.write_all_at(&[flags], FLAGS as u64).unwrap();
+            let recovered = by_redb::pairs(path).unwrap();
+            rolled_back += usize::from(recovered != newest);
+            let role = FileRole::StateMachine;
+            let live = LockedSource::lock(path, Arc::default()).unwrap();
+            for source in [
+                checked(path, role),
+                sorted(path),
+                live.open_page_by_page(role),
+            ] {
+                match source {
+                    Ok(source) => assert!(scan(&source).unwrap() == recovered, "{at}"),
+                    Err(SourceError::LastCommitDamaged { .. }) => {
+                        assert!(recovered != newest, "{at}")
+                    }
+                    Err(error) => panic!("{at}: {error:?}"),
+                }
+            }
+        }
+        file.write_all_at(&after[page], at).unwrap();
+    }
+    rolled_back
+}
+
+#[test]
+fn a_torn_commit_is_refused_exactly_if_redb_would_roll_its_rows_back() {
+    for rows in [0, 5] {
+        let dir = common::fixture::quick_scratch();
+        let (v2, v3) = (dir.join("2"), dir.join("3"));
+        let counts = [
+            count_rolled_back(&v2, last_commit!(redb2, &v2, rows)),
+            count_rolled_back(&v3, last_commit!(redb4, &v3, rows)),
+        ];
+        assert_eq!(counts.map(|count| count > 0), [rows > 0; 2]);
+    }
+}
