@@ -53,12 +53,13 @@ impl Case {
     }
 }
 
-pub(crate) const CASES: [Case; 11] = [
+pub(crate) const CASES: [Case; 12] = [
     Case::new("directory", source::with_raft_log, Work::Start),
     Case::new("directory-all-memory", source::with_raft_log, Work::Start).on(Machine::Whole),
     Case::new("start", source::same, Work::Start),
     Case::new("all-memory", source::same, Work::Start).on(Machine::Whole),
     Case::new("slow-disk", source::same, Work::Start).on(Machine::SlowDisk),
+    Case::new("closed", source::closed, Work::Start),
     Case::new("not-closed", source::not_closed, Work::Start),
     Case::new("dry-run", source::same, Work::DryRun),
     Case::new("forward", source::same, Work::Forward),

@@ -172,10 +172,11 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
                 Work::Decide => data_dir().join("run"),
                 _ => empty_dir("run")?,
             };
-            let source = if work == Work::DecideSmall {
-                small
-            } else {
-                source
+            let source = match work {
+                Work::DecideSmall => small,
+                // redb's recovery would count as a part of their copy.
+                Work::Scan | Work::Plain => &source::closed(source)?,
+                _ => source,
             };
             prepare(work, source, &dir)?;
             sync_disks();

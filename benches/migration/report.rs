@@ -10,10 +10,7 @@ const LINES: [(Work, &str); 9] = [
         Work::Backup,
         "copying the source's bytes (what `backup = \"copy\"` adds)",
     ),
-    (
-        Work::Scan,
-        "scan of the source by redb 2.6.4 (floor of the copy)",
-    ),
+    (Work::Scan, "scan of the source by redb 2.6.4"),
     (Work::Plain, "plain algorithm, copy"),
     (Work::Copy, "our copy"),
     (Work::Verified, "our copy, completely verified"),

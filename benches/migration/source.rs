@@ -14,10 +14,10 @@ use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};
 use crate::work::{self, Work};
 
-/// Returns a source with `rows` rows, inserted in random key order. The fixtures' generator writes
-/// it with redb 2.6.4, unless an earlier run has already done so.
+/// Returns a source with `rows` rows, inserted in random key order, and their snapshot. It is not
+/// closed. The fixtures' generator writes it with redb 2.6.4, unless an earlier run has done so.
 pub(crate) fn make(rows: u64, value_bytes: u64) -> Result<PathBuf> {
-    let dir = data_dir().join(format!("{rows}x{}", KEY_BYTES + value_bytes));
+    let dir = data_dir().join(format!("legacy-{rows}x{}", KEY_BYTES + value_bytes));
     let (path, facts) = (dir.join("state-machine.redb"), dir.join("facts.json"));
     if facts.exists() {
         return Ok(path);
@@ -87,16 +87,34 @@ fn derived(
     Ok(dir.join(name))
 }
 
-/// Returns a copy of `legacy` that was not closed, like the file of a killed legacy node.
-pub(crate) fn not_closed(legacy: &Path) -> Result<PathBuf> {
-    derived(legacy, "not-closed", names::STATE_MACHINE_REDB, |path| {
+/// Returns a copy of `legacy` that has no snapshot and was closed.
+pub(crate) fn closed(legacy: &Path) -> Result<PathBuf> {
+    derived(legacy, "closed", names::STATE_MACHINE_REDB, |path| {
         work::back_up(legacy, path)?;
-        let file = std::fs::File::options().read(true).write(true).open(path)?;
-        let database = redb2::Builder::new().create_file(file.try_clone()?)?;
-        database.begin_write()?.commit()?;
-        std::mem::forget(database);
-        Ok(file.unlock()?)
+        let database = redb2::Database::open(path)?;
+        let write = database.begin_write()?;
+        let snapshots = redb2::TableDefinition::<&str, &[u8]>::new(redb_tables::SNAPSHOTS);
+        write.delete_table(snapshots)?;
+        Ok(write.commit()?)
     })
+}
+
+/// Returns a copy of `legacy` that has no snapshot and was not closed.
+pub(crate) fn not_closed(legacy: &Path) -> Result<PathBuf> {
+    let closed = closed(legacy)?;
+    derived(legacy, "not-closed", names::STATE_MACHINE_REDB, |path| {
+        work::back_up(&closed, path)?;
+        leave_open(path)
+    })
+}
+
+/// Leaves the redb file `path` as a killed legacy node does.
+fn leave_open(path: &Path) -> Result<()> {
+    let file = std::fs::File::options().read(true).write(true).open(path)?;
+    let database = redb2::Builder::new().create_file(file.try_clone()?)?;
+    database.begin_write()?.commit()?;
+    std::mem::forget(database);
+    Ok(file.unlock()?)
 }
 
 /// Returns a SQLite file that a migration made from `legacy`. Its rows are stored in key order.
@@ -129,7 +147,9 @@ pub(crate) fn with_raft_log(legacy: &Path) -> Result<PathBuf> {
     let migrated = migrated(legacy)?;
     derived(legacy, "with-log", names::STATE_MACHINE_REDB, |path| {
         std::fs::hard_link(legacy, path).or_else(|_| work::back_up(legacy, path))?;
-        write_log(&migrated, &path.with_file_name(names::RAFT_LOG))
+        let log = path.with_file_name(names::RAFT_LOG);
+        write_log(&migrated, &log)?;
+        leave_open(&log)
     })
 }
 

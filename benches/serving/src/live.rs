@@ -30,7 +30,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let sizes = match bench.keys {
         Some(keys) => vec![keys],
         None if bench.quick => vec![20_000],
-        None => vec![20_000, MANY_KEYS, 9_900_000],
+        None => vec![100_000, MANY_KEYS, 9_900_000],
     };
     for keys in sizes {
         let case = Case {
@@ -53,9 +53,9 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(std::fs::remove_dir_all(bench.dir.join("live"))?)
 }
 
-/// The directory of a single legacy node. Later runs reuse it.
+/// The directory of a single legacy node, with a snapshot and not closed. Later runs reuse it.
 fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
-    let name = format!("legacy-{keys}");
+    let name = format!("legacy-node-{keys}");
     if bench.dir.join(&name).join("facts.json").exists() {
         return Ok(bench.dir.join(name));
     }
@@ -94,10 +94,17 @@ fn row(what: &str, seconds: f64, reference: f64) {
     );
 }
 
+fn memory_row(what: &str, server: &Server) -> Result<()> {
+    let peak = table::mib(server.memory()?.peak);
+    println!("| {what}: peak memory | {peak} | |");
+    Ok(())
+}
+
 impl Case<'_> {
     async fn print(&self) -> Result<()> {
         let (server, offline) = self.start(&self.fresh_dir()?, "offline").await?;
         row("offline: first write and read", offline, offline);
+        memory_row("offline", &server)?;
         let (servers, put) = ([&server], Request::Put);
         let peak = measure(&servers, &servers, self.shape, put, CONNECTIONS, LOAD_TIME).await?;
         let half = Some(peak.rate() / 2.0);
@@ -109,6 +116,12 @@ impl Case<'_> {
             "| quiet: longest time without an answer | {} | |",
             table::time(gap)
         );
+        server.stop()?;
+
+        let (server, _) = self.start(&self.fresh_dir()?, "live").await?;
+        let switched = until_switched(&server).await;
+        switched.map_err(|error| server.with_output(error))?;
+        memory_row("live, no load", &server)?;
         server.stop()?;
 
         let is_large = self.shape.keys > MANY_KEYS;
@@ -125,10 +138,10 @@ impl Case<'_> {
                 ("longest time without an answer", table::time(gap)),
                 ("puts a second", table::rate(puts.count() as f64 / took)),
                 ("failed puts", puts.failures.to_string()),
-                ("peak memory", table::mib(server.memory()?.peak)),
             ] {
                 println!("| {load}: {what} | {figure} | |");
             }
+            memory_row(load, &server)?;
             server.stop()?;
         }
 
@@ -140,8 +153,8 @@ impl Case<'_> {
         let what = format!("live, after a kill and {} puts", puts.count());
         row(&what, self.start(&dir, "live").await?.1, offline);
         if !is_large {
-            let (_, first) = self.start(&self.not_closed()?, "live").await?;
-            row("live, source not closed", first, offline);
+            let (_, first) = self.start(&self.closed()?, "live").await?;
+            row("live, source closed", first, offline);
         }
         Ok(())
     }
@@ -156,9 +169,8 @@ impl Case<'_> {
         Ok(dir)
     }
 
-    /// With the flags that a kill leaves in redb's header: recovery is required, and the last commit
-    /// had one phase.
-    fn not_closed(&self) -> Result<PathBuf> {
+    /// Without the flag in redb's header that asks for recovery.
+    fn closed(&self) -> Result<PathBuf> {
         let dir = self.fresh_dir()?;
         let source = dir.join("data").join(FILES[0]);
         std::fs::remove_file(&source)?;
@@ -171,7 +183,7 @@ impl Case<'_> {
             [0],
         );
         file.read_exact_at(&mut flags, 9)?;
-        file.write_all_at(&[flags[0] & 1 | 2], 9)?;
+        file.write_all_at(&[flags[0] & !2], 9)?;
         Ok(dir)
     }
 
