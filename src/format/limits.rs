@@ -3,6 +3,7 @@
 //! All members apply a log entry and all engines store it, so an invalid write is refused before it
 //! enters the log. A key to be deleted may have any length, so that the long keys of legacy data
 //! can be removed. In a batch, such keys still count toward the limits on keys and on bytes.
+//! Legacy data may also have the empty key, and keys with U+0000. Only `SetMulti` may set those.
 
 use std::collections::HashSet;
 
@@ -75,12 +76,32 @@ pub enum InvalidWrite {
 /// # Errors
 /// When it is over its limit, empty, or holds U+0000.
 pub fn check_key(key: &str) -> Result<(), InvalidWrite> {
+    check_key_length(key)?;
     match key {
-        key if key.len() > MAX_KEY_BYTES => Err(InvalidWrite::LongKey(key.len())),
         "" => Err(InvalidWrite::EmptyKey),
         key if key.contains('\0') => Err(InvalidWrite::NulInKey),
         _ => Ok(()),
     }
+}
+
+fn check_key_length(key: &str) -> Result<(), InvalidWrite> {
+    if key.len() > MAX_KEY_BYTES {
+        return Err(InvalidWrite::LongKey(key.len()));
+    }
+    Ok(())
+}
+
+/// Whether a valid request sets the empty key, or a key with U+0000.
+pub(crate) fn sets_unusual_key(request: &Request) -> bool {
+    let pairs = match request {
+        Change::SetMulti { pairs } => pairs,
+        Change::Idempotent(idempotent) => match &idempotent.change {
+            Change::SetMulti { pairs } => pairs,
+            _ => return false,
+        },
+        _ => return false,
+    };
+    pairs.iter().any(|(key, _)| check_key(key).is_err())
 }
 
 /// Checks a value that is to be written.
@@ -135,8 +156,12 @@ fn check_change<O>(
             expect.as_deref().map_or(Ok(()), check_value)
         }
         Change::Delete { .. } => Ok(()),
-        Change::SetMulti { pairs } => check_batch(pairs.iter().map(|it| (&it.0, &it.1)), &[]),
-        Change::Batch { set, delete } => check_batch(set.iter().map(|it| (&it.0, &it.1)), delete),
+        Change::SetMulti { pairs } => {
+            check_batch(pairs.iter().map(|it| (&it.0, &it.1)), &[], check_key_length)
+        }
+        Change::Batch { set, delete } => {
+            check_batch(set.iter().map(|it| (&it.0, &it.1)), delete, check_key)
+        }
         Change::Transaction(transaction) => check_transaction(transaction),
         Change::Idempotent(idempotent) => check_wrapped(idempotent),
         Change::Name { .. } | Change::Level { .. } | Change::Expire { .. } => {
@@ -166,19 +191,21 @@ fn check_transaction(transaction: &Transaction) -> Result<(), InvalidWrite> {
     for ttl in set.iter().filter_map(|(_, _, ttl)| *ttl) {
         check_ttl(ttl.into())?;
     }
-    check_batch(set.iter().map(|it| (&it.0, &it.1)), delete)
+    check_batch(set.iter().map(|it| (&it.0, &it.1)), delete, check_key)
 }
 
 fn check_batch<'a>(
     set: impl ExactSizeIterator<Item = (&'a String, &'a String)> + Clone,
     delete: &'a [String],
+    check_key: fn(&str) -> Result<(), InvalidWrite>,
 ) -> Result<(), InvalidWrite> {
     let count = set.len() + delete.len();
     if count > MAX_BATCH_KEYS {
         return Err(InvalidWrite::ManyKeys(count));
     }
     for (key, value) in set.clone() {
-        check_pair(key, value)?;
+        check_key(key)?;
+        check_value(value)?;
     }
     let mut seen = HashSet::with_capacity(count);
     let mut keys = set.clone().map(|(key, _)| key).chain(delete);

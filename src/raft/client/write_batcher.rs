@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
+use crate::format::limits::sets_unusual_key;
 use crate::format::wire::peer::{Answer, Call};
 use crate::format::wire::write_result::WriteResult;
 use crate::raft::disk::write_gate::SPACE_TIME;
@@ -170,6 +171,10 @@ impl LeaderClient {
                 is_below_limit
             };
             let count = queued.iter().map(fits).take_while(|fits| *fits).count();
+            // A leader of 0.3.0 refuses the whole message for such a key, so that write goes alone.
+            let goes_alone = |write: &PendingWrite| sets_unusual_key(&write.request);
+            let alone = queued.iter().take(count).position(goes_alone);
+            let count = alone.map_or(count, |at| at.max(1));
             let batch: Vec<_> = queued.drain(..count).collect();
             let client = self.clone();
             tokio::spawn(async move { client.send(batch, permit).await });
