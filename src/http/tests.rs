@@ -14,6 +14,7 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::middleware::request_guard;
+use super::routes::legacy::paths::is_legacy;
 use super::*;
 use crate::config::settings::Backend;
 use crate::format::limits;
@@ -130,7 +131,11 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
         let allowed = allowed.split(',').filter(|method| *method != "HEAD");
         let allowed: BTreeSet<_> = allowed.map(str::to_owned).collect();
         assert_eq!(allowed, methods, "{path}");
-        assert_eq!(json(response).await["error"]["code"], "method_not_allowed");
+        let error = &json(response).await["error"];
+        match is_legacy(&path) {
+            true => assert!(error.is_string(), "{path}"),
+            false => assert_eq!(error["code"], "method_not_allowed"),
+        }
     }
 }
 
@@ -161,6 +166,7 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
                 let is_reported = match path.as_str() {
                     "/health" => body["checks"]["storage"]["status"].is_string(),
                     "/readyz" => body["status"] == "not_ready",
+                    path if is_legacy(path) => body["error"].is_string(),
                     _ => body["error"]["code"] == "unavailable",
                 };
                 assert!(is_reported, "{path}: {body}");
@@ -169,6 +175,29 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
         let (status, _) = ask(&router, &Method::GET, "/no/such/route").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     }
+}
+
+#[test]
+fn the_legacy_routes_are_deprecated_and_known_to_the_guard() {
+    for (path, item) in description()["paths"].as_object().unwrap() {
+        for operation in item.as_object().unwrap().values() {
+            assert_eq!(operation["tags"][0] == "legacy", is_legacy(path), "{path}");
+            let is_deprecated = is_legacy(path) || path == "/admin/checkpoint-wal";
+            assert_eq!(operation["deprecated"] == true, is_deprecated, "{path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_overloaded_node_refuses_a_legacy_request_in_the_legacy_form() {
+    let app = AppState::default();
+    let _under_way = [(); super::limits::MAX_REQUESTS].map(|()| app.limits().enter());
+    let (status, response) = ask(&router(app.clone()), &Method::POST, "/read").await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(
+        json(response).await["error"],
+        ApiError::overloaded().message()
+    );
 }
 
 /// Starts a node that is alone and has no data.

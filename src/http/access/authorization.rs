@@ -3,7 +3,7 @@
 //! | path | no token set | `http.token` alone | `http.admin_token` alone | both |
 //! |---|---|---|---|---|
 //! | `/`, `/health`, `/livez`, `/readyz` | open | open | open | open |
-//! | `/admin` and below | open | 403 with the token, else 401 | the admin token | the admin token |
+//! | `/admin` and below, legacy commands | open | 403 with the token, else 401 | the admin token | the admin token |
 //! | everything else, known or not | open | the token | open | either |
 //!
 //! The health routes are open, because load balancers call them without a token. They reveal no key
@@ -24,6 +24,7 @@ use subtle::{Choice, ConstantTimeEq as _};
 
 use crate::config::settings::{HttpSettings, MAX_TOKEN, Secret};
 use crate::http::messages::error::{ApiError, Code};
+use crate::http::routes::legacy::paths as legacy_paths;
 
 /// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
 /// stay different.
@@ -68,6 +69,7 @@ impl Requirement {
             "/" | "/health" | "/livez" | "/readyz" => Self::Nothing,
             "/admin" => Self::Admin,
             path if path.starts_with("/admin/") => Self::Admin,
+            path if legacy_paths::is_for_admins(path) => Self::Admin,
             _ => Self::Token,
         }
     }

@@ -1,5 +1,5 @@
 //! What protects the API, and can change while the node serves: tokens and TLS.
-//! It uses `messages`.
+//! It uses `messages`, and the paths of `routes::legacy`.
 
 pub(crate) mod authorization;
 pub(crate) mod reload_tls_and_tokens;

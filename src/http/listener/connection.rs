@@ -40,7 +40,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -56,6 +56,7 @@ use crate::format::wire::api::watch;
 use crate::http::messages::build_answer::HoldsMemory;
 use crate::http::messages::error::Code;
 use crate::http::middleware::request_guard::RequestGuard;
+use crate::http::routes::legacy::error::refusal_for;
 use crate::net::lingering_close::{Drain, LINGER_TIME};
 use crate::telemetry::Chain;
 
@@ -214,7 +215,7 @@ fn answer(
                 activity: activity.clone(),
             }),
         }))),
-        Err(refusal) => Err(refusal.into_response()),
+        Err(refusal) => Err(refusal_for(request.uri().path(), refusal)),
     };
     async move {
         let mut response = match routed {

@@ -1,5 +1,5 @@
 //! The listener: accepts connections up to a limit, and serves each in a task of its own.
-//! It uses `messages`, `access` and `middleware`, and knows no route.
+//! It uses `messages`, `access`, `middleware`, and the errors of `routes::legacy`.
 //!
 //! A connection over the limit gets one answer and is closed. If it stayed in the backlog, its
 //! client would wait and not try another node. The answer is 503, except for monitoring: a

@@ -176,9 +176,12 @@ impl ApiError {
     }
 
     /// The error code.
-    #[cfg(test)]
     pub(crate) fn code(&self) -> Code {
         self.code
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        &self.message
     }
 }
 

@@ -213,26 +213,32 @@ pub fn next_leader(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
 /// # Errors
 /// When the body is not understood, or the id or the address is invalid.
 pub(crate) fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
-    let NewMember { id, peer, role } = body(bytes)?;
+    let member: NewMember = body(bytes)?;
+    check_member(member.id, "peer", &member.peer)?;
+    Ok(member)
+}
+
+/// Checks a member's id and its peer address, which the body has under the name `field`.
+pub(crate) fn check_member(id: u64, field: &str, peer: &str) -> Result<(), ApiError> {
     if id < MIN_NODE_ID {
         return Err(ApiError::bad_request(format!(
             "an id is at least {MIN_NODE_ID}"
         )));
     }
-    if let Some(invisible) = Invisible::find(&peer) {
-        let message = format!("peer is {peer:?}, which {invisible}; remove that");
+    if let Some(invisible) = Invisible::find(peer) {
+        let message = format!("{field} is {peer:?}, which {invisible}; remove that");
         return Err(ApiError::bad_request(message));
     }
-    if !is_address(&peer) {
-        let message = "peer is not a host and a port, such as \"10.0.0.4:7000\"";
+    if !is_address(peer) {
+        let message = format!("{field} is not a host and a port, such as \"10.0.0.4:7000\"");
         return Err(ApiError::bad_request(message));
     }
-    Ok(NewMember { id, peer, role })
+    Ok(())
 }
 
 /// The answer to a write that may not enter the log; `too_long` is the code for a key that is too
 /// long.
-fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
+pub(crate) fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
     let code = match invalid {
         InvalidWrite::EmptyKey | InvalidWrite::NulInKey | InvalidWrite::Cluster => Code::InvalidKey,
         InvalidWrite::LongKey(_) => too_long,

@@ -7,13 +7,14 @@ use std::time::Instant;
 
 use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use axum::routing::MethodRouter;
 
 use crate::format::wire::api::watch;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::request_metrics::{Series, method_index};
+use crate::http::routes::legacy::error::refusal_for;
 
 /// Admission control for one route.
 struct Admission {
@@ -49,7 +50,7 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     let _in_flight = (request.uri().path() != watch::PATH).then_some(in_flight);
     let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,
-        true => ApiError::overloaded().into_response(),
+        true => refusal_for(request.uri().path(), ApiError::overloaded()),
     };
     admission
         .series

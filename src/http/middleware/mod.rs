@@ -1,5 +1,5 @@
 //! What every request passes before its route: the guard, the prefix `/v1`, the limit on load.
-//! It uses `messages`, `access`, `request_metrics` and `app_state`.
+//! It uses `messages`, `access`, `request_metrics`, `app_state` and `routes::legacy`.
 
 pub(crate) mod load_shedding;
 pub(crate) mod request_guard;

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 use super::version_prefix;
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
 use crate::http::messages::error::{ApiError, Code};
+use crate::http::routes::legacy::paths as legacy_paths;
 
 /// Checks each request. The server calls it before the router. It is not a layer of the router, so
 /// that no route can be added without it.
@@ -68,7 +69,8 @@ impl RequestGuard {
         // header only to loopback or over TLS, so other listeners are not protected. Such a
         // listener needs `http.insecure`, and an operator who sets it accepts this risk.
         let fetch_site = request.headers().get("sec-fetch-site");
-        if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
+        let is_admin = path.starts_with("/admin") || legacy_paths::is_for_admins(path);
+        if is_admin && fetch_site.is_some_and(|site| site == "cross-site") {
             let message =
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));

@@ -1,5 +1,5 @@
 //! How requests are counted and timed, by route, method and status.
-//! It uses no other room of `http`.
+//! Of the other rooms of `http`, it uses only the paths of `routes::legacy`.
 
 pub(crate) mod histogram;
 pub(crate) mod recent_failures;
@@ -18,6 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 use self::histogram::HistogramMetric;
 use self::recent_failures::RequestWindow;
 use crate::format::wire::api::answers::RecentRequests;
+use crate::http::routes::legacy::paths as legacy_paths;
 use crate::telemetry::counters::DurationHistogram;
 
 /// The methods that have a label value of their own; any other method is `other`.
@@ -50,7 +51,7 @@ pub(crate) struct RequestMetrics {
     seconds: DurationsByRequest,
     write_seconds: DurationMetric,
     pub(super) in_flight: Gauge,
-    /// Recent requests to routes under [`KEYS`].
+    /// Recent requests for keys.
     recent: Arc<RequestWindow>,
 }
 
@@ -102,11 +103,12 @@ impl RequestMetrics {
             counters: STATUSES.map(|_| OnceLock::new()).collect(),
             seconds: OnceLock::new(),
         });
-        let recent = template.starts_with(KEYS).then(|| Arc::clone(&self.recent));
+        let is_for_keys = template.starts_with(KEYS) || legacy_paths::is_for_keys(template);
+        let recent = is_for_keys.then(|| Arc::clone(&self.recent));
         Series { methods, recent }
     }
 
-    /// The requests to routes under [`KEYS`] in the last minutes, and how many got a 5xx status.
+    /// The requests for keys in the last minutes, and how many got a 5xx status.
     pub(crate) fn recent(&self) -> RecentRequests {
         self.recent.totals()
     }
@@ -120,7 +122,7 @@ impl RequestMetrics {
 /// The series of one route.
 pub(crate) struct Series {
     methods: [MethodSeries; METHODS.len()],
-    /// `None` for a route that is not under [`KEYS`].
+    /// `None` for a route that neither reads nor writes keys.
     recent: Option<Arc<RequestWindow>>,
 }
 

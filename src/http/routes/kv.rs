@@ -64,7 +64,11 @@ pub(crate) async fn get(State(app): State<AppState>, uri: Uri) -> Result<Respons
     Ok(response)
 }
 
-async fn read(node: &Node, key: &str, consistency: Consistency) -> Result<KeyAt, RequestError> {
+pub(super) async fn read(
+    node: &Node,
+    key: &str,
+    consistency: Consistency,
+) -> Result<KeyAt, RequestError> {
     let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
     read.unwrap_or(Err(RequestError::Timeout))
 }

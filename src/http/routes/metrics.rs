@@ -23,6 +23,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 
+use super::legacy;
 use super::openapi::MetricsErrors;
 use crate::http::messages::build_answer;
 use crate::http::messages::error::ApiError;
@@ -42,6 +43,9 @@ impl RequestMetrics {
         encode_registry(&mut text, &counters::registry())?;
         encode_registry(&mut text, &node::registry(app, status))?;
         encode_registry(&mut text, &process::registry())?;
+        if let Some(status) = status {
+            legacy::metrics::encode(&mut text, status)?;
+        }
         encode_eof(&mut text)?;
         Ok(text)
     }

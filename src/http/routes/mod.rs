@@ -7,6 +7,7 @@ pub(crate) mod backup;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod kv_list_and_batch;
+pub(crate) mod legacy;
 pub(crate) mod metrics;
 pub(crate) mod openapi;
 pub(crate) mod status;
@@ -15,11 +16,13 @@ mod watch;
 
 use axum::Router;
 use axum::extract::State;
+use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::any;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
+use self::legacy::error::refusal_for;
 use super::app_state::AppState;
 use super::messages::error::{ApiError, Code};
 use super::middleware::load_shedding;
@@ -50,7 +53,6 @@ pub(super) fn router(app: AppState) -> Router {
         .routes(route(routes!(watch::watch), true))
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))
-        .routes(route(routes!(admin::checkpoint_wal), false))
         .routes(route(routes!(admin::compact::compact), false))
         .routes(route(routes!(admin::snapshot), false))
         .routes(route(routes!(admin::transfer_leadership::transfer), false))
@@ -65,6 +67,7 @@ pub(super) fn router(app: AppState) -> Router {
             routes!(admin::migration::check, admin::migration::retry),
             false,
         ))
+        .merge(legacy::router(route))
         .split_for_parts();
     app.set_description(openapi::finish(description));
     let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, false);
@@ -82,9 +85,9 @@ fn with_admission(
 ) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
     let path = path.map_or(NO_ROUTE.to_owned(), |path| openapi::template(path));
-    let methods = methods.fallback(|| async {
+    let methods = methods.fallback(|uri: Uri| async move {
         let message = "this path does not take this method; the Allow header says which";
-        ApiError::new(Code::MethodNotAllowed, message)
+        refusal_for(uri.path(), ApiError::new(Code::MethodNotAllowed, message))
     });
     let methods = load_shedding::wrap(methods, app, &path, overload_exempt);
     (schemas, paths, methods)

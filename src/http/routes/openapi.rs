@@ -48,6 +48,7 @@ use crate::http::middleware::version_prefix;
         (name = "node", description = "What this node is doing"),
         (name = "members", description = "Who belongs to the cluster, and who leads it"),
         (name = "storage", description = "The files of this node"),
+        (name = "legacy", description = "For clients of the legacy release; errors are a text, without their code"),
     ),
 )]
 struct Description;
@@ -173,6 +174,11 @@ impl IntoParams for ConsistencyParams {
     }
 }
 
+/// The errors that a route may give.
+pub(super) trait ErrorSet {
+    fn codes() -> Vec<Code>;
+}
+
 /// Defines the sets of errors that routes refer to. Each set has the codes of `$common` and its
 /// own.
 macro_rules! failures {
@@ -180,9 +186,16 @@ macro_rules! failures {
         $(#[$doc])*
         pub(crate) struct $name;
 
+        impl ErrorSet for $name {
+            fn codes() -> Vec<Code> {
+                let parts: [&[Code]; 2] = [$common, &[$(Code::$code),*]];
+                parts.concat()
+            }
+        }
+
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<openapi::Response>> {
-                error_responses($common, &[$(Code::$code),*])
+                error_responses::<Failure>(&Self::codes(), Code::status)
             }
         }
     )*};
@@ -215,6 +228,11 @@ failures! {
     CommonErrors = ;
     /// Errors of a read of one key.
     ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
+    /// Errors of a read of a key that the body names.
+    ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
+    /// Errors of an unconditional write of the pairs in the body.
+    SetPairsErrors = BadRequest InvalidIdempotencyKey BodyTooSlow BodyTooLarge KeyTooLong ValueTooLarge BatchTooLarge
+        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage;
     /// Errors of a read of a page of keys.
     ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage;
     /// Errors of a write of one key, except the conflict, which has a body of its own.
@@ -245,15 +263,18 @@ failures! {
         CommandUnconfirmed;
 }
 
-/// Describes the error answers, one for each status.
-fn error_responses(common: &[Code], codes: &[Code]) -> BTreeMap<String, RefOr<openapi::Response>> {
+/// Describes the error answers, one for each status. `B` is their body.
+pub(super) fn error_responses<B: ToSchema>(
+    codes: &[Code],
+    status_of: fn(Code) -> StatusCode,
+) -> BTreeMap<String, RefOr<openapi::Response>> {
     let mut by_status = BTreeMap::<StatusCode, Vec<String>>::new();
-    for code in common.iter().chain(codes) {
+    for code in codes {
         let line = format!("`{}`: {}", code.name(), code.meaning());
-        by_status.entry(code.status()).or_default().push(line);
+        by_status.entry(status_of(*code)).or_default().push(line);
     }
     let responses = by_status.into_iter().map(|(status, lines)| {
-        let schema = Ref::from_schema_name(Failure::name());
+        let schema = Ref::from_schema_name(B::name());
         let content = ContentBuilder::new().schema(Some(schema)).build();
         let mut response = ResponseBuilder::new()
             .description(lines.join("\n\n"))

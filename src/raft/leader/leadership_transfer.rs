@@ -68,7 +68,7 @@ pub(super) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<()
 }
 
 /// The last entry that member `id` is known to have; only the leader knows it.
-pub(super) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
+pub(crate) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
     *metrics.replication.as_ref()?.get(&id)?
 }
 

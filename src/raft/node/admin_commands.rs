@@ -73,6 +73,11 @@ impl Node {
         }
     }
 
+    /// The members, as the leader knows them. Waits for a leader, and fails without one.
+    pub(crate) async fn confirmed_members(&self) -> Result<Members, CommandError> {
+        self.change_members(Command::Members).await
+    }
+
     fn members_from_leader(&self, leader: u64, members: Vec<MemberState>) -> Members {
         Members {
             leader: Some(leader),

@@ -5,6 +5,7 @@ mod admin_commands;
 mod compact;
 mod keys;
 mod live_migration;
+mod set_voters;
 mod status;
 mod stop;
 mod watcher;

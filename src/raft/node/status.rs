@@ -9,6 +9,7 @@ use crate::raft::Member;
 use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
 use crate::raft::start::force_new_cluster::RecoveryRecord;
+use crate::raft::types::to_log_id;
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 use crate::telemetry::milliseconds;
@@ -91,9 +92,26 @@ pub struct RaftStatus {
 impl Node {
     /// Where clients reach `member`, as that member has told this node.
     pub(crate) fn http_address(&self, member: &Member) -> Option<String> {
-        let peers = &self.0.context.peers;
-        let peer = peers.address(member.id, &member.address);
-        peers.local().http.of(member.id, &peer)
+        let peer = self.peer_address(member);
+        self.0.context.peers.local().http.of(member.id, &peer)
+    }
+
+    /// Where this node reaches `member`. A configured address overrides the stored one.
+    pub(crate) fn peer_address(&self, member: &Member) -> String {
+        self.0.context.peers.address(member.id, &member.address)
+    }
+
+    /// The last entry that member `id` is known to have. Only the leader knows it.
+    pub(crate) fn last_replicated(&self, id: u64) -> Option<LogId> {
+        let metrics = self.0.context.raft.metrics();
+        let matched = leadership_transfer::matched(&metrics.borrow_watched(), id);
+        matched.as_ref().map(to_log_id)
+    }
+
+    /// The last entry in the latest snapshot.
+    pub(crate) fn last_in_snapshot(&self) -> Option<LogId> {
+        let metrics = self.0.context.raft.metrics();
+        metrics.borrow_watched().snapshot.as_ref().map(to_log_id)
     }
 
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].

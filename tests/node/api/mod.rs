@@ -6,6 +6,8 @@ mod generated_clients;
 mod health_and_reads;
 mod idempotency;
 mod keys;
+mod legacy;
+mod legacy_members;
 mod proxies;
 mod reads;
 mod schemathesis;

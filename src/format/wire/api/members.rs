@@ -1,5 +1,7 @@
 //! The members of a cluster, in the answers of nodes.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
@@ -13,6 +15,14 @@ pub struct Members {
     /// In the order of their ids.
     #[serde(deserialize_with = "of_any_release")]
     pub members: Vec<Member>,
+}
+
+impl Members {
+    /// The ids of the voters.
+    pub(crate) fn voters(&self) -> BTreeSet<u64> {
+        let voters = self.members.iter().filter(|member| member.voter);
+        voters.map(|member| member.id).collect()
+    }
 }
 
 /// What a member reports about itself.

@@ -71,8 +71,11 @@ pub(crate) struct CappedBatch {
 /// The first items of a list, up to the limit of a batch. The others are only counted, to limit
 /// memory: a request body can hold millions of empty keys, and each takes about ten times more
 /// bytes in memory than in JSON.
+#[derive(Serialize)]
+#[serde(transparent)]
 pub(crate) struct CappedList<T> {
     pub(crate) items: Vec<T>,
+    #[serde(skip)]
     pub(crate) excess: usize,
 }
 

@@ -138,13 +138,6 @@ pub(super) async fn checkpoint(State(app): State<AppState>) -> Result<Response, 
     Ok(build_answer::json(StatusCode::OK, &done))
 }
 
-/// The same as `/admin/checkpoint`.
-#[utoipa::path(post, path = "/admin/checkpoint-wal", tag = "storage",
-    responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
-pub(super) async fn checkpoint_wal(app: State<AppState>) -> Result<Response, ApiError> {
-    checkpoint(app).await
-}
-
 /// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that the
 /// Raft log may be shortened. No copy of the data is made.
 #[utoipa::path(post, path = "/admin/snapshot", tag = "storage",

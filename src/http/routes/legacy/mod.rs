@@ -1,0 +1,48 @@
+//! The routes and metrics of the legacy release, translated to requests to the node
+//! (`docs/legacy-api.md`). No other code knows their names or bodies.
+//!
+//! They pass the same guard and limits as every route. The code before the router therefore asks
+//! `paths` what a path needs, and `error` for the form of a refusal.
+
+mod body;
+pub(crate) mod error;
+mod gone;
+mod keys;
+mod maintenance;
+mod members;
+pub(super) mod metrics;
+pub(crate) mod paths;
+mod raft_state;
+
+use utoipa::openapi::Deprecated;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa_axum::routes;
+
+use crate::http::AppState;
+
+type LegacyRoute = UtoipaMethodRouter<AppState>;
+
+/// All legacy routes, described as deprecated. `route` adds admission control, and takes whether
+/// the route is served under overload.
+pub(super) fn router(route: impl Fn(LegacyRoute, bool) -> LegacyRoute) -> OpenApiRouter<AppState> {
+    let mut router = OpenApiRouter::default()
+        .routes(route(routes!(keys::read), false))
+        .routes(route(routes!(keys::write), false))
+        .routes(route(routes!(raft_state::leader), true))
+        .routes(route(routes!(raft_state::raft_metrics), true))
+        .routes(route(routes!(maintenance::trigger_snapshot), false))
+        .routes(route(routes!(maintenance::checkpoint_wal), false))
+        .routes(route(routes!(members::init), false))
+        .routes(route(routes!(members::add_learner), false))
+        .routes(route(routes!(members::change_membership), false))
+        .routes(route(routes!(members::promote_learner), false))
+        .routes(route(routes!(gone::add_peer), false))
+        .routes(route(routes!(gone::node_info), false))
+        .routes(route(routes!(gone::cluster_ticket), false));
+    for path in router.get_openapi_mut().paths.paths.values_mut() {
+        for operation in path.get.iter_mut().chain(&mut path.post) {
+            operation.deprecated = Some(Deprecated::True);
+        }
+    }
+    router
+}
