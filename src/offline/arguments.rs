@@ -13,8 +13,8 @@ use crate::typed::standard_stream;
 /// Stop the node first. The source is only ever read; the target appears under
 /// its name once it is complete (and verified, with --verify), or not at all.
 /// The source decides the direction: redb becomes SQLite, SQLite becomes redb.
-/// A redb target is for this release. With --for-legacy, the target is always
-/// redb, and is for the legacy release.
+/// A redb target is for this release. With --for-legacy, the target is for the
+/// legacy release: SQLite if it is named state-machine.db, else redb.
 #[derive(Debug, Parser)]
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct MigrateArguments {
@@ -30,8 +30,9 @@ pub struct MigrateArguments {
     /// Verify every key and compare checksums of all data (implies --verify)
     #[arg(long)]
     pub full_verify: bool,
-    /// Go back to the legacy release: write the state machine in the legacy format,
-    /// and its Raft log (raft-log.redb) beside it (implies --full-verify)
+    /// Go back to the legacy release: write its state machine and, beside it, its Raft log.
+    /// A target named state-machine.db is for its SQLite backend, which is the safer one;
+    /// any other is for redb (implies --full-verify)
     #[arg(long)]
     pub for_legacy: bool,
     /// Check the source and the disk space, and write nothing
@@ -60,7 +61,7 @@ Examples:
   Go back to the legacy release, keeping what was written since:
     mkdir /var/lib/aspen-legacy
     aspen-migrate --source /var/lib/aspen/state-machine.db \\
-                  --target /var/lib/aspen-legacy/state-machine.redb --for-legacy
+                  --target /var/lib/aspen-legacy/state-machine.db --for-legacy
 
 Exit status:
   0 done, 64 usage, 65 wrong data, 66 no source, 73 target exists,

@@ -1,10 +1,12 @@
 //! The offline tool, `aspen-migrate`: one conversion in either direction, started by an operator.
 //!
-//! The source's first bytes decide the direction, but with `--for-legacy` the target is always
-//! redb. No backup is made: the source stays where it is, untouched, and the operators' guide says
+//! The source's first bytes decide the direction, but with `--for-legacy` the target's name
+//! does. No backup is made: the source stays where it is, untouched, and the operators' guide says
 //! to copy it first.
 
 mod arguments;
+mod error;
+mod for_legacy;
 mod output;
 
 use std::io::Write as _;
@@ -16,10 +18,12 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::MigrateArguments;
+pub use self::error::OfflineError;
+use self::error::ToolError;
 use self::output::Output;
 use crate::format::Kind;
 use crate::fs::durable;
-use crate::fs::lock::{LockError, LockedDir};
+use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::{Record, RunInfo, Verified};
@@ -28,38 +32,10 @@ use crate::migration::progress::Control;
 use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;
 use crate::os::{system_resources, threads};
-use crate::statefile::reader::{Source, SourceError, identify};
+use crate::statefile::reader::{SourceError, identify};
 
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Why the tool failed.
-#[derive(Debug, thiserror::Error)]
-pub enum OfflineError {
-    /// A node or another tool holds the lock.
-    #[error(transparent)]
-    Lock(#[from] LockError),
-    /// The conversion failed.
-    #[error(transparent)]
-    Migration(#[from] MigrationError),
-    /// The target's directory does not exist.
-    #[error("there is no directory {}; make it (mkdir), or correct the target", .0.display())]
-    NoDirectory(PathBuf),
-}
-
-impl OfflineError {
-    /// The exit code for this error. A run that a signal interrupted has not done its work, so it
-    /// exits with [`Exit::TemporaryFailure`], which means "try again".
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        match self {
-            Self::Lock(error) => error.exit(),
-            Self::Migration(MigrationError::Stopped) => Exit::TemporaryFailure,
-            Self::Migration(error) => error.exit(),
-            Self::NoDirectory(_) => Exit::Io,
-        }
-    }
-}
 
 /// A flag that SIGTERM, SIGINT and SIGHUP set. The conversion sees it and stops. If it has not
 /// stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe: the
@@ -109,7 +85,7 @@ fn convert_files(
     arguments: &MigrateArguments,
     output: &Output<'_>,
     stop: Arc<AtomicBool>,
-) -> Result<Record, OfflineError> {
+) -> Result<Record, ToolError> {
     crate::fs::sqlite_vfs::install();
     let (source, target) = (&arguments.source, arguments.target.as_path());
     let source = &durable::follow(source).map_err(|error| {
@@ -123,10 +99,6 @@ fn convert_files(
         })
     })?;
     let (_, identity) = identify(source).map_err(MigrationError::from)?;
-    let target_kind = match identity.kind {
-        Kind::Redb if !arguments.for_legacy => Kind::Sqlite,
-        _ => Kind::Redb,
-    };
     if arguments.for_legacy {
         rollback_to_legacy::require_no_log(target).map_err(MigrationError::from)?;
     }
@@ -135,10 +107,17 @@ fn convert_files(
     }
     let dir = durable::parent(target);
     if !durable::is_dir(dir) {
-        return Err(OfflineError::NoDirectory(dir.to_owned()));
+        return Err(OfflineError::NoDirectory(dir.to_owned()).into());
     }
+    let (target_kind, files_to_retire) = match arguments.for_legacy {
+        true => (rollback_to_legacy::engine_of(target), Vec::new()),
+        false => (
+            other_engine(identity.kind, source, target)?,
+            retired_later(source, target),
+        ),
+    };
     // Only the copy that this node will open gets the rest from the Raft log.
-    if retired_later(source, target).is_empty() {
+    if files_to_retire.is_empty() {
         live::require_finished(source).map_err(MigrationError::from)?;
     }
     output.begin(identity.kind, target_kind);
@@ -154,7 +133,7 @@ fn convert_files(
         for_legacy: arguments.for_legacy,
         backup: None,
         extra_bytes: 0,
-        files_to_retire: &retired_later(source, target),
+        files_to_retire: &files_to_retire,
         verify: if arguments.full_verify || arguments.for_legacy {
             Verified::Full
         } else if arguments.verify {
@@ -164,14 +143,31 @@ fn convert_files(
         },
         run_info: &run_info,
     };
-    if arguments.dry_run {
-        return Ok(check_only(&request, &control)?);
+    let _locks = match arguments.dry_run {
+        true => Vec::new(),
+        false => lock_data_directories(source, target)?,
+    };
+    match (arguments.for_legacy, arguments.dry_run) {
+        (true, dry_run) => for_legacy::run(&request, dry_run, &control),
+        (false, true) => Ok(check_only(&request, &control)?),
+        (false, false) => Ok(convert_and_publish(&request, &control)?),
     }
-    let _locks = lock_data_directories(source, target)?;
-    if arguments.for_legacy {
-        return Ok(convert_for_legacy(&request, &control)?);
+}
+
+/// The engine to which a source of `kind` is converted. Fails if a node would take the target for a
+/// file of the source's engine.
+fn other_engine(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolError> {
+    match kind {
+        Kind::Redb if target.ends_with(names::STATE_MACHINE_REDB) => {
+            Err(ToolError::NamedLikeRedb(target.to_owned()))
+        }
+        Kind::Redb => Ok(Kind::Sqlite),
+        _ if !target.ends_with(names::STATE_MACHINE_SQLITE) => Ok(Kind::Redb),
+        _ if source.ends_with(names::STATE_MACHINE_REDB) => {
+            Err(ToolError::AlreadySqlite(source.to_owned()))
+        }
+        _ => Err(ToolError::NamedLikeSqlite(target.to_owned())),
     }
-    Ok(convert_and_publish(&request, &control)?)
 }
 
 /// Makes the copy and gives it the target's name. Fails with [`MigrationError::TargetExists`] if
@@ -208,25 +204,7 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
         files_to_retire: &files_to_retire,
         ..*request
     };
-    let record = survey(&with_log, control)?;
-    if request.for_legacy {
-        rollback_to_legacy::CheckedLog::beside(request.source, record.last_applied, control)?;
-    }
-    Ok(record)
-}
-
-/// Makes the state machine and the Raft log for the legacy release.
-fn convert_for_legacy(
-    request: &Conversion<'_>,
-    control: &Control<'_>,
-) -> Result<Record, MigrationError> {
-    // Check the log first, before the slow steps.
-    let source = Source::open(request.source, control.stop.clone())?;
-    let applied = source.metadata()?.last_applied;
-    drop(source);
-    let log = rollback_to_legacy::CheckedLog::beside(request.source, applied, control)?;
-    let converted = convert(request, control)?;
-    rollback_to_legacy::publish(converted, request.target, &log, control)
+    survey(&with_log, control)
 }
 
 /// The files that the node's next start will retire. The list holds the source if source and target

@@ -8,6 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::error::ToolError;
 use super::{MigrateArguments, OfflineError};
 use crate::format::Kind;
 use crate::migration::MigrationError;
@@ -115,7 +116,11 @@ impl<'a> Output<'a> {
         self.line("===================================");
         // The spaces after the labels are exactly as in the guide, although the paths do not line
         // up.
-        let gap = if to == Kind::Sqlite { "  " } else { " " };
+        let gap = if (from, to) == (Kind::Redb, Kind::Sqlite) {
+            "  "
+        } else {
+            " "
+        };
         let MigrateArguments { source, target, .. } = self.arguments;
         self.line(&format!("Source ({from_label}):{gap}{}", source.display()));
         self.line(&format!("Target ({to_label}): {}", target.display()));
@@ -131,6 +136,13 @@ impl<'a> Output<'a> {
             self.line("Dry run: nothing was written, and nothing is in the way of the migration.");
         } else {
             self.text_summary(record);
+        }
+        if self.arguments.for_legacy && self.engines.lock().1 == Kind::Redb {
+            self.warn(
+                "on redb, the legacy release loses writes at a restart once it has made its next \
+                 snapshot, which it does after 5,000 writes. Its SQLite backend does not: for that \
+                 one, name the target state-machine.db",
+            );
         }
     }
 
@@ -180,9 +192,11 @@ impl<'a> Output<'a> {
         self.line("Next steps:");
         if self.legacy_log.is_some() {
             self.line("  1. Install the legacy release");
-            self.line(
-                "  2. Start it on these two files; in a cluster, give every node the same two",
-            );
+            self.line("  2. Give it these two files; in a cluster, give every node the same two");
+            self.line(&format!(
+                "  3. Start it with ASPEN_STORAGE_BACKEND={} in its environment",
+                record.to
+            ));
             return;
         }
         if to == Kind::Sqlite {
@@ -195,7 +209,7 @@ impl<'a> Output<'a> {
         self.line("  3. Restart the Aspen node");
     }
 
-    pub(super) fn failure(&self, error: &OfflineError) {
+    pub(super) fn failure(&self, error: &ToolError) {
         self.finish_bar();
         if self.arguments.json {
             let object = json!({
@@ -210,8 +224,8 @@ impl<'a> Output<'a> {
         // The error may quote untrusted text from the source.
         let text = visible_lines(&Chain(error).to_string());
         let _ = writeln!(std::io::stderr(), "Error: {text}");
-        if let OfflineError::Migration(MigrationError::Target(TargetError::Value { key, .. })) =
-            error
+        if let ToolError::Offline(OfflineError::Migration(error)) = error
+            && let MigrationError::Target(TargetError::Value { key, .. }) = error
         {
             let _ = writeln!(std::io::stderr(), "       the key is {key:?}");
         }

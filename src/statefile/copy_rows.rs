@@ -44,9 +44,16 @@ pub struct Feed {
     peeked: Option<(BatchContents, RowBatch)>,
     batch: RowBatch,
     row: usize,
+    pairs_only: bool,
 }
 
 impl Feed {
+    /// Makes [`next_idempotent`](Self::next_idempotent) discard all idempotent writes.
+    pub(crate) fn pairs_only(mut self) -> Self {
+        self.pairs_only = true;
+        self
+    }
+
     /// Moves to the next row; false when there is none.
     pub fn advance(&mut self) -> bool {
         self.row += 1;
@@ -79,6 +86,7 @@ impl Feed {
     /// UTF-8, and its record. Call it only after [`advance`](Self::advance) has returned false.
     pub fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
         self.table = BatchContents::Idempotency;
+        while self.pairs_only && self.advance() {}
         if !self.advance() {
             return None;
         }
@@ -155,6 +163,7 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
         peeked: None,
         batch: RowBatch::default(),
         row: 0,
+        pairs_only: false,
     };
     std::thread::scope(|scope| {
         let reader = threads::start_in(scope, "reader", move || -> Result<_, E> {

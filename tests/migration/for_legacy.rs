@@ -1,16 +1,19 @@
 //! Downgrade to the legacy release. `aspen-migrate --for-legacy` writes files that this release can
 //! read, with every write since the migration.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use common::fixture::{self, scratch};
 use common::node::{exchange, get, node_on, send};
-use common::{listing, read};
+use common::recorded::Installation;
+use common::{convert, convert_in_little_memory, listing, read};
 
 const R: &str = "state-machine.redb";
 const S: &str = "state-machine.db";
 const LOG: &str = "raft-log.redb";
+const LOG_OF_S: &str = "raft-log.db";
 
 fn migrate(source: &Path, target: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_aspen-migrate"))
@@ -28,9 +31,9 @@ fn numbers(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|n| n.to_le_bytes()).collect()
 }
 
-/// Checks that the log in `dir` is empty and begins after `applied`, a log id in bincode.
-fn assert_log_begins_after(dir: &Path, applied: &[u8]) {
-    let (entries, records) = read::legacy_log_tables(&dir.join(LOG));
+/// Checks that `log` is empty and begins after `applied`, a log id in bincode.
+fn assert_log_begins_after(log: &Path, applied: &[u8]) {
+    let (entries, records) = read::legacy_log_tables(log);
     assert!(entries.is_empty());
     let record = |name: &str| &records[name.as_bytes()][..];
     assert_eq!(record("committed"), applied);
@@ -63,7 +66,7 @@ fn a_downgrade_restores_every_row_and_record_of_a_legacy_node() {
             let wanted = wanted.map(|(name, record)| (name.into_bytes(), record));
             assert_eq!(records, wanted.collect());
             let at = fixture.state().last_applied.unwrap();
-            assert_log_begins_after(&back, &numbers(&[at.term, at.node, at.index]));
+            assert_log_begins_after(&back.join(LOG), &numbers(&[at.term, at.node, at.index]));
         }
     }
 }
@@ -83,27 +86,119 @@ fn writes_since_the_migration_are_in_the_files_for_the_legacy_release_and_migrat
     ];
     let (head, _) = exchange(address, "PUT", "/api/kv/once", &once, r#"{"value":"1"}"#);
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    let expiring = r#"{"value":"1","ttl":3600}"#;
+    assert_eq!(send(address, "PUT", "/api/kv/lock", expiring).status, 200);
     node.stop().with(0);
 
-    let back = scratch();
-    let done = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
-    let output = text(&done.stdout);
-    assert!(done.status.success(), "{}", text(&done.stderr));
-    assert!(output.contains("1 idempotent writes"), "{output}");
-    let (rows, records) = read::legacy_tables(&back.join(R));
-    assert_eq!(rows[&b"since"[..]], b"then");
-    assert_eq!(rows[&b"once"[..]], b"1");
-    assert_eq!(records.len(), 2, "{:?}", records.keys());
-    assert_log_begins_after(&back, &records[&b"last_applied_log"[..]][1..]);
+    for (name, log, backend) in [(S, LOG_OF_S, "sqlite"), (R, LOG, "redb")] {
+        let back = scratch();
+        let target = back.join(name);
+        let done = convert(&dir.join(S), &target, &["--for-legacy"]);
+        assert_eq!(done.code, 0, "{done:?}");
+        let variable = format!("ASPEN_STORAGE_BACKEND={backend} ");
+        for part in ["1 idempotent writes", "ttls of 1 keys", &variable] {
+            assert!(done.out.contains(part), "{done:?}");
+        }
+        assert_eq!(done.err.contains("loses writes"), name == R, "{done:?}");
+        assert_eq!(listing(&back), ["aspen.lock", log, name]);
+        let (rows, records) = match name {
+            S => sqlite_tables(&target),
+            _ => read::legacy_tables(&target),
+        };
+        assert_eq!(rows[&b"since"[..]], b"then");
+        assert_eq!(rows[&b"once"[..]], b"1");
+        assert_eq!(records.len(), 2, "{:?}", records.keys());
+        assert_log_begins_after(&back.join(log), &records[&b"last_applied_log"[..]][1..]);
 
-    let mut node = node_on(&back).start();
-    let address = node.ready();
-    assert_eq!(get(address, "/api/kv/since").json()["value"], "then");
-    assert_eq!(
-        send(address, "PUT", "/api/kv/again", r#"{"value":"1"}"#).status,
-        200
-    );
-    node.stop().with(0);
+        let mut node = node_on(&back).start();
+        let address = node.ready();
+        assert_eq!(get(address, "/api/kv/since").json()["value"], "then");
+        let put = send(address, "PUT", "/api/kv/again", r#"{"value":"1"}"#);
+        assert_eq!(put.status, 200);
+        node.stop().with(0);
+    }
+}
+
+/// The rows and the metadata of a database, which must hold nothing else.
+fn sqlite_tables(database: &Path) -> (read::Table, read::Table) {
+    let others = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'state_%'";
+    for table in read::query(database, others).concat() {
+        let count = read::query(database, &format!("SELECT count(*) FROM {table}"));
+        assert_eq!(count, [["0"]], "{table}");
+    }
+    let table = |name| read::sqlite_table(database, name);
+    (table("state_machine_kv"), table("state_machine_meta"))
+}
+
+fn snapshot_in(redb: &Path) -> Vec<u8> {
+    let database = redb2::Database::open(redb).unwrap();
+    let table = redb2::TableDefinition::<&str, &[u8]>::new("snapshots");
+    let table = database.begin_read().unwrap().open_table(table).unwrap();
+    table.get("current").unwrap().unwrap().value().to_vec()
+}
+
+/// Regression: without a snapshot, the legacy node made a faulty one, and lost writes at its second
+/// start. The source here has the rows of the snapshot that the legacy program recorded.
+#[test]
+fn the_snapshot_for_redb_is_that_of_the_legacy_program_with_the_true_position() {
+    let legacy = Installation::unpack("snapshotted");
+    let (source, back) = (legacy.data(1).join(R), scratch());
+    let records = read::legacy_tables(&source).1;
+    let position = &records[&b"last_applied_log"[..]];
+    let id_at = position.len() + records[&b"last_membership"[..]].len();
+    let without_id = |mut snapshot: Vec<u8>| {
+        let id_bytes = usize::from_le_bytes(snapshot[id_at..][..8].try_into().unwrap());
+        snapshot.drain(id_at..id_at + 8 + id_bytes);
+        snapshot
+    };
+    let mut recorded = without_id(snapshot_in(&source));
+    let rows: BTreeMap<String, String> = serde_json::from_slice(&recorded[id_at + 8..]).unwrap();
+    let database = redb2::Database::open(&source).unwrap();
+    let write = database.begin_write().unwrap();
+    let pairs = redb2::TableDefinition::<&str, &str>::new("sm_kv");
+    write.delete_table(pairs).unwrap();
+    for (key, value) in &rows {
+        let mut table = write.open_table(pairs).unwrap();
+        table.insert(&**key, &**value).unwrap();
+    }
+    write.commit().unwrap();
+    drop(database);
+
+    let done = convert(&source, &back.join(R), &["--for-legacy"]);
+    assert_eq!(done.code, 0, "{done:?}");
+    assert!(!recorded.starts_with(position));
+    recorded[..position.len()].copy_from_slice(position);
+    assert_eq!(without_id(snapshot_in(&back.join(R))), recorded);
+}
+
+/// A legacy node would return to the snapshot in a redb file, or send an outdated one to a member.
+#[test]
+fn the_files_of_a_legacy_node_go_to_its_sqlite_backend_without_their_snapshot() {
+    for (name, source) in [("snapshotted", R), ("restarted", R), ("sqlite", S)] {
+        let (legacy, back) = (Installation::unpack(name), scratch());
+        let source = legacy.data(1).join(source);
+        let done = convert(&source, &back.join(S), &["--for-legacy"]);
+        assert_eq!(done.code, 0, "{name}: {done:?}");
+        let (rows, records) = sqlite_tables(&back.join(S));
+        let rows = rows.iter().map(|(key, value)| (text(key), text(value)));
+        assert_eq!(legacy.expected(), rows.collect(), "{name}");
+        let position = &records[&b"last_applied_log"[..]][1..];
+        assert_log_begins_after(&back.join(LOG_OF_S), position);
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_too_large_is_refused_in_favour_of_sqlite() {
+    let (legacy, back) = (Installation::unpack("young"), scratch());
+    let source = legacy.data(1).join(R);
+    for options in [&["--for-legacy", "--dry-run"][..], &["--for-legacy"]] {
+        let refused = convert_in_little_memory(&source, &back.join(R), options);
+        assert_eq!(refused.code, 65, "{refused:?}");
+        assert!(refused.err.contains(S), "{refused:?}");
+    }
+    let done = convert_in_little_memory(&source, &back.join(S), &["--for-legacy"]);
+    assert_eq!(done.code, 0, "{done:?}");
+    assert_eq!(listing(&back), ["aspen.lock", LOG_OF_S, S]);
 }
 
 #[test]
@@ -159,9 +254,11 @@ fn a_downgrade_does_not_overwrite_an_existing_raft_log() {
     };
     refuses(&dir.join(LOG));
     assert_eq!(read::sha256(&dir.join(LOG)), log);
+    std::fs::rename(dir.join(LOG), dir.join(LOG_OF_S)).unwrap();
+    refuses(&dir.join(LOG_OF_S));
     // The write-ahead log of a Raft log is not replaced either.
     let wal = dir.join("raft-log.journal");
-    std::fs::rename(dir.join(LOG), &wal).unwrap();
+    std::fs::rename(dir.join(LOG_OF_S), &wal).unwrap();
     refuses(&wal);
     let back = scratch();
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);

@@ -52,8 +52,8 @@ pub struct Conversion<'a> {
     pub target: &'a Path,
     /// Its engine.
     pub target_kind: Kind,
-    /// Whether the target is for the legacy release: a redb file in format v2, without the data
-    /// that the legacy release does not know.
+    /// Whether the target is for the legacy release. It then lacks the data that a legacy node does
+    /// not know. A redb file has format v2 and a snapshot, whose space belongs in `extra_bytes`.
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
@@ -242,7 +242,7 @@ fn run(
         let backup = backup?;
         let mut record = request.record(source, &read, &metadata, seconds);
         record.backup = backup.as_ref().map(|new| new.backup.path.clone());
-        if request.target_kind == Kind::Sqlite {
+        if request.target_kind == Kind::Sqlite && !request.for_legacy {
             store_record(temporary.path(), &record)?;
         }
         durable::fsync(temporary.file(), temporary.path())?;
@@ -361,8 +361,10 @@ pub(super) fn copy(
         let copy_control = control.copy_control();
         let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
+                kind if request.for_legacy => {
+                    writer::for_legacy::build(kind, path, file, feed, metadata, stop)
+                }
                 Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
-                _ if request.for_legacy => writer::redb_v2::build(path, file, feed, metadata, stop),
                 _ => writer::redb::build(path, file, feed, metadata, stop),
             }
         });
@@ -385,7 +387,9 @@ fn verify(
 ) -> Result<(), TargetError> {
     let (path, file, control) = (copy.path(), copy.file(), &control.copy_control());
     match (request.target_kind, sample) {
-        _ if request.for_legacy => writer::redb_v2::verify(path, file, expected, control),
+        (kind, _) if request.for_legacy => {
+            writer::for_legacy::verify(kind, path, file, expected, control)
+        }
         (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
         (Kind::Sqlite, Some(sample)) => {
             writer::sqlite::verify_sample(path, expected, sample, control)

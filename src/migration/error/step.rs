@@ -124,8 +124,8 @@ pub enum ForLegacyError {
     /// The log holds writes that the state machine lacks.
     #[error(
         "{writes} writes in {} are not applied to the state machine, and would be lost; start the \
-         node once more (in a cluster: all nodes), wait until no client writes and all nodes have \
-         applied the same entry (aspenctl status), stop it, then try again",
+         node once more with this release (in a cluster: all nodes), wait until no client writes \
+         and all nodes have applied the same entry (aspenctl status), stop it, then try again",
         log.display()
     )]
     Unapplied {

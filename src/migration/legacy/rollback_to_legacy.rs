@@ -3,8 +3,8 @@
 //!
 //! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
 //!    the state machine lacks. Those writes would be lost.
-//! 2. [`convert`](crate::migration::convert::convert) makes the state machine in redb's
-//!    format v2, under a temporary name, and reads it back.
+//! 2. [`convert`](crate::migration::convert::convert) makes the state machine in SQLite or in
+//!    redb's format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
 //!    applied one. The log is published before the state machine. So if the state machine exists,
 //!    both files are complete.
@@ -12,9 +12,10 @@
 //! The same two files may be put on every node of a cluster. The only node-specific data in them is
 //! the vote, which does no harm on another node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::format::Kind;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
 use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::{durable, names};
@@ -26,6 +27,9 @@ use crate::migration::history::Record;
 use crate::migration::progress::Control;
 use crate::statefile::reader::{EntryScan, FileRole, Source, StopScan};
 use crate::statefile::writer::redb_v2;
+
+/// The name that a legacy node on SQLite gives its Raft log, which is a redb file all the same.
+const LOG_BESIDE_SQLITE: &str = "raft-log.db";
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
@@ -45,13 +49,26 @@ impl CheckedLog {
         applied: Option<LogId>,
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
-        let log = log_of(source);
-        if !durable::exists(&log) {
-            return match durable::exists(&names::raft_log_wal(&log)) {
-                true => Err(ForLegacyError::Missing(log).into()),
-                false => Ok(Self::default()),
-            };
+        let own = source.with_file_name(names::RAFT_LOG);
+        if !durable::exists(&own) && durable::exists(&names::raft_log_wal(&own)) {
+            return Err(ForLegacyError::Missing(own).into());
         }
+        // A database that a legacy node has left has its log under another name.
+        let mut votes = Vec::new();
+        for log in BTreeSet::from([own, log_of(source)]) {
+            if durable::exists(&log) {
+                votes.extend(Self::read(log, applied, control)?.vote);
+            }
+        }
+        let vote = votes.into_iter().max_by_key(|vote| vote.term);
+        Ok(Self { vote })
+    }
+
+    fn read(
+        log: PathBuf,
+        applied: Option<LogId>,
+        control: &Control<'_>,
+    ) -> Result<Self, MigrationError> {
         let damaged = |source| ForLegacyError::Damaged {
             log: log.clone(),
             source,
@@ -107,21 +124,32 @@ impl CheckedLog {
     }
 }
 
-/// The Raft log that belongs to the state machine `target`.
-#[must_use]
-pub fn log_of(target: &Path) -> PathBuf {
-    durable::parent(target).join(names::RAFT_LOG)
+/// The backend of the legacy release for which `target` is meant. Its name decides.
+pub(crate) fn engine_of(target: &Path) -> Kind {
+    match target.ends_with(names::STATE_MACHINE_SQLITE) {
+        true => Kind::Sqlite,
+        false => Kind::Redb,
+    }
 }
 
-/// Fails if a Raft log, or a part of one, exists where the log of `target` would be. The error has
+/// The Raft log that a legacy node opens with the state machine `target`.
+#[must_use]
+pub fn log_of(target: &Path) -> PathBuf {
+    durable::parent(target).join(match engine_of(target) {
+        Kind::Sqlite => LOG_BESIDE_SQLITE,
+        _ => names::RAFT_LOG,
+    })
+}
+
+/// Fails if a Raft log, or a part of one, exists beside `target`, for any backend. The error has
 /// its own message, because the usual "target exists" could make an operator remove the log and
 /// lose writes.
 ///
 /// # Errors
 /// When the Raft log or its write-ahead log exists beside `target`.
 pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
-    let log = log_of(target);
-    let parts = [log.clone(), names::raft_log_wal(&log)];
+    let parts = [names::RAFT_LOG, names::RAFT_LOG_WAL, LOG_BESIDE_SQLITE];
+    let parts = parts.map(|name| durable::parent(target).join(name));
     match parts.into_iter().find(|part| durable::exists(part)) {
         Some(part) => Err(ForLegacyError::LogExists(part)),
         None => Ok(()),

@@ -1,6 +1,8 @@
 //! Making the copy, in a temporary file, and verifying it.
 
 mod error;
+pub(crate) mod for_legacy;
+pub(crate) mod legacy_snapshot;
 pub(crate) mod raft_log;
 pub(crate) mod redb;
 mod redb_common;

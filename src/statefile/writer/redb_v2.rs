@@ -1,21 +1,17 @@
 //! Makes files that the legacy release can open, and reads them back. They have redb's format v2,
 //! and are written with the redb release line that legacy nodes were built with. Newer redb
 //! releases cannot write v2, and the legacy release panics on their format.
-//!
-//! The files contain only data that a legacy node knows: the pairs, the last applied entry, the
-//! last membership, and the metadata of the Raft log.
 
 // The error type of redb 2 is large. That costs little, because the first error ends the work.
 #![allow(clippy::result_large_err)]
 
 use std::fs::File;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redb2::ReadableTable as _;
 
-use super::{Expected, Records, TargetError, compare_records};
-use crate::format::raft_metadata;
+use super::{Expected, Records, TargetError, compare_records, legacy_snapshot};
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
@@ -30,17 +26,7 @@ fn to_newest_error(error: redb2::Error) -> redb::Error {
     }
 }
 
-/// The metadata records that a legacy node knows.
-fn legacy_records(metadata: &Metadata) -> Records {
-    let mut records = metadata.records.clone();
-    records.retain(|name, _| {
-        [raft_metadata::LAST_APPLIED, raft_metadata::LAST_MEMBERSHIP].contains(&&**name)
-    });
-    records
-}
-
-/// Makes a state machine in the empty `file`, which `path` names for messages.
-/// Idempotent writes and ttls are left out: a legacy node knows neither.
+/// Makes a state machine and its snapshot in the empty `file`, which `path` names for messages.
 pub(crate) fn build(
     path: &Path,
     file: &File,
@@ -48,10 +34,37 @@ pub(crate) fn build(
     metadata: &Metadata,
     stop: &AtomicBool,
 ) -> Result<(), TargetError> {
-    let database = fill(path, file, &mut feed, &legacy_records(metadata), stop)?;
+    let database = fill(path, file, &mut feed, &metadata.records, stop)?;
     // Discard the idempotent writes: the source's reader ends only when the whole feed is consumed.
     while feed.next_idempotent().is_some() {}
+    with_context("write the snapshot to", path, || {
+        write_snapshot(&database, &metadata.records, stop)
+    })?;
+    if stop.load(Ordering::Relaxed) {
+        return Err(TargetError::Stopped);
+    }
     finish(path, &database)
+}
+
+/// Writes nothing once `stop` is set.
+fn write_snapshot(
+    database: &redb2::Database,
+    records: &Records,
+    stop: &AtomicBool,
+) -> Result<(), redb2::Error> {
+    let mut snapshot = legacy_snapshot::Encoder::new(records);
+    for row in database.begin_read()?.open_table(KV)?.iter()? {
+        if stop.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (key, value) = row?;
+        snapshot.push(key.value(), value.value());
+    }
+    let write = begin(database)?;
+    write
+        .open_table(SNAPSHOTS)?
+        .insert(legacy_snapshot::KEY, snapshot.finish().as_slice())?;
+    Ok(write.commit()?)
 }
 
 /// Opens the finished file as a legacy node does, and compares all of it.
@@ -70,7 +83,15 @@ pub(crate) fn verify(
     let records = with_context("read the metadata of", path, || {
         read_records(&database.begin_read()?, META)
     })?;
-    compare_records(&legacy_records(expected.metadata), &records)?;
+    compare_records(&expected.metadata.records, &records)?;
+    let in_snapshot = with_context("read the snapshot of", path, || {
+        let snapshots = database.begin_read()?.open_table(SNAPSHOTS)?;
+        let snapshot = snapshots.get(legacy_snapshot::KEY)?;
+        Ok(snapshot.and_then(|snapshot| legacy_snapshot::digest(snapshot.value(), &records)))
+    })?;
+    if in_snapshot != Some(wanted) {
+        return Err(TargetError::damaged(path, "rows and snapshot disagree"));
+    }
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(wanted));
     Ok(())

@@ -432,3 +432,21 @@ fn failing_removal(trace: &Path, name: &str) -> String {
     let earlier = removals.position(|call| call.contains(&format!("\"{name}\"")));
     format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1)
 }
+
+/// Regression test: the last legacy version kept SQLite in `state-machine.redb`. The guide's command
+/// then wrote redb into `state-machine.db`.
+#[test]
+fn a_target_with_the_standard_name_of_the_other_engine_is_refused() {
+    let work = legacy_node();
+    let refuses = |source, target, code, advice| {
+        let run = run(&mut tool(&work, source, target));
+        assert_eq!(run.code, code, "{run:?}");
+        assert!(run.err.contains(advice), "{run:?}");
+        assert!(!work.join(target).exists());
+    };
+    refuses(REDB, "state-machine.redb", 64, "target state-machine.db");
+    assert_eq!(run(&mut tool(&work, REDB, "copy")).code, 0);
+    refuses("copy", SQLITE, 64, "target state-machine.redb");
+    std::fs::rename(work.join("copy"), work.join(REDB)).unwrap();
+    refuses(REDB, SQLITE, 65, "start aspen-node");
+}

@@ -242,8 +242,10 @@ proptest! {
             true => write_source!(redb2, &path, rows),
             false => write_source!(redb, &path, rows),
         }
-        let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes: 0, files_to_retire: &[] };
         let source = Source::open(&path, Arc::default()).unwrap();
+        let snapshot = crate::statefile::writer::legacy_snapshot::measure(&source).unwrap();
+        let extra_bytes = if for_legacy { 2 * snapshot } else { 0 };
+        let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes, files_to_retire: &[] };
         let measured = measure(&source, planned).unwrap().0 - RESERVE_BYTES;
         prop_assert!(measured <= estimate_written_bytes(&source, planned));
 

@@ -1,0 +1,69 @@
+//! Makes a state machine for the legacy release, in either engine, and reads it back.
+//!
+//! It holds only what a legacy node knows: the pairs, the last applied entry and the last
+//! membership. A legacy node would not keep the rest up to date. After the next upgrade, an old ttl
+//! would then remove a key that was written since.
+//!
+//! A snapshot in the source is never copied: it is older than the log that goes with the copy. On
+//! SQLite, a legacy node makes a sound one at its first start. On redb, the copy gets
+//! [a new one](super::legacy_snapshot).
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use super::{Expected, TargetError, redb_v2, sqlite};
+use crate::format::Kind;
+use crate::format::digest::Digester;
+use crate::format::raft_metadata::{LAST_APPLIED, LAST_MEMBERSHIP};
+use crate::statefile::copy_rows::{Feed, ReadSummary};
+use crate::statefile::progress_and_cancel::CopyControl;
+use crate::statefile::reader::Metadata;
+
+fn legacy_part(metadata: &Metadata) -> Metadata {
+    let mut records = metadata.records.clone();
+    records.retain(|name, _| [LAST_APPLIED, LAST_MEMBERSHIP].contains(&&**name));
+    Metadata {
+        records,
+        ..Metadata::default()
+    }
+}
+
+/// Makes the state machine in the empty `file`, which is at `path`.
+pub(crate) fn build(
+    kind: Kind,
+    path: &Path,
+    file: &File,
+    feed: Feed,
+    metadata: &Metadata,
+    stop: &Arc<AtomicBool>,
+) -> Result<(), TargetError> {
+    let metadata = &legacy_part(metadata);
+    match kind {
+        Kind::Sqlite => sqlite::build(path, feed.pairs_only(), metadata, stop),
+        _ => redb_v2::build(path, file, feed, metadata, stop),
+    }
+}
+
+/// Compares all of the finished file with the legacy part of `source`.
+pub(crate) fn verify(
+    kind: Kind,
+    path: &Path,
+    file: &File,
+    source: Expected<'_>,
+    control: &CopyControl<'_>,
+) -> Result<(), TargetError> {
+    let expected = Expected {
+        read: &ReadSummary {
+            idempotency_digest: Digester::default().finish(),
+            sample: Vec::new(),
+            ..*source.read
+        },
+        metadata: &legacy_part(source.metadata),
+    };
+    match kind {
+        Kind::Sqlite => sqlite::verify(path, expected, control),
+        _ => redb_v2::verify(path, file, expected, control),
+    }
+}
