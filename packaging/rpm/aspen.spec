@@ -79,14 +79,17 @@ fi
 if [ "$1" -eq 1 ]; then
   # For %%posttrans, which is not told.
   touch /run/aspen-first-installation || :
-  echo "aspen-node is installed, and not started. Look at /etc/aspen/config.toml, put the data of"
-  echo "a legacy node into /var/lib/aspen if there is one, then: systemctl enable --now aspen-node"
+  echo "aspen-node is installed, and not started. To replace a legacy node: /usr/share/doc/aspen/docs/migrating.md"
+  echo "For a new node, look at /etc/aspen/config.toml, then: systemctl enable --now aspen-node"
 fi
 
 %preun
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
-  systemctl --no-reload disable --now aspen-backup.timer aspen-node.service || :
-  systemctl stop 'aspen-node@*.service' || :
+  systemctl --no-reload disable --now aspen-backup.timer || :
+  /usr/libexec/aspen/is-legacy aspen-node.service || systemctl --no-reload disable aspen-node.service || :
+  for unit in $(systemctl list-units --all --plain --no-legend aspen-node.service 'aspen-node@*.service' | cut -d' ' -f1); do
+    /usr/libexec/aspen/is-legacy "$unit" || systemctl stop "$unit" || :
+  done
   for link in /etc/systemd/system/*.wants/aspen-node@?*.service; do
     [ ! -L "$link" ] || systemctl --no-reload disable "${link##*/}" || :
   done

@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 45] = [
+const COMMON: [&str; 46] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -44,6 +44,7 @@ const COMMON: [&str; 45] = [
     "/usr/lib/sysusers.d/aspen.conf",
     "/usr/lib/tmpfiles.d/aspen.conf",
     "/usr/libexec/aspen/check-host",
+    "/usr/libexec/aspen/is-legacy",
     "/usr/libexec/aspen/restart-nodes",
     "/usr/share/aspen/aspen-node.default",
     "/usr/share/aspen/config.toml",
