@@ -47,6 +47,14 @@ pub(crate) fn lookup(path: &[&str]) -> Option<KeyLookup> {
 /// The message for an unknown path. It suggests the most similar known name, or else lists the
 /// known names in the same table.
 pub(crate) fn unknown_key_message(path: &[&str]) -> String {
+    unknown_key_message_with(path, std::iter::empty())
+}
+
+/// The same for a table that may also hold `more_names`.
+pub(crate) fn unknown_key_message_with(
+    path: &[&str],
+    more_names: impl Iterator<Item = &'static str>,
+) -> String {
     let sections = KEYS.iter().flat_map(|key| {
         let dots = key.path.match_indices('.');
         dots.map(|(at, _)| &key.path[..at])
@@ -63,11 +71,9 @@ pub(crate) fn unknown_key_message(path: &[&str]) -> String {
     }
     let parent = path.get(..path.len().saturating_sub(1)).unwrap_or_default();
     let mut known: Vec<&str> = Vec::new();
-    for key in KEYS
-        .iter()
-        .filter(|key| key.segments_after(parent) > Some(0))
-    {
-        let name = key.path.split('.').nth(parent.len()).unwrap_or_default();
+    let inside = KEYS.iter().filter(|it| it.segments_after(parent) > Some(0));
+    let names = inside.filter_map(|key| key.path.split('.').nth(parent.len()));
+    for name in more_names.chain(names) {
         if !known.contains(&name) {
             known.push(name);
         }

@@ -91,8 +91,7 @@ fn misplaced(path: &[&str]) -> Option<String> {
         // Moving such a key to the top would lead the node away from its data.
         Some((Mapping::File(_) | Mapping::Take("node.data_dir"), _)) => {
             let message = "found a path in a table, where it never counted: the legacy release \
-                           ignored it, and kept no data there because of it; expected no such \
-                           line, so remove it";
+                           did not read it there; expected no such line, so remove it";
             return Some(message.into());
         }
         Some((_, table)) => table,
@@ -108,10 +107,6 @@ fn misspelt(path: &[&str]) -> String {
     let (name, table) = path.split_last().unwrap_or((&"", &[]));
     match closest(name, names_in(table)) {
         Some(meant) => format!("unknown key, did you mean {meant}?"),
-        None if is_table(table) => {
-            let known = Vec::from_iter(names_in(table)).join(", ");
-            format!("unknown key, expected one of {known}")
-        }
-        None => key_names::unknown_key_message(path),
+        None => key_names::unknown_key_message_with(path, names_in(table)),
     }
 }

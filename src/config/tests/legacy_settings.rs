@@ -132,6 +132,7 @@ fn a_legacy_variable_must_agree_with_a_legacy_file_on_id_and_directory() {
 fn mistakes_are_refused_with_a_hint_and_without_secrets() {
     for (lines, hint) in [
         ("cookei = 'orchard'", "did you mean cookie?"),
+        ("cooky = 'orchard'", "ractor_port, cookie, "),
         ("http_adr = ''", "did you mean http_addr?"),
         ("[irho]", "did you mean iroh?"),
         ("iroh.secret_kye = 'orchard'", "did you mean secret_key?"),
