@@ -7,10 +7,11 @@ use figment::providers::Serialized;
 use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::legacy::LegacyFlags;
+use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
 use super::settings::{MIN_NODE_ID, Settings};
 use super::sources::credentials::credential_prefixes;
 use super::sources::fragments::{self, ConfigSource, Fragment};
+use super::sources::legacy::LegacyFlags;
 use super::sources::{self, config_file};
 use super::{ConfigError, ConfigProblem, Loaded, Overrides, ReadBy, cross_key_checks, origin_of};
 
@@ -59,7 +60,7 @@ impl Loader<'_> {
             .legacy
             .and(environment.legacy)
             .and(command_line.legacy);
-        legacy.fit_heartbeat(&mut given);
+        legacy.lowered_heartbeat = fit_heartbeat(&mut given);
         let mut figment = fragments::merge(&given, environment.members_origin.is_some());
         // The one default that depends on another value.
         let id = figment.extract_inner("node.id").unwrap_or(MIN_NODE_ID);
@@ -79,12 +80,12 @@ impl Loader<'_> {
             fallback.problems,
             command_line.problems,
             Vec::from_iter(fragments::effective(&given).filter_map(Fragment::refusal)),
-            legacy.disagreements(&given),
+            disagreements(&given),
         ]
         .concat();
         let unreadable = credentials.unreadable_secrets;
         let file = file.map(|(path, _)| path);
-        let consent = legacy.consent_to_open_port(file.as_deref(), &given);
+        let consent = consent_to_open_port(file.as_deref(), legacy.has_file, &given);
         let (settings, conflicts) = settings_of(&figment, problems, unreadable, reader, &consent)?;
         let loaded = Loaded {
             settings,

@@ -6,7 +6,7 @@
 //!
 //! - `keys` has the table of what may be set.
 //! - `sources` reads the values, checks each alone, and merges them by precedence.
-//! - `legacy` translates the settings of the legacy release.
+//! - `legacy_rules` reconciles the legacy release's settings; `legacy` has those that set no key.
 //! - `cross_key_checks` finds conflicts between values.
 //! - `loader` runs these steps.
 //! - [`settings`] has the types that the rest of the program sees.
@@ -22,6 +22,7 @@ use figment::Figment;
 mod cross_key_checks;
 mod keys;
 pub(crate) mod legacy;
+mod legacy_rules;
 mod loader;
 pub mod log_filter;
 mod report;
@@ -42,10 +43,11 @@ pub use crate::typed::path::visible_path;
 
 pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Doubt;
-use self::legacy::{LegacyFlags, LegacySettings};
+use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
 pub(crate) use self::sources::credentials::CREDENTIAL_STORES;
 use self::sources::fragments::{self, Fragment};
+pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;
 use crate::os::exit::Exit;
 use crate::os::system_resources::cure;

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use clap::Parser;
 
-use crate::config::legacy::LegacyFlags;
-use crate::config::{self, ConfigError, ConfigProblem, Loaded, Loader, Overrides, ReadBy};
+use crate::config::{
+    self, ConfigError, ConfigProblem, LegacyFlags, Loaded, Loader, Overrides, ReadBy,
+};
 
 /// One node of an Aspen cluster: a Raft key-value store run by systemd.
 ///

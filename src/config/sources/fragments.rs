@@ -30,7 +30,7 @@ const RECORD_KEYS: [&str; 8] = [
     "backup",
     "version",
 ];
-pub(crate) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
+pub(super) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
 /// Where a value comes from. `Display` gives the text for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +100,8 @@ pub(crate) struct Fragment {
     pub(crate) value: Value,
     pub(crate) origin: Origin,
     pub(crate) doubt: Option<Doubt>,
+    /// Whether it was given under a name that only the legacy release had.
+    pub(crate) is_legacy: bool,
 }
 
 impl Fragment {
@@ -292,7 +294,7 @@ impl ConfigSource {
     }
 
     /// The fragment, unless `raw` is refused as a value of `kind`.
-    fn read(
+    pub(super) fn read(
         &mut self,
         key: &'static Key,
         kind: &SettingKind,
@@ -308,6 +310,7 @@ impl ConfigSource {
                     value,
                     origin,
                     doubt,
+                    is_legacy: false,
                 });
             }
             Err(misread) => misread,
@@ -324,7 +327,7 @@ impl ConfigSource {
         None
     }
 
-    pub(crate) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
+    pub(super) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
         self.problems.push(problem(origin, key, message));
     }
 }
@@ -369,7 +372,7 @@ fn is_member(path: &str) -> bool {
 }
 
 /// A path as TOML writes it. The result is one line, whatever the path contains.
-pub(crate) fn toml_path(path: &[&str]) -> String {
+pub(super) fn toml_path(path: &[&str]) -> String {
     let bare = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let segments = path.iter().map(|segment| {
         if segment.chars().all(bare) && !segment.is_empty() {

@@ -8,5 +8,6 @@ pub(crate) mod default_data_dir;
 pub(crate) mod environment;
 pub(crate) mod foreign_variables;
 pub(crate) mod fragments;
+pub(crate) mod legacy;
 pub(crate) mod near_toml;
 pub(crate) mod secret_files;

@@ -31,7 +31,8 @@ impl ConfigSource {
         let message = match (key, raw) {
             _ if !self.legacy.has_file => hint_without_mark(path),
             _ if is_table(path) && item.is_table_like() => {
-                self.legacy.given.extend(key.map(|key| (key, origin)));
+                let ignored = key.map(|key| (key, key.path.to_owned()));
+                self.legacy.ignored.extend(ignored);
                 return true;
             }
             _ if is_table(path) => "found a value, expected a table".into(),
