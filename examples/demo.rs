@@ -5,8 +5,8 @@
 //! cargo run --example demo -- --live    # the node serves while it migrates
 //! ```
 //!
-//! Unpacks the data directory of a legacy node (`tests/fixtures/golden`), runs
-//! the node on it as a service would, reads and writes over HTTP, and stops it.
+//! Unpacks what a real legacy node left (`tests/fixtures/recorded`), runs the node on it with the
+//! legacy configuration file, reads and writes through the legacy and the new API, and stops it.
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
@@ -21,12 +21,12 @@ use clap::Parser as _;
 use nix::sys::signal::{Signal, kill};
 use ruzstd::decoding::StreamingDecoder;
 
-const LEGACY: &[u8] = include_bytes!("../tests/fixtures/golden/alone-redb-2.6-clean.tar.zst");
-const CONFIG: &str = "[cluster]\nstorage_backend = \"sqlite\"  # was \"redb\"\n";
+const LEGACY: &[u8] = include_bytes!("../tests/fixtures/recorded/installations/restarted.tar.zst");
 /// The smallest share: this migration would otherwise be over before the first request.
-const LIVE: &str = "[migration]\nmode = \"live\"\nshare_percent = 5\n";
-/// A key that the legacy node wrote.
-const KEY: &str = "user/00169261cf68af73";
+const LIVE: &str = "\n[migration]\nmode = \"live\"\nshare_percent = 5\n";
+/// A legacy client's requests: for a key that the legacy node wrote, and to write a new one.
+const READ: &str = r#"{"key":"app/137/größe"}"#;
+const WRITE: &str = r#"{"command":{"Set":{"key":"greeting","value":"hello"}}}"#;
 
 /// Migrates the data of a legacy node in a temporary directory.
 #[derive(clap::Parser)]
@@ -38,30 +38,27 @@ struct DemoArguments {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let live = DemoArguments::parse().live;
-    let text = [CONFIG, if live { LIVE } else { "" }].concat();
     let dir = tempfile::tempdir()?;
-    let (data, config) = (
-        dir.path().join("alone-redb-2.6-clean"),
-        dir.path().join("config.toml"),
-    );
     unpack(LEGACY, dir.path())?;
-    std::fs::write(&config, &text)?;
-    show("What a legacy node left", &list(&data)?);
+    // The file names the data directory relative to the legacy node's working directory.
+    std::env::set_current_dir(dir.path().join("restarted"))?;
+    let (data, config) = (Path::new("data/node-1"), "node-1.toml");
+    let text = std::fs::read_to_string(config)? + if live { LIVE } else { "" };
+    std::fs::write(config, &text)?;
+    show("What a legacy node left", &list(data)?);
     show("The configuration", &text);
 
-    // The node's default port may be taken. This one stays bound, so only the node can listen there.
+    // The configured port may be taken. This one stays bound, so only the node can listen there.
     let reserved = tokio::net::TcpSocket::new_v4()?;
     reserved.bind(([127, 0, 0, 1], 0).into())?;
     reserved.set_reuseaddr(true)?;
     let address = reserved.local_addr()?;
     let arguments = NodeArguments::parse_from([
-        "aspen-node".as_ref(),
-        "--config".as_ref(),
-        config.as_os_str(),
-        "--data-dir".as_ref(),
-        data.as_os_str(),
-        "--http-addr".as_ref(),
-        address.to_string().as_ref(),
+        "aspen-node",
+        "--config",
+        config,
+        "--http-addr",
+        &address.to_string(),
     ]);
     show("The node starts", "");
     let node = std::thread::spawn(move || run(&arguments));
@@ -72,11 +69,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         std::thread::sleep(Duration::from_millis(10));
     }
     if !node.is_finished() {
-        let legacy = format!("/api/kv/{KEY}");
         for (method, path, body) in [
             ("GET", "/health", ""),
-            ("GET", &legacy, ""),
-            ("POST", "/api/kv/greeting", r#"{"value":"hello"}"#),
+            ("POST", "/read", READ),
+            ("POST", "/write", WRITE),
             ("GET", "/api/kv/greeting", ""),
         ] {
             show_answer(address, method, path, body)?;
@@ -92,8 +88,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         kill(nix::unistd::getpid(), Signal::SIGTERM)?;
     }
     let exit = node.join().map_err(|_| "the node panicked")?;
-    show("What there is now", &list(&data)?);
-    show("The configuration now", &std::fs::read_to_string(&config)?);
+    show("What there is now", &list(data)?);
+    show("The configuration now", &std::fs::read_to_string(config)?);
     match exit {
         Exit::Ok => Ok(()),
         failed => Err(format!("the node ended with exit code {}", failed.code()).into()),
