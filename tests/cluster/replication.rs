@@ -327,10 +327,8 @@ fn leadership_is_handed_over_on_request_to_any_node() {
 #[test]
 fn the_documented_cluster_works_as_printed() {
     let page = include_str!("../../docs/cluster.md");
-    let (_, block) = page.split_once("```sh\n").unwrap();
-    let (commands, _) = block.split_once("```").unwrap();
-    let (_, block) = page.split_once("```toml\n").unwrap();
-    let (printed, _) = block.split_once("```").unwrap();
+    let commands = common::manual::block(page, "openssl rand");
+    let printed = common::manual::block(page, "[cluster.initial_members]");
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("credstore");
     let commands = commands.replace("/etc/credstore", store.to_str().unwrap());

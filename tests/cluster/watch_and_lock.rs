@@ -15,11 +15,7 @@ use nix::unistd::Pid;
 
 /// The manual's script that contains `what`.
 fn recipe(what: &str) -> &'static str {
-    include_str!("../../docs/coordination.md")
-        .split("```")
-        .filter_map(|part| part.strip_prefix("sh\n"))
-        .find(|script| script.contains(what))
-        .expect(what)
+    common::manual::block(include_str!("../../docs/coordination.md"), what)
 }
 
 struct Shell {

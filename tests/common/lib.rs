@@ -9,6 +9,7 @@ pub mod disk;
 pub mod harness;
 pub mod history;
 pub mod linearizable;
+pub mod manual;
 pub mod needs;
 mod programs;
 pub mod rig;

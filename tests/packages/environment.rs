@@ -8,9 +8,7 @@ const DATA: &str = "/var/lib/aspen";
 /// The command from docs/configuration.md that checks the settings as the service sees them.
 fn check() -> &'static str {
     let page = include_str!("../../docs/configuration.md");
-    let command = "systemd-run ";
-    let start = page.find(command).expect("the page has the command");
-    page[start..].split("```").next().unwrap()
+    common::manual::block(page, "systemd-run ")
 }
 
 #[test]

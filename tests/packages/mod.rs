@@ -9,6 +9,7 @@ mod contents;
 mod environment;
 mod host;
 mod instances;
+mod legacy_installation;
 mod lifecycle;
 mod man_pages;
 mod planted_links;

@@ -13,7 +13,7 @@ const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
 
 /// Builds and installs a legacy package, and starts its node. The configuration is a conffile and
 /// the data is in redb. The program is a stub that only has to run until it is stopped.
-pub(crate) fn legacy() -> Option<Host> {
+fn legacy() -> Option<Host> {
     let host = Host::boot(Kind::Deb)?;
     host.write("/root/old/etc/aspen/config.toml", LEGACY_CONFIG);
     host.write(

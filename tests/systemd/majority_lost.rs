@@ -9,11 +9,8 @@ use common::rig::cluster::{Cluster, IDS, api};
 /// The shell block of docs/cluster.md that contains `what`.
 fn commands(what: &str) -> String {
     let page = include_str!("../../docs/cluster.md");
-    let mut blocks = page
-        .split("```")
-        .filter_map(|part| part.strip_prefix("sh\n"));
-    let lines = blocks.find(|block| block.contains(what)).unwrap().lines();
-    lines
+    common::manual::block(page, what)
+        .lines()
         .map(|line| format!("{}\n", line.trim_start()))
         .collect()
 }

@@ -316,7 +316,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Choice(BackupKind::NAMES),
         "How the legacy database is kept: auto (shared blocks, else a hard link, else a copy), copy, or link.",
     )
-    .more("See [Backups of a migration](migrating.md#backups-of-a-migration).")
+    .more("See [Backups of a migration](migration-reference.md#backups-of-a-migration).")
     .with_default("auto"),
     Key::new(
         "migration.keep_backups",

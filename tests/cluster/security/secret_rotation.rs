@@ -203,9 +203,7 @@ fn credentials_are_rotated_by_rolling_restarts() {
 
 /// The shell block of docs/security.md that contains `what`.
 fn commands(what: &str) -> &'static str {
-    let page = include_str!("../../../docs/security.md");
-    let block = page.split("```").find(|block| block.contains(what));
-    block.unwrap().strip_prefix("sh\n").unwrap()
+    common::manual::block(include_str!("../../../docs/security.md"), what)
 }
 
 fn run(dir: &Path, script: &str) {

@@ -12,8 +12,8 @@ use common::node::{get, node_on};
 /// off. Without it, the generator skips content types that it does not know.
 fn python_client_config() -> String {
     let page = include_str!("../../../docs/api.md");
-    let (_, settings) = page.split_once("```yaml\n").unwrap();
-    format!("post_hooks: []\n{}", settings.split("```").next().unwrap())
+    let settings = common::manual::block(page, "content_type_overrides");
+    format!("post_hooks: []\n{settings}")
 }
 
 /// Runs `commands` in order, in a directory with `files` and a node's `openapi.json`. Arguments
