@@ -36,16 +36,12 @@ fn assert_waits_for_node_3(cluster: &Cluster) {
     }
 }
 
-/// Whether the leader uses the highest common protocol with each member. All nodes except `old` run
-/// this release.
-fn uses_highest_protocols(cluster: &Cluster, old: u64) -> bool {
-    let (leader, [_, ours]) = (cluster.leader(), protocols());
+/// Whether the leader uses the highest protocol with each member: both releases speak it.
+fn uses_highest_protocol(cluster: &Cluster) -> bool {
+    let (leader, [_, highest]) = (cluster.leader(), protocols());
     let status = cluster.status(leader);
     let mut others = status["members"].as_array().unwrap().iter();
-    others.all(|member| {
-        let is_old = leader == old || member["id"] == old;
-        member["id"] == leader || member["protocol"] == ours - u32::from(is_old)
-    })
+    others.all(|member| member["id"] == leader || member["protocol"] == highest)
 }
 
 #[test]
@@ -71,7 +67,7 @@ fn the_feature_level_does_not_rise_until_a_member_of_unknown_release_is_removed(
 }
 
 #[test]
-fn a_node_can_be_downgraded_until_a_client_uses_a_ttl() {
+fn nodes_of_both_releases_work_together_and_can_be_downgraded_after_a_ttl() {
     let Some(previous) = previous_release() else {
         return;
     };
@@ -95,28 +91,17 @@ fn a_node_can_be_downgraded_until_a_client_uses_a_ttl() {
             },
             |it| it.status == 200,
         );
-        assert_waits_for_node_3(&cluster);
-        eventually("the highest protocol of both", || {
-            uses_highest_protocols(&cluster, 3)
-        });
+        assert_eq!(put_with_ttl(&cluster, 2).status, 200);
+        eventually("the highest protocol", || uses_highest_protocol(&cluster));
     }
-    restart(&mut cluster, 3, node_program());
-    assert_eq!(put_with_ttl(&cluster, 2).status, 200);
-    for (id, why) in [(2, "uses feature level 1"), (3, "aspen_expiry")] {
-        assert!(value(cluster.address(id), "k").is_some());
-        cluster.stop(id);
-        cluster.program.clone_from(&previous);
-        let refused = cluster
-            .launch(id, &cluster.members())
-            .start()
-            .end()
-            .with(65);
-        let last = refused.notifications.last().unwrap();
-        assert!(last.contains(why), "{last}");
-        cluster.program = node_program().into();
-        let address = cluster.start(id);
-        for key in ["before", "written-by-1", "written-by-2", "written-by-3"] {
-            assert_eq!(value(address, key).as_deref(), Some("kept"));
+    for program in [previous.as_path(), Path::new(node_program())] {
+        for id in 1..=3 {
+            restart(&mut cluster, id, program);
+            let address = cluster.address(id);
+            assert!(value(address, "k").is_some());
+            for key in ["before", "written-by-1", "written-by-2", "written-by-3"] {
+                assert_eq!(value(address, key).as_deref(), Some("kept"));
+            }
         }
     }
 }
