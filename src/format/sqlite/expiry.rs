@@ -73,5 +73,5 @@ pub(crate) fn insert_all(connection: &Connection, expiries: &Expiries) -> rusqli
 }
 
 fn expiry_in(row: &Row<'_>) -> rusqlite::Result<Expiry> {
-    Ok((row.get::<_, i64>(0)?.unsigned_abs(), row.get(1)?))
+    Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
 }

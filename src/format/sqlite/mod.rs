@@ -412,7 +412,7 @@ pub fn scan_idempotency<E>(
         .prepare("SELECT log_index, key, record FROM aspen_idempotency ORDER BY log_index")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let index = row.get::<_, i64>(0)?.unsigned_abs();
+        let index = row.get::<_, i64>(0)?.cast_unsigned();
         let (key, record) = (row.get_ref(1)?.as_str()?, row.get_ref(2)?.as_blob()?);
         if sink(index, key, record).is_err() {
             break;
@@ -421,8 +421,10 @@ pub fn scan_idempotency<E>(
     Ok(())
 }
 
-/// Converts a log index to SQLite's signed integer. No log reaches `i64::MAX`.
+/// Converts a log index to SQLite's signed integer, bit for bit. A legacy node multiplies its index
+/// by 256 each time that it returns to its snapshot, so an index may exceed `i64::MAX`. The order
+/// stays, unless the rows of one table lie on both sides of that number.
 #[must_use]
 pub fn log_index(index: u64) -> i64 {
-    i64::try_from(index).unwrap_or(i64::MAX)
+    index.cast_signed()
 }

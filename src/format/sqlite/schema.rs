@@ -14,6 +14,7 @@ use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
     SNAPSHOTS, expiry,
 };
+use crate::format::later_legacy;
 use crate::format::raft_metadata::{self, RecordError};
 use crate::fs::shell_quote;
 
@@ -174,6 +175,10 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         && let Err(later @ RecordError::LaterRelease { .. }) = raft_metadata::feature_level(level)
     {
         return foreign(found, later.to_string());
+    }
+    let is_later_legacy = |it: &SchemaObject| later_legacy::SCHEMA_OBJECTS.contains(&&*it.name);
+    if unknown.iter().any(is_later_legacy) {
+        return foreign(found, later_legacy::UNSUPPORTED.to_owned());
     }
     if !unknown.iter().all(SchemaObject::is_removable) {
         return foreign(found, RESTORE.to_owned());

@@ -336,5 +336,5 @@ fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)>
     let record = record.map_err(|error| {
         rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
     })?;
-    Ok((row.get::<_, i64>(0)?.unsigned_abs(), record))
+    Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }
