@@ -161,12 +161,17 @@ impl Loaded {
         }
     }
 
+    /// Whether a source sets `key`, even to its default value.
+    pub(crate) fn is_given(&self, key: &str) -> bool {
+        self.given.iter().any(|it| it.path == key)
+    }
+
     /// Whether a key is set that only a node with peers needs, even to its default value.
     pub(crate) fn provides_for_peers(&self) -> bool {
         let cluster = &self.settings.cluster;
         cluster.protection().is_some()
             || !cluster.initial_members.is_empty()
-            || self.given.iter().any(|it| it.path == "cluster.peer_listen")
+            || self.is_given("cluster.peer_listen")
     }
 }
 

@@ -11,6 +11,7 @@ pub mod digest;
 pub mod entry;
 pub mod expiry;
 pub mod idempotency;
+pub(crate) mod later_legacy;
 pub mod limits;
 mod magic_bytes;
 pub mod raft_metadata;

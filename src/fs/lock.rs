@@ -5,6 +5,9 @@
 //! process that finds the lock taken. The owner also reads the content again, to detect that a
 //! second process got the lock. That can happen because some file systems do not share locks
 //! between machines or mounts.
+//!
+//! A legacy node knows nothing of this lock. But it needs an exclusive lock on its `metadata.redb`,
+//! so a shared lock on that file excludes it, whichever of the two starts first.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -124,6 +127,7 @@ pub struct LockedDir {
     note: Option<String>,
     /// Every path in the directory is resolved through this handle.
     held: Arc<HeldDirectory>,
+    _legacy_metadata: Option<File>,
 }
 
 impl LockedDir {
@@ -175,15 +179,12 @@ impl LockedDir {
         };
         super::sqlite_vfs::install();
         let held = HeldDirectory::open(dir.path()).map_err(io)?;
+        let legacy_metadata = exclude_legacy_node(&dir)?;
         let mut file = open(&path).map_err(io)?;
         match fs2::FileExt::try_lock_exclusive(&file) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let owner = owner(&file).unwrap_or_else(|| "it did not record its name".to_owned());
-                return Err(LockError::Held {
-                    path: dir.path().to_owned(),
-                    owner,
-                });
+                return Err(held_by_owner_of(&file, &dir));
             }
             Err(error) => return Err(io(error)),
         }
@@ -197,7 +198,43 @@ impl LockedDir {
             file,
             note: written.ok().map(|()| note),
             held,
+            _legacy_metadata: legacy_metadata,
         })
+    }
+}
+
+/// Fails as [`LockedDir::take`] would if another process uses `dir`, but changes nothing.
+pub(crate) fn require_unused(dir: &DataDir) -> Result<(), LockError> {
+    exclude_legacy_node(dir)?;
+    match durable::open(&dir.lock()) {
+        Ok(file) if !share(&file) => Err(held_by_owner_of(&file, dir)),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a legacy node runs in `dir`. None can start there while the returned file is open.
+fn exclude_legacy_node(dir: &DataDir) -> Result<Option<File>, LockError> {
+    let lock = |path: PathBuf| match durable::open(&path) {
+        Ok(file) if !share(&file) => Err(LockError::Held {
+            path: dir.path().to_owned(),
+            owner: format!("a legacy node has {} open", path.display()),
+        }),
+        opened => Ok(opened.ok()),
+    };
+    let metadata = lock(dir.legacy_metadata())?;
+    lock(dir.legacy_sqlite_log())?;
+    Ok(metadata)
+}
+
+/// Takes a shared lock. False only if another process has an exclusive one.
+fn share(file: &File) -> bool {
+    !fs2::FileExt::try_lock_shared(file).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+}
+
+fn held_by_owner_of(lock: &File, dir: &DataDir) -> LockError {
+    LockError::Held {
+        path: dir.path().to_owned(),
+        owner: owner(lock).unwrap_or_else(|| "it did not record its name".to_owned()),
     }
 }
 

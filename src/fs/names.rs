@@ -10,6 +10,10 @@ pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
 pub const RAFT_LOG: &str = "raft-log.redb";
 /// The write-ahead log of the Raft log. It is removed when the Raft log is closed cleanly.
 pub const RAFT_LOG_WAL: &str = "raft-log.journal";
+/// The Raft log of a legacy node on SQLite. It is a redb file all the same.
+pub(crate) const LEGACY_SQLITE_LOG: &str = "raft-log.db";
+/// The file in which a legacy node keeps its id, whatever its backend.
+pub(crate) const LEGACY_METADATA: &str = "metadata.redb";
 /// The data-directory lock; never unlinked.
 pub const LOCK: &str = "aspen.lock";
 /// One JSON line for each migration that was completed.
@@ -68,6 +72,16 @@ impl DataDir {
     #[must_use]
     pub fn raft_log(&self) -> PathBuf {
         self.0.join(RAFT_LOG)
+    }
+
+    /// See [`LEGACY_SQLITE_LOG`].
+    pub(crate) fn legacy_sqlite_log(&self) -> PathBuf {
+        self.0.join(LEGACY_SQLITE_LOG)
+    }
+
+    /// See [`LEGACY_METADATA`].
+    pub(crate) fn legacy_metadata(&self) -> PathBuf {
+        self.0.join(LEGACY_METADATA)
     }
 
     /// The data-directory lock.

@@ -23,7 +23,7 @@ use crate::statefile::reader::{CheckedPairs, FileRole, Source, SourceError};
 
 /// Bytes of applied entries that are taken over from a legacy log, for members that stopped a
 /// little earlier. Clients wait while they are copied.
-const APPLIED_TAIL_BYTES: u64 = 1 << 20;
+pub(super) const APPLIED_TAIL_BYTES: u64 = 1 << 20;
 
 /// What a start may open.
 #[derive(Debug)]
@@ -53,9 +53,9 @@ pub fn begin(
     control: &Control<'_>,
 ) -> Result<Begun, MigrationError> {
     let dir = locked.dir();
-    let (decision, inventory) = super::clean_up_and_decide(dir, options, control)?;
-    if decision != Decision::Migrate {
-        let prepared = super::carry_out(decision, dir, &inventory, options, log_keep, control)?;
+    let plan = super::plan_and_tidy(dir, options, control)?;
+    if plan.decision != Decision::Migrate {
+        let prepared = super::carry_out(&plan, dir, options, log_keep, control)?;
         return Ok(Begun::Prepared(prepared.into()));
     }
     let (redb, log) = (dir.redb(), dir.raft_log());
@@ -65,13 +65,12 @@ pub fn begin(
     durable::watch(&redb)?;
     // An operator may have copied it here a moment ago, and confirmed writes will build on it.
     durable::fsync(source.file(), &redb)?;
-    if let Some(identity) = inventory.log.filter(|log| log.is_legacy()) {
-        let bytes = identity.length;
-        control.observer.event(&MigrationEvent::LogFound { bytes });
-        let keep = log_keep.min(APPLIED_TAIL_BYTES);
-        let log = take_over_raft_log::examine_end(&log, options.backup, keep, applied, control)?;
+    let keep = log_keep.min(APPLIED_TAIL_BYTES);
+    let examine =
+        |log: &Path| take_over_raft_log::examine_end(log, options.backup, keep, applied, control);
+    if let Some(log) = super::examine_log(&plan, control, examine)? {
         log.require_replaceable()?;
-        MigrationRun::new(options, control).take_over(log, || applied)?;
+        MigrationRun::new(options, control).take_over(log)?;
     }
     break_hard_link(&log, control)?;
     Ok(Begun::Live(LiveSource { source, pairs }.into()))

@@ -5,9 +5,9 @@
 //!
 //! 1. [`inspect`]: list the files. If a killed run left a source half retired, that source first
 //!    gets its name back.
-//! 2. Remove leftovers: files with reserved names, an outdated restore marker, and an unused SQLite
-//!    database beside a redb state machine.
-//! 3. [`plan`]: decide what to do. Touches no file.
+//! 2. [`plan`]: decide what to do (`start_plan`). Touches no file.
+//! 3. Remove leftovers: files with reserved names, an outdated restore marker, and an unused SQLite
+//!    database beside the state machine. Give legacy files the names that fit their content.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
 //! 5. [`convert`](mod@convert): check the state machine, back it up, copy it into a temporary file,
 //!    and verify the copy.
@@ -43,6 +43,8 @@ pub(crate) mod legacy;
 pub mod live;
 pub mod original_file;
 pub mod progress;
+pub(crate) mod rehearsal;
+pub(crate) mod start_plan;
 
 mod error;
 mod finish;
@@ -57,19 +59,19 @@ use self::backup::Backup;
 use self::convert::temporary_file::Temporary;
 use self::convert::{Conversion, Converted, convert};
 use self::decide::inspect::Inventory;
-use self::decide::plan::{Decision, decide};
+use self::decide::plan::Decision;
 use self::hard_links::{break_database_hard_links, break_hard_link};
 use self::history::{Record, RunInfo, Verified};
 use self::legacy::take_over_raft_log::LegacyLog;
 use self::progress::{Control, MigrationEvent};
+use self::start_plan::StartPlan;
 use crate::config::rewrite::records_migration;
 use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
 use crate::format::Kind;
-use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::statefile::reader::{Source, identify};
+use crate::statefile::reader::identify;
 use crate::statefile::writer;
 
 pub use self::backup::retention as backup_retention;
@@ -143,15 +145,6 @@ impl Prepared {
     pub fn storage(&self) -> &StorageLocation {
         &self.storage
     }
-
-    /// The last entry that the state machine keeps on disk, if that can be read.
-    fn last_applied(&self, control: &Control<'_>) -> Option<LogId> {
-        let (StorageLocation::Sqlite(path) | StorageLocation::Redb(path)) = &self.storage else {
-            return None;
-        };
-        let source = Source::open(path, Arc::clone(&control.stop)).ok()?;
-        source.metadata().ok()?.last_applied
-    }
 }
 
 /// Prepares the data directory so that its storage may be opened. A legacy Raft log is taken over
@@ -180,53 +173,76 @@ pub fn prepare_keeping(
     log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
-    let (decision, inventory) = clean_up_and_decide(locked.dir(), options, control)?;
-    carry_out(
-        decision,
-        locked.dir(),
-        &inventory,
-        options,
-        log_keep,
-        control,
-    )
+    let plan = plan_and_tidy(locked.dir(), options, control)?;
+    carry_out(&plan, locked.dir(), options, log_keep, control)
 }
 
-/// Does steps 1 to 3. A decision to refuse is an error.
-fn clean_up_and_decide(
+/// Does steps 1 to 3. In the returned plan, all files have their usual names.
+fn plan_and_tidy(
     dir: &DataDir,
     options: &MigrationOptions,
     control: &Control<'_>,
-) -> Result<(Decision, Inventory), MigrationError> {
+) -> Result<StartPlan, MigrationError> {
     if options.backend != Backend::Memory {
         remove_leftovers::undo_partial_retire(dir)?;
     }
-    let inventory = inspect::inspect(dir, options.backend)?;
-    remove_leftovers::remove(dir, &inventory.leftovers)?;
-    if !inventory.leftovers.is_empty() {
+    let plan = StartPlan::make(dir, options.backend)?;
+    let Inventory {
+        leftovers, orphans, ..
+    } = &plan.inventory;
+    remove_leftovers::remove(dir, leftovers)?;
+    if !leftovers.is_empty() {
         control
             .observer
-            .event(&MigrationEvent::LeftoversRemoved(&inventory.leftovers));
+            .event(&MigrationEvent::LeftoversRemoved(leftovers));
     }
-    let decision = decide(options.backend, &inventory);
-    if let Decision::Refuse(refusal) = decision {
-        return Err(refusal::explain(refusal, dir, &inventory).into());
+    if !orphans.is_empty() {
+        control
+            .observer
+            .event(&MigrationEvent::CompanionsLeft(orphans));
     }
-    if !inventory.orphans.is_empty() {
-        let event = MigrationEvent::CompanionsLeft(&inventory.orphans);
-        control.observer.event(&event);
+    for (from, to) in &plan.renames {
+        legacy::file_names::rename(from, to, control).map_err(|error| error.normalize(to, 0))?;
     }
-    Ok((decision, inventory))
+    match plan.renames.is_empty() {
+        true => Ok(plan),
+        false => StartPlan::make(dir, options.backend),
+    }
+}
+
+/// Does step 4, if the log is to be taken over. `examine` reads it.
+fn examine_log(
+    plan: &StartPlan,
+    control: &Control<'_>,
+    examine: impl FnOnce(&Path) -> Result<LegacyLog, MigrationError>,
+) -> Result<Option<LegacyLog>, MigrationError> {
+    let Some(identity) = plan
+        .inventory
+        .log
+        .as_ref()
+        .filter(|_| plan.takes_over_log())
+    else {
+        return Ok(None);
+    };
+    let bytes = identity.length;
+    control.observer.event(&MigrationEvent::LogFound { bytes });
+    let log = examine(&plan.log)?;
+    // The step that needs the state machine reports why it cannot be read.
+    let fitted = log.fitted_to(&plan.metadata().unwrap_or_default(), control);
+    fitted
+        .map(Some)
+        .map_err(|error| error.normalize(&plan.log, 0))
 }
 
 /// Does steps 4 to 10.
 fn carry_out(
-    decision: Decision,
+    plan: &StartPlan,
     dir: &DataDir,
-    inventory: &Inventory,
     options: &MigrationOptions,
     log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
+    let (decision, inventory) = (plan.decision.clone(), &plan.inventory);
     control.observer.event(&MigrationEvent::Decided(&decision));
     if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
         && let Some(config) = options.config_file.as_deref()
@@ -234,13 +250,8 @@ fn carry_out(
     {
         control.observer.event(&MigrationEvent::DataMissing(config));
     }
-    let legacy_log = inventory.log.as_ref().filter(|log| log.is_legacy());
-    let log = legacy_log.map(|identity| {
-        let bytes = identity.length;
-        control.observer.event(&MigrationEvent::LogFound { bytes });
-        take_over_raft_log::examine(&dir.raft_log(), options.backup, log_keep, control)
-    });
-    let log = log.transpose()?;
+    let examine = |log: &Path| take_over_raft_log::examine(log, options.backup, log_keep, control);
+    let log = examine_log(plan, control, examine)?;
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
         break_database_hard_links(&dir.sqlite(), control)?;
     }
@@ -307,7 +318,7 @@ fn execute(
         }
     }
     if let Some(log) = standalone_log {
-        run.take_over(log, || prepared.last_applied(control))?;
+        run.take_over(log)?;
     }
     Ok(prepared)
 }
@@ -375,8 +386,28 @@ impl<'a> MigrationRun<'a> {
     ) -> Result<(Converted, Control<'a>), MigrationError> {
         let mut files_to_retire = vec![redb.to_owned()];
         files_to_retire.extend(log.as_ref().map(|log| log.path().to_owned()));
-        let request = Conversion {
-            source: redb,
+        let extra_bytes = log.as_ref().map_or(0, LegacyLog::needed_bytes);
+        let request = self.request(redb, target, target_kind, extra_bytes, &files_to_retire);
+        let converted = convert(&request, self.control)?;
+        let mut control = self.control.clone();
+        if let Some(log) = log {
+            converted.original().check()?;
+            self.take_over(log)?;
+            control.stop = Arc::default();
+        }
+        Ok((converted, control))
+    }
+
+    fn request<'r>(
+        &'r self,
+        source: &'r Path,
+        target: &'r Path,
+        target_kind: Kind,
+        extra_bytes: u64,
+        files_to_retire: &'r [PathBuf],
+    ) -> Conversion<'r> {
+        Conversion {
+            source,
             target,
             target_kind,
             for_legacy: false,
@@ -385,31 +416,15 @@ impl<'a> MigrationRun<'a> {
                 Verify::Full => Verified::Full,
                 Verify::Sample => Verified::Sample,
             },
-            extra_bytes: log.as_ref().map_or(0, LegacyLog::needed_bytes),
-            files_to_retire: &files_to_retire,
+            extra_bytes,
+            files_to_retire,
             run_info: &self.info,
-        };
-        let converted = convert(&request, self.control)?;
-        let mut control = self.control.clone();
-        if let Some(log) = log {
-            converted.original().check()?;
-            self.take_over(log, || converted.record.last_applied)?;
-            control.stop = Arc::default();
         }
-        Ok((converted, control))
     }
 
     /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot
     /// tell which backup the log was made from.
-    fn take_over(
-        &self,
-        log: LegacyLog,
-        applied: impl FnOnce() -> Option<LogId>,
-    ) -> Result<(), MigrationError> {
-        let path = log.path().to_owned();
-        let log = log
-            .reaching(applied, self.control)
-            .map_err(|error| error.normalize(&path, 0))?;
+    fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
         let done = log.take_over(self.info.at, self.control)?;
         self.control
             .observer

@@ -161,6 +161,18 @@ pub enum MigrationEvent<'a> {
         /// Its length in bytes.
         bytes: u64,
     },
+    /// A file of a legacy node has got the name that fits its content.
+    Renamed {
+        /// Its old name.
+        from: &'a Path,
+        /// Its new name.
+        to: &'a Path,
+    },
+    /// The data lacks writes that the legacy node had confirmed.
+    WritesLost {
+        /// How that came about.
+        cause: &'a str,
+    },
     /// The Raft log is durable in the current format under its name.
     LogTakenOver(&'a LogTakenOver),
     /// The target is durable under its name: the commit point.

@@ -26,12 +26,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         &redb,
         ".set-aside",
     )));
-    // Move the write-ahead log too: SQLite would replay it into the next database of that name.
-    let new_dir = shell_quote::path(&durable::unused_name(dir.path().join("set-aside")));
-    let move_sqlite = format!(
-        "mkdir {new_dir} && mv {}* {new_dir}",
-        shell_quote::path(&sqlite)
-    );
+    let move_sqlite = set_aside(&sqlite);
     let (redb_arg, sqlite_arg) = (shell_quote::path(&redb), shell_quote::path(&sqlite));
     let explanation = match refusal {
         StartRefusal::Conflict => format!(
@@ -88,6 +83,51 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         refusal,
         explanation,
     }
+}
+
+/// Explains why the SQLite database in `state-machine.redb` does not get its proper name. The files
+/// `in_the_way` have that name, or that of a companion.
+pub(super) fn explain_misnamed(
+    refusal: StartRefusal,
+    dir: &DataDir,
+    in_the_way: Vec<PathBuf>,
+) -> Refused {
+    let (redb, sqlite) = (dir.redb(), dir.sqlite());
+    let explanation = match refusal {
+        StartRefusal::MigratedAway => format!(
+            "storage_backend = \"redb\", but {} holds SQLite, as the last versions of the legacy \
+             release wrote it. Set the backend to sqlite, also in ASPEN_STORAGE_BACKEND: the next \
+             start then renames the file",
+            redb.display()
+        ),
+        StartRefusal::Conflict => format!(
+            "there are two state machines: {}, which is SQLite despite its name, and {}. \
+             Nothing was changed. Decide which one holds the data, then start again. \
+             To go on with the first: {} # To go on with the second: {}",
+            describe(&redb),
+            describe(&sqlite),
+            set_aside(&sqlite),
+            set_aside(&redb),
+        ),
+        _ => {
+            let inventory = Inventory {
+                orphans: in_the_way,
+                ..Inventory::default()
+            };
+            return explain(refusal, dir, &inventory);
+        }
+    };
+    Refused {
+        refusal,
+        explanation,
+    }
+}
+
+/// The command that moves `database` into a new directory. Its write-ahead log goes with it: SQLite
+/// would replay that into the next database of that name.
+fn set_aside(database: &Path) -> String {
+    let dir = shell_quote::path(&durable::unused_name(database.with_file_name("set-aside")));
+    format!("mkdir {dir} && mv {}* {dir}", shell_quote::path(database))
 }
 
 /// The backup of `redb` that the record of the migration names; if that file is missing or none is

@@ -27,12 +27,13 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::{Record, RunInfo, Verified};
-use crate::migration::legacy::rollback_to_legacy;
+use crate::migration::legacy::stored_log::StoredLog;
+use crate::migration::legacy::{file_names, rollback_to_legacy};
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;
 use crate::os::{system_resources, threads};
-use crate::statefile::reader::{SourceError, identify};
+use crate::statefile::reader::{FileRole, Source, SourceError, identify};
 
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -147,11 +148,41 @@ fn convert_files(
         true => Vec::new(),
         false => lock_data_directories(source, target)?,
     };
+    check_order(source, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),
         (false, true) => Ok(check_only(&request, &control)?),
         (false, false) => Ok(convert_and_publish(&request, &control)?),
     }
+}
+
+/// Warns if the legacy release has lost writes of `source`. Fails if the copy `is_for_its_node`, and
+/// that is a member which would refuse to start. The conversion reports what cannot be read.
+fn check_order(
+    source: &Path,
+    is_for_its_node: bool,
+    output: &Output<'_>,
+) -> Result<(), MigrationError> {
+    let dir = DataDir::new(durable::parent(source));
+    let found = || {
+        [dir.redb(), dir.sqlite()]
+            .iter()
+            .find(|it| it.file_name() == source.file_name())?;
+        let state = Source::peek(source, FileRole::StateMachine)
+            .ok()?
+            .metadata()
+            .ok()?;
+        let log = StoredLog::peek(&file_names::log_of(&dir, source)).ok()?;
+        Some((log.disorder(&state).ok()??, log))
+    };
+    match found() {
+        Some((disorder, log)) if is_for_its_node && disorder.alone.is_none() => {
+            return Err(disorder.refusal(log.path()));
+        }
+        Some((disorder, _)) if disorder.shifted.is_some() => output.warn(&disorder.cause()),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// The engine to which a source of `kind` is converted. Fails if a node would take the target for a

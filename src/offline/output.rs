@@ -97,7 +97,7 @@ impl<'a> Output<'a> {
     }
 
     /// Prints a warning on standard error, whatever the format.
-    fn warn(&self, text: &str) {
+    pub(super) fn warn(&self, text: &str) {
         self.finish_bar();
         let _ = writeln!(std::io::stderr(), "Warning: {text}");
     }

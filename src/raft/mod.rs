@@ -57,7 +57,7 @@ pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
 pub use self::server::announce_migration;
-pub(crate) use self::start::checks::missing_state;
+pub(crate) use self::start::checks::{missing_state, stored};
 pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };

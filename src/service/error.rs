@@ -4,15 +4,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use crate::config::ConfigError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
 use crate::raft::StartError;
+use crate::raft::stored::StoredError;
 use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
-use crate::telemetry::events;
+use crate::telemetry::{Chain, events};
 
 /// Why a node ends with an error: while it starts, serves or stops.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +46,13 @@ pub(super) enum NodeError {
     DataDir(#[source] DurableError),
     #[error("{0}")]
     StateMissing(String),
+    /// The settings do not fit the data.
+    #[error("{0}")]
+    Unfit(String),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("{}", numbered(.0))]
+    Obstacles(Vec<NodeError>),
     #[error("cannot listen on {address}; {} (http.listen)", cannot_listen(source))]
     Listen {
         address: SocketAddr,
@@ -68,7 +77,32 @@ pub(super) enum NodeError {
     Bug,
 }
 
+impl From<StoredError> for NodeError {
+    fn from(error: StoredError) -> Self {
+        match error {
+            StoredError::Unreadable(error) => error.into(),
+            StoredError::Refused(error) => error.into(),
+        }
+    }
+}
+
+fn numbered(obstacles: &[NodeError]) -> String {
+    let items = (1..)
+        .zip(obstacles)
+        .map(|(n, it)| format!("\n({n}) {}", Chain(it)));
+    let (count, items) = (obstacles.len(), items.collect::<String>());
+    format!("the node cannot start, and no data was changed. There are {count} obstacles:{items}")
+}
+
 impl NodeError {
+    /// One error that names all `obstacles`; the first decides its exit code.
+    pub(super) fn of_all(mut obstacles: Vec<Self>) -> Option<Self> {
+        match obstacles.len() {
+            0 | 1 => obstacles.pop(),
+            _ => Some(Self::Obstacles(obstacles)),
+        }
+    }
+
     pub(super) fn exit(&self) -> Exit {
         match self {
             Self::DataDir(error) => error.exit(),
@@ -79,10 +113,20 @@ impl NodeError {
             Self::Migration(error) => error.exit(),
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
-            Self::ManualStart { .. } => Exit::Config,
+            Self::Config(error) => error.exit(),
+            Self::Obstacles(all) => all.first().map_or(Exit::Software, Self::exit),
+            Self::ManualStart { .. } | Self::Unfit(_) => Exit::Config,
             Self::StateMissing(_) => Exit::Data,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
+        }
+    }
+
+    /// Whether the message is laid out in lines, with settings and commands indented.
+    pub(super) fn has_lines_to_copy(&self) -> bool {
+        match self {
+            Self::Unfit(text) | Self::StateMissing(text) => text.contains("\n    "),
+            other => matches!(other, Self::Obstacles(_)),
         }
     }
 
@@ -90,6 +134,7 @@ impl NodeError {
     pub(super) fn source_path(&self) -> Option<&Path> {
         match self {
             Self::Migration(error) => error.source_path(),
+            Self::Obstacles(all) => all.first()?.source_path(),
             _ => None,
         }
     }
@@ -98,12 +143,14 @@ impl NodeError {
     pub(super) fn message_id(&self) -> &'static str {
         match self {
             Self::Lock(LockError::Held { .. }) => events::DATA_DIR_LOCKED,
-            Self::Migration(MigrationError::Refused(_)) | Self::StateMissing(_) => {
-                events::START_REFUSED
-            }
+            Self::Obstacles(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
+            Self::Migration(MigrationError::Refused(_))
+            | Self::StateMissing(_)
+            | Self::Unfit(_) => events::START_REFUSED,
             Self::Migration(MigrationError::RaftLog(_)) => events::SOURCE_DAMAGED,
             Self::Migration(error) => match error.source_error() {
                 Some(SourceError::InUse(_)) => events::DATA_DIR_LOCKED,
+                Some(error) if error.is_later_legacy() => events::START_REFUSED,
                 Some(error) if error.exit() == Exit::Data => events::SOURCE_DAMAGED,
                 _ => events::MIGRATION_FAILED,
             },

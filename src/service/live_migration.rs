@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::error::NodeError;
 use super::status_reporter::Reporter;
-use super::{Lifecycle, migrate};
+use super::{Lifecycle, migration_options};
 use crate::format::wire::api::answers::LiveMigration;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -59,7 +59,7 @@ impl Lifecycle {
         let (running, ended) = oneshot::channel();
         threads::start("migration", move || {
             configuration.throttle.clone().adopt();
-            background.run(&migrate::options(&configuration.loaded));
+            background.run(&migration_options(&configuration.loaded));
             drop((background, running));
         })?;
         self.live_migration_ended = Some(ended);

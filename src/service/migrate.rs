@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
-use super::check_manual_start::file_that_names_own_data;
 use super::error::NodeError;
+use super::preflight::{Occasion, Preflight};
 use super::signals::{Signal, Signals};
 use super::status_reporter::Reporter;
-use super::{Lifecycle, PROGRAM};
+use super::{Lifecycle, migration_options, node_options};
 use crate::config::Loaded;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
@@ -18,7 +18,7 @@ use crate::fs::{durable, names};
 use crate::http::NodePhase;
 use crate::migration::live::{self, Begun};
 use crate::migration::progress::Control;
-use crate::migration::{self, MigrationError, MigrationOptions};
+use crate::migration::{self, MigrationError};
 use crate::os::threads;
 use crate::raft::missing_state::{self, Beginning};
 use crate::raft::{self, MigrationProgress, NodeOptions};
@@ -32,7 +32,10 @@ impl Lifecycle {
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
     ) -> Result<Option<Begun>, NodeError> {
-        let (configuration, node) = (Arc::clone(&self.configuration), self.node_options());
+        let (configuration, node) = (
+            Arc::clone(&self.configuration),
+            node_options(self.settings()),
+        );
         let reporter = Arc::new(Reporter::new(
             self.notify.clone(),
             self.watchdog.clone(),
@@ -60,8 +63,10 @@ impl Lifecycle {
         };
         // Answers other nodes on the peer address with the progress. It is dropped when this
         // function returns, which frees the address for the node's own listener.
-        let mut announcing =
-            std::pin::pin!(raft::announce_migration(self.node_options(), progress));
+        let mut announcing = std::pin::pin!(raft::announce_migration(
+            node_options(self.settings()),
+            progress
+        ));
         let result = loop {
             tokio::select! {
                 result = &mut finished => break result,
@@ -93,44 +98,30 @@ impl Lifecycle {
     }
 }
 
-pub(super) fn options(loaded: &Loaded) -> MigrationOptions {
-    let settings = &loaded.settings;
-    MigrationOptions {
-        backend: settings.cluster.storage_backend,
-        backup: settings.migration.backup,
-        keep_backups: settings.migration.keep_backups,
-        verify: settings.migration.verify,
-        config_file: file_that_names_own_data(loaded).map(Path::to_owned),
-        program: PROGRAM.to_owned(),
-    }
-}
-
-/// Runs [`migration::prepare`], unless that would make an empty store in place of missing data.
+/// Runs the preflight, and then [`migration::prepare`].
 fn prepare(
     locked: &LockedDir,
     loaded: &Loaded,
     node: &NodeOptions,
     control: &Control<'_>,
 ) -> Result<Begun, NodeError> {
-    let (dir, options) = (locked.dir(), options(loaded));
-    if !durable::exists(&dir.raft_log()) {
-        let whole = live::require_finished(&dir.redb()).and(live::require_finished(&dir.sqlite()));
-        whole.map_err(|why| {
-            NodeError::StateMissing(format!(
-                "{} is missing, and {why}",
-                dir.raft_log().display()
-            ))
-        })?;
+    let (dir, options) = (locked.dir(), migration_options(loaded));
+    let found = Preflight::run(loaded, Occasion::Start, Arc::clone(&control.stop));
+    if let Some(refusal) = NodeError::of_all(found.obstacles) {
+        return Err(if control.stopped() {
+            MigrationError::Stopped.into()
+        } else {
+            refusal
+        });
     }
-    // A relative path leads elsewhere if the node is not started in the directory of its file.
-    let file = loaded.file.as_deref();
-    let beside_file = file.map(|file| durable::parent(file).join(dir.path()));
-    let stop = Arc::clone(&control.stop);
-    let beginning = missing_state::decide(dir, options.backend, node, beside_file.as_deref(), stop);
-    let beginning = match beginning.map_err(MigrationError::from)? {
-        Beginning::Refused(why) => return Err(NodeError::StateMissing(why)),
-        beginning => beginning,
-    };
+    if let Some(warning) = found.never_formed {
+        tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::LEGACY_NEVER_FORMED,
+            ASPEN_DATA_DIR = %dir.path().display(),
+            "{warning}"
+        );
+    }
     let begun = match loaded.settings.migration.mode {
         MigrationMode::Live => live::begin(locked, &options, node.log_keep, control)?,
         MigrationMode::Offline => {
@@ -138,7 +129,7 @@ fn prepare(
             Begun::Prepared(prepared.into())
         }
     };
-    log_beginning(&beginning, dir.path());
+    log_beginning(&found.beginning, dir.path());
     // The permission holds for one start. It must not cover a later loss.
     let marker = dir.path().join(names::START_EMPTY);
     if durable::exists(&marker) {
@@ -146,7 +137,11 @@ fn prepare(
         removed.map_err(MigrationError::from)?;
     }
     let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
-    if let Some(file) = file.filter(|_| migrates && options.config_file.is_none()) {
+    if let Some(file) = loaded
+        .file
+        .as_ref()
+        .filter(|_| migrates && options.config_file.is_none())
+    {
         let file = file.display();
         tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
     }

@@ -64,6 +64,8 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             backup.display()
         ),
         MigrationEvent::StaysShared { database, error } => warn_stays_shared(database, *error),
+        MigrationEvent::Renamed { from, to } => log_renamed(from, to),
+        MigrationEvent::WritesLost { cause } => warn_writes_lost(cause, dir),
         MigrationEvent::LogTakenOver(done) => log_takeover(done),
         MigrationEvent::ReadInKeyOrder { source, why } => log_read_in_key_order(source, why),
         MigrationEvent::BookkeepingRebuilt(path) => tracing::warn!(
@@ -122,6 +124,26 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
         MigrationEvent::ConfigLacksRecord(error) => log_config_lacks_record(error),
         _ => {}
     }
+}
+
+fn log_renamed(from: &Path, to: &Path) {
+    let (from, to) = (from.display(), to.display());
+    tracing::info!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::LEGACY_FILE_RENAMED,
+        ASPEN_SOURCE = %from,
+        ASPEN_TARGET = %to,
+        "Renamed the legacy file {from} to {to}"
+    );
+}
+
+fn warn_writes_lost(cause: &str, dir: &Path) {
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::LEGACY_WRITES_LOST,
+        ASPEN_DATA_DIR = %dir.display(),
+        "This node serves the rows that the legacy node had last, but {cause}"
+    );
 }
 
 fn log_config_lacks_record(error: &RewriteError) {

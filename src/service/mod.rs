@@ -2,6 +2,7 @@
 //!
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
 //! - `http_socket`, `migrate`, `serve`, `stop`: steps 3, 4, 7 and 8. `live_migration` runs beside 7.
+//! - `preflight`: all checks before the first change. `dry_run` prints their result.
 //! - `arguments`, `check_manual_start`, `reload`: the command line and the configuration.
 //! - `status_reporter`, `migration_progress`, `migration_messages`, `log_replay`: what is reported.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
@@ -11,6 +12,7 @@
 
 mod arguments;
 mod check_manual_start;
+mod dry_run;
 mod error;
 mod http_socket;
 mod live_migration;
@@ -18,6 +20,7 @@ mod log_replay;
 mod migrate;
 mod migration_messages;
 mod migration_progress;
+mod preflight;
 mod reload;
 mod serve;
 mod signals;
@@ -26,6 +29,7 @@ mod start_watchdog;
 mod status_reporter;
 mod stop;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -35,8 +39,10 @@ use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
+use crate::config::Loaded;
 use crate::config::settings::Settings;
 use crate::http::AppState;
+use crate::migration::MigrationOptions;
 use crate::os::blocking_pool::blocking;
 use crate::os::systemd_notify::Notify;
 use crate::raft;
@@ -78,28 +84,6 @@ impl Lifecycle {
         &self.configuration.loaded.settings
     }
 
-    fn node_options(&self) -> raft::NodeOptions {
-        let settings = self.settings();
-        let members = settings.cluster.initial_members.iter();
-        raft::NodeOptions {
-            id: settings.node.id,
-            members: members
-                .map(|(id, member)| (*id, member.peer.clone()))
-                .collect(),
-            join: settings.cluster.join,
-            peer_listen: settings.cluster.peer_listen,
-            protection: settings.cluster.protection(),
-            election_timeout: settings.raft.election_timeout,
-            heartbeat: settings.raft.heartbeat,
-            compare: settings.raft.compare,
-            log_keep: settings.raft.log_keep,
-            readers: usize::try_from(settings.cluster.sqlite.pool_size).unwrap_or(1),
-            transport: Arc::new(raft::Tcp),
-            lock_report: raft::LockReport::default(),
-            disk: None,
-        }
-    }
-
     /// Sets the stop flag, and tells the journal and the service manager that the node stops.
     fn begin_stop(&self, cause: &'static str) {
         self.stop.store(true, Ordering::Relaxed);
@@ -116,5 +100,38 @@ impl Lifecycle {
     fn reload(&self) {
         let configuration = Arc::clone(&self.configuration);
         tokio::spawn(blocking(move || configuration.reload(None)));
+    }
+}
+
+fn node_options(settings: &Settings) -> raft::NodeOptions {
+    let members = settings.cluster.initial_members.iter();
+    raft::NodeOptions {
+        id: settings.node.id,
+        members: members
+            .map(|(id, member)| (*id, member.peer.clone()))
+            .collect(),
+        join: settings.cluster.join,
+        peer_listen: settings.cluster.peer_listen,
+        protection: settings.cluster.protection(),
+        election_timeout: settings.raft.election_timeout,
+        heartbeat: settings.raft.heartbeat,
+        compare: settings.raft.compare,
+        log_keep: settings.raft.log_keep,
+        readers: usize::try_from(settings.cluster.sqlite.pool_size).unwrap_or(1),
+        transport: Arc::new(raft::Tcp),
+        lock_report: raft::LockReport::default(),
+        disk: None,
+    }
+}
+
+fn migration_options(loaded: &Loaded) -> MigrationOptions {
+    let settings = &loaded.settings;
+    MigrationOptions {
+        backend: settings.cluster.storage_backend,
+        backup: settings.migration.backup,
+        keep_backups: settings.migration.keep_backups,
+        verify: settings.migration.verify,
+        config_file: check_manual_start::file_that_names_own_data(loaded).map(Path::to_owned),
+        program: PROGRAM.to_owned(),
     }
 }

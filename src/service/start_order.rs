@@ -4,7 +4,8 @@
 //! 2. Take the data-directory lock.
 //! 3. Bind or inherit the HTTP listener; until the node is ready, `/health` answers 503 with
 //!    progress.
-//! 4. Migrate what has to be migrated. A live migration only begins here, and goes on beside step 7.
+//! 4. Run the preflight, and migrate what has to be migrated. A live migration only begins here, and
+//!    goes on beside step 7.
 //! 5. Open storage.
 //! 6. Start consensus, which replays the Raft log; send `READY=1`.
 //! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
@@ -32,7 +33,7 @@ use super::log_replay::{self, ReplayProgress};
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments, check_manual_start, stop};
+use super::{Lifecycle, NodeArguments, check_manual_start, dry_run, node_options, stop};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -79,9 +80,18 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
     let inherited = HttpSocket::inherit(notify);
     system_resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
-    let loaded = arguments
-        .load(None)
-        .map_err(early_failure(ConfigError::exit))?;
+    let loaded = arguments.load_for_start(&|dir| raft::stored::legacy_id(&DataDir::new(dir)));
+    let (loaded, conflicts) = loaded.map_err(early_failure(ConfigError::exit))?;
+    if !conflicts.is_empty() {
+        watchdog.end();
+        let conflicts = ConfigError::Invalid(conflicts).into();
+        return Err(early_failure(NodeError::exit)(
+            match arguments.check_config {
+                true => conflicts,
+                false => dry_run::with_other_obstacles(conflicts, &loaded),
+            },
+        ));
+    }
     let (access, warnings) =
         ListenerAccess::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
@@ -98,6 +108,11 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         return Ok(Exit::Ok);
     }
     check_manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
+    if arguments.dry_run {
+        watchdog.end();
+        dry_run::run(&loaded).map_err(early_failure(NodeError::exit))?;
+        return Ok(Exit::Ok);
+    }
     watchdog.step("log");
     let log = telemetry::init(&loaded.settings.log).map_err(early_failure(TelemetryError::exit))?;
     let dir = DataDir::new(loaded.settings.node.data_dir.clone());
@@ -114,19 +129,8 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
     Ok(match lifecycle.run(&dir, inherited) {
         Ok(()) => Exit::Ok,
         Err(error) => {
-            let (exit, message_id) = (error.exit(), error.message_id());
-            tracing::error!(
-                target: "aspen::service::start_order",
-                MESSAGE_ID = message_id,
-                ASPEN_EXIT = exit.code(),
-                ASPEN_DATA_DIR = %dir.path().display(),
-                ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
-                ASPEN_PHASE = lifecycle.failed_in,
-                "{}",
-                Chain(&error)
-            );
-            notify.failed(&format!("Failed: {}", Chain(&error)));
-            exit
+            lifecycle.report_failure(&error, &dir);
+            error.exit()
         }
     })
 }
@@ -162,6 +166,29 @@ impl Lifecycle {
         // A client that keeps its connection open must not keep the process alive.
         runtime.shutdown_timeout(Duration::from_secs(1));
         result
+    }
+
+    fn report_failure(&self, error: &NodeError, dir: &DataDir) {
+        let (text, log) = (Chain(error).to_string(), &self.settings().log);
+        let is_printed = error.has_lines_to_copy() && telemetry::folds_lines(log);
+        let message = match is_printed && log.file.is_none() {
+            true => "The start is refused",
+            false => &text,
+        };
+        tracing::error!(
+            target: "aspen::service::start_order",
+            MESSAGE_ID = error.message_id(),
+            ASPEN_EXIT = error.exit().code(),
+            ASPEN_DATA_DIR = %dir.path().display(),
+            ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
+            ASPEN_PHASE = self.failed_in,
+            "{message}"
+        );
+        if is_printed {
+            telemetry::flush();
+            telemetry::print_failure("aspen-node", error);
+        }
+        self.notify.failed(&format!("Failed: {text}"));
     }
 
     fn log_startup(&self) {
@@ -359,7 +386,7 @@ impl Lifecycle {
         listening: std::net::SocketAddr,
         signals: &mut Signals,
     ) -> Result<Option<Node>, NodeError> {
-        let options = self.node_options();
+        let options = node_options(self.settings());
         let configured = self.settings().cluster.initial_members.get(&options.id);
         let http = configured.map_or(listening.to_string(), |own| own.http.clone());
         let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);

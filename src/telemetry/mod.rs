@@ -224,6 +224,13 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     }
 }
 
+/// Whether the log is text on standard error. That folds each message into one line, from which no
+/// setting or command can be copied.
+pub(crate) fn folds_lines(settings: &LogSettings) -> bool {
+    let (main, _) = main_output(settings.format, journal::is_stderr, journal::check_socket);
+    matches!(main, MainOutput::Text)
+}
+
 /// Sets up the log of this process.
 ///
 /// A journal that cannot be reached is replaced by text on standard error, and a

@@ -37,7 +37,7 @@ struct CrashPair {
 
 /// Kills at every operation, and again during every recovery. Returns the outcome of an undisturbed
 /// start.
-fn crash_everywhere(scenario: &Scenario) -> Outcome {
+pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
     let (expected, operations) = scenario.copy().complete_traced();
     assert!(operations.len() > 4, "{operations:#?}");
     let firsts: Vec<usize> = (1..=operations.len()).collect();

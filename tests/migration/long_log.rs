@@ -144,20 +144,15 @@ fn after_a_migration_by_hand_only_the_end_is_taken_over() {
 }
 
 #[test]
-fn without_a_state_machine_or_with_anothers_every_entry_is_taken_over() {
+fn without_a_state_machine_every_entry_is_taken_over_and_with_anothers_none() {
     let all = format!("Took over {ALL} ");
     let dir = legacy(ADDED, 0);
     std::fs::remove_file(dir.join(R)).unwrap();
     assert!(serve(&dir, "sqlite").contains(&all));
     let dir = legacy(ADDED, 1);
-    assert!(
-        launch(&dir, "sqlite")
-            .start()
-            .end()
-            .with(65)
-            .log
-            .contains(&all)
-    );
+    let original = read::sha256(&dir.join(LOG));
+    launch(&dir, "sqlite").start().end().with(65);
+    assert_eq!(read::sha256(&dir.join(LOG)), original);
 }
 
 #[test]

@@ -20,4 +20,5 @@ mod offline_tool;
 mod operators_file;
 mod planted_links;
 mod raft_log;
+mod recorded;
 mod rollback;

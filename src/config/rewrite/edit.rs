@@ -33,7 +33,7 @@ const RECORD_COMMENT: &str = "# Written by aspen-node after it migrated this nod
 type KeyAndValue = (&'static str, Value);
 
 fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue> {
-    // TOML's integers end at `i64::MAX`. No real count of keys or index of an entry reaches that.
+    // TOML's integers end at `i64::MAX`. No real count of keys reaches that, but a legacy index may.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
         ("from", migrated.from.name().into()),
@@ -45,6 +45,7 @@ fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue> {
     rows.extend(
         migrated
             .last_applied
+            .filter(|index| i64::try_from(*index).is_ok())
             .map(|index| (LAST_APPLIED, number(index))),
     );
     rows.push(("backup", migrated.backup.to_string_lossy().as_ref().into()));

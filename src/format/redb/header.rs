@@ -347,6 +347,12 @@ impl Header {
         slots.into_iter().find(|slot| *slot != current)
     }
 
+    /// The places in the file of the [`fallback`](Self::fallback) and of the current commit.
+    pub(crate) fn slots_for_rollback(&self) -> Option<[std::ops::Range<usize>; 2]> {
+        let earlier = usize::from(self.fallback()? == self.unverified_slot(1));
+        Some([earlier, earlier ^ 1].map(|n| SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + SLOT_BYTES))
+    }
+
     /// Fails when the file is shorter than its header says. Without this check redb fails, with a
     /// message for its own developers. A file of format 3 that was not closed may differ from the
     /// length in its header: the repair finds what is missing.

@@ -68,7 +68,7 @@ pub struct Conversion<'a> {
 }
 
 impl<'a> Conversion<'a> {
-    fn planned_writes(&self) -> PlannedWrites<'a> {
+    pub(super) fn planned_writes(&self) -> PlannedWrites<'a> {
         PlannedWrites {
             target: self.target,
             kind: self.target_kind,

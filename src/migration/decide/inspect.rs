@@ -98,7 +98,31 @@ fn stat_error(path: &Path, source: std::io::Error) -> InspectError {
 /// # Errors
 /// When a file exists, but cannot be read or is not a regular file. A missing file is not an error.
 pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
-    let mut inventory = inspect_data_files(dir, backend)?;
+    inspect_at(dir, &Places::usual(dir), backend)
+}
+
+/// Where the state machine of each engine is, if it exists.
+#[derive(Debug)]
+pub(crate) struct Places {
+    /// `None` if its name is taken by the SQLite state machine.
+    pub(crate) redb: Option<PathBuf>,
+    pub(crate) sqlite: PathBuf,
+}
+
+impl Places {
+    pub(crate) fn usual(dir: &DataDir) -> Self {
+        let (redb, sqlite) = (Some(dir.redb()), dir.sqlite());
+        Self { redb, sqlite }
+    }
+}
+
+/// Like [`inspect`], for state machines that may have other names.
+pub(crate) fn inspect_at(
+    dir: &DataDir,
+    places: &Places,
+    backend: Backend,
+) -> Result<Inventory, InspectError> {
+    let mut inventory = inspect_data_files(dir, places, backend)?;
     let restore_marker = dir.restoring();
     let data = [dir.sqlite(), dir.redb(), dir.memory_snapshot()];
     match durable::exists(&restore_marker) {
@@ -112,7 +136,11 @@ pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectErro
     Ok(inventory)
 }
 
-fn inspect_data_files(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
+fn inspect_data_files(
+    dir: &DataDir,
+    places: &Places,
+    backend: Backend,
+) -> Result<Inventory, InspectError> {
     let mut inventory = Inventory {
         log: identify_log(&dir.raft_log())?,
         ..Inventory::default()
@@ -122,51 +150,62 @@ fn inspect_data_files(dir: &DataDir, backend: Backend) -> Result<Inventory, Insp
         return Ok(inventory);
     }
     inventory.leftovers = existing(dir.possible_leftovers())?;
-    if let Some(metadata) = regular_file_metadata(&dir.redb())? {
+    if let Some(redb) = &places.redb
+        && let Some(metadata) = regular_file_metadata(redb)?
+    {
         inventory.redb = Some(RedbFile {
-            identity: identify_redb(&dir.redb())?,
+            identity: identify_redb(redb)?,
             linked: metadata.nlink() > 1,
         });
     }
     // Check the companions here: SQLite would only report that it cannot open the database.
-    for companion in names::sqlite_companions(&dir.sqlite()) {
+    for companion in names::sqlite_companions(&places.sqlite) {
         regular_file_metadata(&companion)?;
     }
-    durable::require_plain_companions(&dir.sqlite())
+    durable::require_plain_companions(&places.sqlite)
         .map_err(|(path, source)| InspectError::Stat { path, source })?;
-    if regular_file_metadata(&dir.sqlite())?.is_some() {
+    if regular_file_metadata(&places.sqlite)?.is_some() {
         // If redb is configured and both files exist, the start is refused as an unfinished
         // rollback. Errors of the SQLite file are then ignored, so that the refusal is reported.
         let ignore_errors = backend == Backend::Redb && inventory.redb.is_some();
-        let backup = is_backup(&dir.sqlite())?;
-        let is_empty = || match is_unused(&dir.sqlite()) {
+        let backup = is_backup(&places.sqlite)?;
+        let is_empty = || match is_empty(&places.sqlite) {
             Err(_) if ignore_errors => Ok(false),
             result => result,
         };
-        if inventory.redb.is_some() && !backup && (is_blank(&dir.sqlite()) || is_empty()?) {
+        if inventory.redb.is_some() && !backup && is_empty()? {
             // An earlier start found no data and created this empty database. The redb state
             // machine was put back later. So the database is a leftover.
-            let files = existing(names::with_companions(&dir.sqlite()))?;
-            // Remove the database last: a start refuses a write-ahead log without a database.
-            inventory.leftovers.extend(files.into_iter().rev());
+            inventory.leftovers.extend(files_of(&places.sqlite)?);
             return Ok(inventory);
         }
         // Companion files beside a backup do not belong to it, and must not be read with it.
         let record = match backup {
             true => None,
-            false => match newest_record(&dir.sqlite(), backend) {
+            false => match newest_record(&places.sqlite, backend) {
                 Err(_) if ignore_errors => None,
                 result => result?,
             },
         };
         inventory.sqlite = Some(SqliteFile { record, backup });
     } else {
-        inventory.orphans = existing(names::sqlite_companions(&dir.sqlite()))?;
+        inventory.orphans = existing(names::sqlite_companions(&places.sqlite))?;
     }
     Ok(inventory)
 }
 
-fn identify_log(path: &Path) -> Result<Option<Identity>, InspectError> {
+/// The files of `database` in the order for their removal. The database is last: a start refuses a
+/// write-ahead log without a database.
+pub(crate) fn files_of(database: &Path) -> Result<Vec<PathBuf>, InspectError> {
+    existing(names::with_companions(database).into_iter().rev())
+}
+
+/// Whether the SQLite database `path` holds nothing, and may be removed.
+pub(crate) fn is_empty(path: &Path) -> Result<bool, InspectError> {
+    Ok(is_blank(path) || is_unused(path)?)
+}
+
+pub(crate) fn identify_log(path: &Path) -> Result<Option<Identity>, InspectError> {
     regular_file_metadata(path)?
         .map(|_| identify_redb(path))
         .transpose()

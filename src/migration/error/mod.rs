@@ -168,6 +168,11 @@ impl MigrationError {
         }
     }
 
+    /// Whether the log is that of a member which the legacy release has set back.
+    pub(crate) fn is_set_back(&self) -> bool {
+        matches!(self, Self::RaftLog(RaftLogError::SetBack { .. }))
+    }
+
     /// Whether the migration ended because a stop was requested.
     #[must_use]
     pub fn is_stop(&self) -> bool {

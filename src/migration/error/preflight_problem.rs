@@ -115,8 +115,7 @@ pub enum Problem {
     /// A row is larger than SQLite accepts.
     #[error(
         "row {number} (counted in key order) has {bytes} bytes, but SQLite accepts at most \
-         {MAX_ROW_BYTES}; delete its key with the old version, or with storage_backend = \"redb\" \
-         if this one has served, then try again"
+         {MAX_ROW_BYTES}; start with storage_backend = \"redb\", delete its key, then try again"
     )]
     HugeRow {
         /// Its position in key order, from 1.

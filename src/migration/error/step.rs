@@ -89,6 +89,18 @@ pub enum RaftLogError {
         /// What is wrong.
         source: RecordError,
     },
+    /// The log is out of order, and the node is not the only member.
+    #[error(
+        "the Raft log {} is that of a member which must neither serve nor vote, because {cause}; \
+         `aspen-node --dry-run` prints the commands that bring it back",
+        path.display()
+    )]
+    SetBack {
+        /// The log.
+        path: PathBuf,
+        /// What has happened to it.
+        cause: String,
+    },
 }
 
 /// What an operator can do about a damaged log. The only node of a cluster can start without the
@@ -106,6 +118,7 @@ impl RaftLogError {
             | Self::NonCanonical { path, .. }
             | Self::Misplaced { path, .. }
             | Self::Gap { path, .. }
+            | Self::SetBack { path, .. }
             | Self::Record { path, .. } => path,
         }
     }

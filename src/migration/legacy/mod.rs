@@ -1,6 +1,8 @@
-//! What is done for the legacy release's Raft log, and for going back to that release.
+//! What is done for the legacy release's files, and for going back to that release.
 //! It uses `convert` and `backup`.
 
+pub(crate) mod file_names;
 mod read_raft_log;
 pub mod rollback_to_legacy;
+pub(crate) mod stored_log;
 pub mod take_over_raft_log;

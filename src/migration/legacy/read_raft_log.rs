@@ -1,15 +1,15 @@
 //! Reads and checks the part of a legacy Raft log that is taken over. It writes nothing.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use crate::format::digest::Digester;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
+use crate::format::later_legacy;
 use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::statefile::reader::{EntryScan, Source, StopScan};
+use crate::statefile::reader::{EntryScan, Source, SourceError, StopScan};
 use crate::statefile::writer::raft_log::{self, LogContents};
 
 /// Entries between two checks of the stop flag, and two progress reports.
@@ -23,6 +23,8 @@ pub(super) struct LogTail {
     pub(super) contents: LogContents,
     /// The size of its entries.
     pub(super) bytes: u64,
+    /// The position to which its entries are raised, if they are out of order.
+    floor: Option<LogId>,
 }
 
 /// Reads and checks the metadata, and the last entries that hold at least `keep` bytes. Those
@@ -33,15 +35,7 @@ pub(super) fn read(
     counted: u64,
     control: &Control<'_>,
 ) -> Result<LogTail, MigrationError> {
-    let damaged = |error| RaftLogError::Record {
-        path: source.path().to_owned(),
-        source: error,
-    };
-    let mut records = BTreeMap::new();
-    for (name, bytes) in source.log_records()? {
-        let record = convert_record(&name, bytes).map_err(damaged)?;
-        records.extend(record.map(|bytes| (name, bytes)));
-    }
+    let mut records = read_records(source)?;
     let purged = records
         .get(LAST_PURGED)
         .and_then(|bytes| raft_metadata::position(LAST_PURGED, bytes).ok());
@@ -49,35 +43,130 @@ pub(super) fn read(
     if let Some((cut, kept)) = last_left_out(source, keep, counted, control)?
         && purged.is_none_or(|purged| purged.index < cut.index)
     {
-        let record = raft_metadata::encode_position(LAST_PURGED, cut).map_err(damaged)?;
+        let record =
+            raft_metadata::encode_position(LAST_PURGED, cut).map_err(damaged_record(source))?;
         records.insert(LAST_PURGED.to_owned(), record);
         (last, total) = (Some(cut.index), kept);
     }
-    let first = last.map_or(0, |last| last.saturating_add(1));
-    let (mut digester, mut bytes) = (Digester::default(), 0);
-    scan(
-        source,
-        first,
-        Phase::LogRead,
-        total,
-        control,
-        |index, entry| {
-            last = Some(check_entry(source.path(), last, index, entry)?.index);
+    let unread = LogTail::unread(last, records, None);
+    unread.read_entries(source, total, control)
+}
+
+/// Reads the entries after `applied`, for a log that is in order: it begins there, its entries are
+/// raised to that position, and the only member has voted for itself in a term above all others.
+pub(super) fn read_in_order(
+    source: &Source,
+    applied: LogId,
+    (member, highest_term): (u64, u64),
+    control: &Control<'_>,
+) -> Result<LogTail, MigrationError> {
+    let mut records = read_records(source)?;
+    for name in [COMMITTED, LAST_PURGED] {
+        let position = raft_metadata::encode_position(name, applied);
+        records.insert(name.to_owned(), position.map_err(damaged_record(source))?);
+    }
+    let vote = Vote {
+        term: highest_term.saturating_add(1),
+        node_id: member,
+        committed: false,
+    };
+    records.insert(
+        VOTE.to_owned(),
+        vote.encode().map_err(damaged_record(source))?,
+    );
+    let unread = LogTail::unread(Some(applied.index), records, Some(applied));
+    unread.read_entries(source, source.entries()?, control)
+}
+
+impl LogTail {
+    /// The entries after the index `last` are yet to be counted.
+    fn unread(last: Option<u64>, records: BTreeMap<String, Vec<u8>>, floor: Option<LogId>) -> Self {
+        Self {
+            first: last.map_or(0, |last| last.saturating_add(1)),
+            contents: LogContents {
+                records,
+                ..LogContents::default()
+            },
+            bytes: 0,
+            floor,
+        }
+    }
+
+    fn read_entries(
+        mut self,
+        source: &Source,
+        total: u64,
+        control: &Control<'_>,
+    ) -> Result<Self, MigrationError> {
+        let (mut digester, mut bytes) = (Digester::default(), 0);
+        let mut last = self.first.checked_sub(1);
+        self.scan(source, Phase::LogRead, total, control, |index, entry| {
+            last = Some(check_entry(source, last, index, entry)?.index);
             bytes += (size_of::<u64>() + entry.len()) as u64;
             raft_log::add_to_digest(&mut digester, index, entry);
             Ok(())
-        },
-    )?;
-    let entries = digester.finish();
-    let contents = LogContents { entries, records };
-    control
-        .observer
-        .event(&MigrationEvent::Finished(Phase::LogRead));
-    Ok(LogTail {
-        first,
-        contents,
-        bytes,
-    })
+        })?;
+        (self.contents.entries, self.bytes) = (digester.finish(), bytes);
+        let finished = MigrationEvent::Finished(Phase::LogRead);
+        control.observer.event(&finished);
+        Ok(self)
+    }
+
+    /// Hands every entry to `sink`, until it fails or `control` says to stop, and reports this as
+    /// the work of `phase` on `total` entries.
+    pub(super) fn scan(
+        &self,
+        source: &Source,
+        phase: Phase,
+        total: u64,
+        control: &Control<'_>,
+        mut sink: impl FnMut(u64, &[u8]) -> Result<(), MigrationError>,
+    ) -> Result<(), MigrationError> {
+        control.observer.work(phase, 0, total);
+        let (mut failure, mut done) = (None, 0);
+        source.scan_entries(EntryScan::From(self.first), &mut |index, entry| {
+            done += 1;
+            let result = match self.floor {
+                Some(floor) => raised(source, index, entry, floor).and_then(|it| sink(index, &it)),
+                None => sink(index, entry),
+            };
+            let result = result.and_then(|()| report_or_stop(phase, done, total, control));
+            result.map_err(|error| {
+                failure = Some(error);
+                StopScan
+            })
+        })?;
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+/// The entry in `bytes`, with the leader of `floor` if its own is an earlier one.
+fn raised(
+    source: &Source,
+    index: u64,
+    bytes: &[u8],
+    floor: LogId,
+) -> Result<Vec<u8>, MigrationError> {
+    let mut entry = decode_entry(source, index, bytes)?;
+    entry.log_id = entry.log_id.max(LogId { index, ..floor });
+    Ok(entry.encode().map_err(damaged_record(source))?)
+}
+
+/// The log's metadata, as the new log must hold it.
+pub(super) fn read_records(source: &Source) -> Result<BTreeMap<String, Vec<u8>>, MigrationError> {
+    let mut records = BTreeMap::new();
+    for (name, bytes) in source.log_records()? {
+        let record = convert_record(&name, bytes).map_err(damaged_record(source))?;
+        records.extend(record.map(|bytes| (name, bytes)));
+    }
+    Ok(records)
+}
+
+fn damaged_record(log: &Source) -> impl Fn(RecordError) -> RaftLogError {
+    move |source| RaftLogError::Record {
+        path: log.path().to_owned(),
+        source,
+    }
 }
 
 /// The entry before the last `keep` bytes up to `counted`, and how many entries follow it.
@@ -94,7 +183,7 @@ fn last_left_out(
     let total = source.entries()?;
     source.scan_entries(EntryScan::Backwards, &mut |index, entry| {
         if bytes >= keep {
-            found = Some(check_entry(source.path(), None, index, entry));
+            found = Some(check_entry(source, None, index, entry));
             return Err(StopScan);
         }
         kept += 1;
@@ -140,24 +229,21 @@ fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>,
         .transpose()
 }
 
-/// Fails unless `bytes` encode the entry at `index`, and `index` follows `last`.
-fn check_entry(
-    path: &Path,
-    last: Option<u64>,
+/// Decodes the entry that is stored under `index`.
+pub(super) fn decode_entry(
+    log: &Source,
     index: u64,
     bytes: &[u8],
-) -> Result<LogId, RaftLogError> {
-    let path = || path.to_owned();
-    if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
-        let (path, next) = (path(), index);
-        return Err(RaftLogError::Gap { path, last, next });
+) -> Result<Entry, MigrationError> {
+    if log.identity().is_legacy() && later_legacy::is_entry(bytes) {
+        return Err(SourceError::later_legacy(log.path()).into());
     }
-    let damaged = |source| RaftLogError::Entry {
+    let path = || log.path().to_owned();
+    let entry = Entry::decode(bytes).map_err(|source| RaftLogError::Entry {
         path: path(),
         index,
         source,
-    };
-    let entry = Entry::decode(bytes).map_err(damaged)?;
+    })?;
     let own_index = entry.log_id.index;
     if own_index != index {
         let path = path();
@@ -165,38 +251,33 @@ fn check_entry(
             path,
             index,
             own_index,
-        });
+        }
+        .into());
     }
-    match entry.encode().map_err(damaged)? == bytes {
+    Ok(entry)
+}
+
+/// Fails unless `bytes` encode exactly the entry at `index`, and `index` follows `last`.
+fn check_entry(
+    log: &Source,
+    last: Option<u64>,
+    index: u64,
+    bytes: &[u8],
+) -> Result<LogId, MigrationError> {
+    let path = || log.path().to_owned();
+    if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
+        let (path, next) = (path(), index);
+        return Err(RaftLogError::Gap { path, last, next }.into());
+    }
+    let entry = decode_entry(log, index, bytes)?;
+    match entry.encode().is_ok_and(|encoded| encoded == bytes) {
         true => Ok(entry.log_id),
         false => Err(RaftLogError::NonCanonical {
             path: path(),
             index,
-        }),
+        }
+        .into()),
     }
-}
-
-/// Hands every entry from `first` on to `sink`, until it fails or `control` says to stop, and
-/// reports this as the work of `phase` on `total` entries.
-pub(super) fn scan(
-    source: &Source,
-    first: u64,
-    phase: Phase,
-    total: u64,
-    control: &Control<'_>,
-    mut sink: impl FnMut(u64, &[u8]) -> Result<(), MigrationError>,
-) -> Result<(), MigrationError> {
-    control.observer.work(phase, 0, total);
-    let (mut failure, mut done) = (None, 0);
-    source.scan_entries(EntryScan::From(first), &mut |index, entry| {
-        done += 1;
-        let result = sink(index, entry).and_then(|()| report_or_stop(phase, done, total, control));
-        result.map_err(|error| {
-            failure = Some(error);
-            StopScan
-        })
-    })?;
-    failure.map_or(Ok(()), Err)
 }
 
 /// After every [`ENTRIES_PER_REPORT`] entries and after the last one: reports progress, and fails

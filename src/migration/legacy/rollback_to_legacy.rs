@@ -28,9 +28,6 @@ use crate::migration::progress::Control;
 use crate::statefile::reader::{EntryScan, FileRole, Source, StopScan};
 use crate::statefile::writer::redb_v2;
 
-/// The name that a legacy node on SQLite gives its Raft log, which is a redb file all the same.
-const LOG_BESIDE_SQLITE: &str = "raft-log.db";
-
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
 #[derive(Debug, Default)]
@@ -136,7 +133,7 @@ pub(crate) fn engine_of(target: &Path) -> Kind {
 #[must_use]
 pub fn log_of(target: &Path) -> PathBuf {
     durable::parent(target).join(match engine_of(target) {
-        Kind::Sqlite => LOG_BESIDE_SQLITE,
+        Kind::Sqlite => names::LEGACY_SQLITE_LOG,
         _ => names::RAFT_LOG,
     })
 }
@@ -148,7 +145,11 @@ pub fn log_of(target: &Path) -> PathBuf {
 /// # Errors
 /// When the Raft log or its write-ahead log exists beside `target`.
 pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
-    let parts = [names::RAFT_LOG, names::RAFT_LOG_WAL, LOG_BESIDE_SQLITE];
+    let parts = [
+        names::RAFT_LOG,
+        names::RAFT_LOG_WAL,
+        names::LEGACY_SQLITE_LOG,
+    ];
     let parts = parts.map(|name| durable::parent(target).join(name));
     match parts.into_iter().find(|part| durable::exists(part)) {
         Some(part) => Err(ForLegacyError::LogExists(part)),

@@ -23,6 +23,10 @@
 //! Entries are left out only if the state machine's last applied entry is among those that stay.
 //! Otherwise the whole log is taken over.
 //!
+//! The exception is a log that is out of order (see `stored_log`). On a node that is alone, the new
+//! log begins after the last applied entry, with terms and a vote that fit that entry. The state
+//! machine stays as it is, so the rename of the log is the only step of this repair.
+//!
 //! The table of snapshots is not copied: it holds derived data, which is wrong in every legacy
 //! file.
 
@@ -31,7 +35,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use super::read_raft_log::{LogTail, has_entry, read, report_or_stop, scan};
+use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
+use super::stored_log::StoredLog;
 use crate::config::settings::BackupKind;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
@@ -42,7 +47,7 @@ use crate::migration::convert::{
 use crate::migration::original_file::Original;
 use crate::migration::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
-use crate::statefile::reader::{FileRole, Source};
+use crate::statefile::reader::{FileRole, Metadata, Source};
 use crate::statefile::writer::TargetError;
 use crate::statefile::writer::raft_log::{self, LogWriter};
 
@@ -120,23 +125,43 @@ impl LegacyLog {
         copy + FIXED_BYTES + preflight::backup_bytes(&self.source, Some(self.backup))
     }
 
-    /// Takes all entries instead of the last ones, unless those reach back to the state machine.
-    /// `applied` is called only if entries would be left out.
-    pub(crate) fn reaching(
+    /// Chooses the entries that `state` needs: all, unless the last ones reach back to it. Fails if
+    /// the log is out of order, and has other members.
+    pub(crate) fn fitted_to(
         mut self,
-        applied: impl FnOnce() -> Option<LogId>,
+        state: &Metadata,
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
-        if self.tail.first == 0 {
+        let stored = StoredLog::peek(self.path())?;
+        let Some(disorder) = stored.disorder(state)? else {
+            let applied = state.last_applied.filter(|id| id.index >= self.tail.first);
+            let reaches = |id| has_entry(&self.source, id);
+            if self.tail.first > 0 && !applied.map_or(Ok(false), reaches)? {
+                self.tail = read(&self.source, u64::MAX, u64::MAX, control)?;
+            }
+            return Ok(self);
+        };
+        let member = disorder
+            .alone
+            .ok_or_else(|| disorder.refusal(self.path()))?;
+        // If entries are missing before the log, the start must still see that.
+        if stored
+            .purged
+            .is_some_and(|it| it.index > disorder.applied.index)
+        {
             return Ok(self);
         }
-        match applied() {
-            Some(id) if id.index >= self.tail.first && has_entry(&self.source, id)? => {}
-            _ => {
-                self.tail = read(&self.source, u64::MAX, u64::MAX, control)?;
-                self.require_replaceable()?;
-            }
+        if disorder.shifted.is_some() {
+            let cause = &disorder.cause();
+            control
+                .observer
+                .event(&MigrationEvent::WritesLost { cause });
         }
+        let members = state.membership.as_ref().and_then(|it| it.log_id);
+        let positions = [state.last_applied, stored.purged, stored.last, members];
+        let terms = positions.into_iter().flatten().map(|id| id.term);
+        let highest = terms.fold(stored.vote.map_or(0, |vote| vote.term), u64::max);
+        self.tail = read_in_order(&self.source, disorder.applied, (member, highest), control)?;
         Ok(self)
     }
 
@@ -213,14 +238,8 @@ impl LegacyLog {
             crate::statefile::copy_rows::test_delay(copied, total, &control.copy_control());
             Ok(writer.push(index, entry)?)
         };
-        scan(
-            &self.source,
-            self.tail.first,
-            Phase::LogCopy,
-            total,
-            control,
-            copy_entry,
-        )?;
+        self.tail
+            .scan(&self.source, Phase::LogCopy, total, control, copy_entry)?;
         writer.finish()?;
         // redb released the lock when it closed the file.
         temporary.lock()?;

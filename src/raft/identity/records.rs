@@ -65,6 +65,23 @@ pub(crate) fn recorded(log: &Log, path: &Path) -> Result<Option<NodeIdentity>, S
     read_json(log, IDENTITY, path)
 }
 
+/// Like [`recorded`] and [`installing`], from the metadata `records` of a log that is not open.
+pub(crate) fn in_stored(
+    records: &BTreeMap<String, Vec<u8>>,
+    path: &Path,
+) -> Result<(Option<NodeIdentity>, Option<LogId>), StartError> {
+    let identity = records
+        .get(IDENTITY)
+        .map(|bytes| serde_json::from_slice(bytes));
+    let identity = identity
+        .transpose()
+        .map_err(|source| identity_damaged(path, source))?;
+    let installing = records
+        .get(INSTALLING)
+        .map(|bytes| raft_metadata::position(INSTALLING, bytes));
+    Ok((identity, installing.transpose()?))
+}
+
 /// Records the identity.
 pub(crate) fn record(log: &Log, identity: &NodeIdentity, path: &Path) -> Result<(), StartError> {
     let bytes = serde_json::to_vec(identity).map_err(|source| identity_damaged(path, source))?;

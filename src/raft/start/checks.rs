@@ -4,15 +4,18 @@
 //! - `missing_state`: whether a node may start without a state machine. `signs_of_data`: where its
 //!   data may be.
 //! - `state_matches_log`: whether the state machine contains the last writes of the log.
+//! - `stored`: the same checks on files that are not open yet, and may be legacy files.
 
 pub(crate) mod missing_state;
 mod signs_of_data;
-pub(super) mod state_matches_log;
+mod state_matches_log;
+pub(crate) mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::config;
+use crate::format::entry::Entry;
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::{durable, names, shell_quote};
 use crate::raft::identity::cluster_view::new_cluster_id;
@@ -43,8 +46,21 @@ pub(super) fn check_initial(members: &BTreeMap<u64, String>, id: u64) -> Result<
     Ok(())
 }
 
+/// Refuses data of another node. `membership` counts only if no identity is recorded.
+pub(super) fn check_owner(
+    recorded: Option<&NodeIdentity>,
+    membership: &Membership,
+    configured: u64,
+    path: &Path,
+) -> Result<(), StartError> {
+    match recorded {
+        Some(_) => check_identity(recorded, configured, path),
+        None => check_member(membership, configured, path),
+    }
+}
+
 /// Refuses data that was recorded as another node's.
-pub(super) fn check_identity(
+fn check_identity(
     recorded: Option<&NodeIdentity>,
     configured: u64,
     path: &Path,
@@ -108,7 +124,7 @@ pub(super) fn orphan_reason(
 /// Refuses a state machine that belongs to a different cluster than the log, such as a backup.
 /// Accepts it if either id is still unknown, or if the state machine has yet to apply the entry
 /// that renames its cluster (see `NodeIdentity::since`).
-pub(super) fn check_cluster(
+fn check_cluster(
     recorded: Option<&NodeIdentity>,
     applied: &Applied,
     log: &Path,
@@ -145,13 +161,19 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
 /// The commands that replace the files in `dir` by a new cluster with the state machine `from`.
 /// The directory itself stays: it may be a mount point, or a link to another disk.
 fn restore_in_place_of(dir: &Path, from: &Path, options: &NodeOptions) -> String {
-    const OWN_FILES: &str = "\\( -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name recoveries.jsonl \\)";
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let [old, new] = ["set-aside", "restored"].map(|name| durable::unused_name(dir.join(name)));
     let restore = restore_into(&new, from, options);
-    let [dir, old, new] = [&dir, &old, &new].map(|path| shell_quote::path(path));
-    let set_aside = format!("find -H {dir} -maxdepth 1 {OWN_FILES} -exec mv -t {old} {{}} +");
-    format!("{restore} && mkdir {old} && {set_aside} && mv {new}/* {dir} && rmdir {new}")
+    let set_aside = set_aside(&dir, &old);
+    let [dir, new] = [&dir, &new].map(|path| shell_quote::path(path));
+    format!("{restore} && {set_aside} && mv {new}/* {dir} && rmdir {new}")
+}
+
+/// The commands that move the files of the node in `dir` into the new directory `to`.
+fn set_aside(dir: &Path, to: &Path) -> String {
+    const OWN_FILES: &str = "\\( -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name metadata.redb -o -name recoveries.jsonl \\)";
+    let [dir, to] = [dir, to].map(shell_quote::path);
+    format!("mkdir {to} && find -H {dir} -maxdepth 1 {OWN_FILES} -exec mv -t {to} {{}} +")
 }
 
 /// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.
@@ -200,6 +222,36 @@ pub(crate) struct LogAndState<'a> {
     pub(crate) log: &'a Path,
     /// The commands by which a new cluster begins with the state machine.
     pub(crate) restore: &'a dyn Fn() -> String,
+}
+
+/// Reads a log and its state machine, whether they are open or not.
+pub(super) struct ContentReader<'a, E> {
+    /// The entry at an index, if the log has it.
+    pub(super) entry: &'a dyn Fn(u64) -> Result<Option<Entry>, E>,
+    /// The value of a key.
+    pub(super) value: &'a dyn Fn(&str) -> Result<Option<String>, E>,
+    /// Whether the state machine holds a key.
+    pub(super) has_keys: bool,
+}
+
+/// Checks that log and state machine belong together: by positions, last writes and cluster.
+pub(super) fn check_together<E: From<StartError>>(
+    input: &LogAndState<'_>,
+    contents: &ContentReader<'_, E>,
+    recorded: Option<&NodeIdentity>,
+    options: &NodeOptions,
+) -> Result<(), E> {
+    if !contents.has_keys && input.applied.last_applied.is_none() && input.backend != "memory" {
+        missing_state::check_empty(input.log, input.bounds.last_purged, options)?;
+    }
+    check(input)?;
+    state_matches_log::check(input, contents)?;
+    Ok(check_cluster(
+        recorded,
+        input.applied,
+        input.log,
+        input.restore,
+    )?)
 }
 
 /// Checks that log and state machine can belong to one node: every applied entry is in the log or

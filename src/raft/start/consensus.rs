@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
 
-use super::checks::{self, LogAndState, missing_state};
+use super::checks::{self, ContentReader, LogAndState};
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::force_new_cluster::{self, RecoveryRecord};
 use crate::format::entry::{Entry, Payload};
@@ -87,32 +87,24 @@ pub(crate) fn open_log(
     if let Some(why) = orphan_reason {
         records::record_orphaned(&log, &why)?;
     }
-    checks::check_identity(recorded.as_ref(), id, path)?;
-    if recorded.is_none() {
-        checks::check_member(&applied.membership.membership, id, path)?;
-    }
+    checks::check_owner(recorded.as_ref(), &applied.membership.membership, id, path)?;
     let has_keys = has_keys(machine);
-    if !has_keys && applied.last_applied.is_none() && machine.backend() != "memory" {
-        missing_state::check_empty(path, log.bounds().last_purged, options)?;
-    }
-    let at_applied = match applied.last_applied {
-        Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
-        None => Vec::new(),
+    let contents = ContentReader::<StartError> {
+        entry: &|index| Ok(log.read(index..index + 1, u64::MAX)?.pop()),
+        value: &|key| Ok(machine.get(&[key.to_owned()])?.pop().flatten()),
+        has_keys,
     };
+    let at_applied = applied.last_applied.map(|id| (contents.entry)(id.index));
     let log_and_state = LogAndState {
         backend: machine.backend(),
         applied: &applied,
         bounds: log.bounds(),
-        at_applied: at_applied.first().map(|entry| entry.log_id),
+        at_applied: at_applied.transpose()?.flatten().map(|entry| entry.log_id),
         installing: records::installing(&log)?,
         log: path,
         restore: &restore,
     };
-    checks::check(&log_and_state)?;
-    if let Some(applied) = applied.last_applied {
-        checks::state_matches_log::check(machine, &log, applied, path, &restore)?;
-    }
-    checks::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
+    checks::check_together(&log_and_state, &contents, recorded.as_ref(), options)?;
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;

@@ -4,13 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::sqlite::SqliteError;
+use crate::format::later_legacy;
 use crate::format::raft_metadata::{RecordError, TooMuchMetadata};
-use crate::format::redb::header::HeaderError;
+use crate::format::redb::header::{Header, HeaderError};
 use crate::format::redb::leaves::LONGEST_LEAF_BYTES;
 use crate::format::redb::tree::TreeError;
 use crate::format::sqlite::OpenError;
-use crate::fs::durable::DurableError;
-use crate::fs::shell_quote;
+use crate::fs::durable::{self, DurableError};
+use crate::fs::names;
+use crate::fs::shell_quote::{self, COPY};
 use crate::os::exit::Exit;
 use crate::os::threads::NoThread;
 
@@ -89,10 +91,9 @@ pub enum SourceError {
     /// Its newest commit is damaged and redb would fall back to the one before.
     #[error(
         "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and continuing \
-         would silently lose that commit; the file was left as it is: restore it from a backup. Or, \
-         if the node was killed or lost power during a write, start and stop it once with its previous \
-         release and storage_backend: the node then rolls that commit back",
-        path.display()
+         would silently lose that commit; the file was left as it is: restore it from a backup{}",
+        path.display(),
+        rollback_advice(path).unwrap_or_default()
     )]
     LastCommitDamaged {
         /// The source.
@@ -199,7 +200,46 @@ pub enum Unsortable {
     Io(#[from] io::Error),
 }
 
+/// The command that does to `path` what redb's recovery would: the earlier commit replaces the torn
+/// one in the header. Starting a legacy node for that could make it return to its snapshot.
+fn rollback_advice(path: &Path) -> Option<String> {
+    let [earlier, torn] = Header::read(&durable::open(path).ok()?)
+        .ok()?
+        .slots_for_rollback()?;
+    let copy = shell_quote::path(&durable::unused_name(names::with_suffix(
+        path,
+        ".set-aside",
+    )));
+    let (path, from, to, bytes) = (
+        shell_quote::path(path),
+        earlier.start,
+        torn.start,
+        torn.len(),
+    );
+    Some(format!(
+        ". Or, if the machine lost power during that commit, it was never confirmed. Then keep a \
+         copy, and drop the commit: {COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
+         seek={to} count={bytes} conv=notrunc,fsync iflag=nofollow oflag=nofollow"
+    ))
+}
+
+/// What a file of a later legacy version is not.
+const SUPPORTED: &str = "file of a supported version";
+
 impl SourceError {
+    /// `path` was written by a later version of the legacy program.
+    pub(crate) fn later_legacy(path: &Path) -> Self {
+        Self::WrongContent {
+            path: path.to_owned(),
+            wanted: SUPPORTED,
+            why: later_legacy::UNSUPPORTED.to_owned(),
+        }
+    }
+
+    pub(crate) fn is_later_legacy(&self) -> bool {
+        matches!(self, Self::WrongContent { wanted, .. } if *wanted == SUPPORTED)
+    }
+
     /// Adds the file to an I/O error.
     pub(crate) fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
         move |source| Self::Read {

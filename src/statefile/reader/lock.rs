@@ -37,9 +37,14 @@ pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
     if !lock_as_reader(file).map_err(read)? {
         return Err(SourceError::InUse(path.to_owned()));
     }
+    require_readable_sqlite(path)
+}
+
+/// The checks of [`lock_sqlite`] that concern the database's companions.
+pub(super) fn require_readable_sqlite(path: &Path) -> Result<(), SourceError> {
     durable::require_plain_companions(path)
         .map_err(|(path, source)| SourceError::Read { path, source })?;
-    match hot_journal(path).map_err(read)? {
+    match hot_journal(path).map_err(SourceError::read(path))? {
         None => Ok(()),
         Some(journal) => Err(SourceError::HotJournal {
             path: path.to_owned(),

@@ -10,6 +10,7 @@ mod lock;
 mod merge_sort;
 mod metadata;
 mod page_by_page;
+mod peek;
 mod raft_log;
 pub(crate) mod redb;
 pub(crate) mod sqlite;
@@ -32,14 +33,15 @@ pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;
 pub(crate) use self::page_by_page::CheckedPairs;
+pub(crate) use self::peek::legacy_node_ids;
 pub(crate) use self::redb::EntryScan;
 use self::redb::RedbReader;
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::read_only_overlay::Overlay;
-use crate::format::Kind;
 use crate::format::expiry::Expiries;
 use crate::format::redb::tables;
+use crate::format::{Kind, later_legacy, raft_metadata};
 
 /// Receives rows in key order; an error ends the scan.
 pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
@@ -87,7 +89,6 @@ impl LockedSource {
     /// When the file is missing, inaccessible or in use, its header is not that of a database, or
     /// it has a hot rollback journal.
     pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
-        let read = SourceError::read(path);
         let file = open_file(path)?;
         lock_shared(path, &file)?;
         // Identify it only under the lock: another process may have written to it until then.
@@ -96,6 +97,16 @@ impl LockedSource {
             lock_sqlite(path, &file)?;
             identity = identity_of(path, &file)?;
         }
+        Self::new(path, file, identity, stop)
+    }
+
+    fn new(
+        path: &Path,
+        file: File,
+        identity: Identity,
+        stop: Arc<AtomicBool>,
+    ) -> Result<Self, SourceError> {
+        let read = SourceError::read(path);
         let overlay = match identity.kind {
             Kind::Sqlite => None,
             _ => {
@@ -325,6 +336,10 @@ impl Source {
                 .read_meta(tables::META)
                 .map_err(|error| self.damaged(error))?,
         };
+        let membership = records.get(raft_metadata::LAST_MEMBERSHIP);
+        if membership.is_some_and(|bytes| later_legacy::is_membership(bytes)) {
+            return Err(SourceError::later_legacy(&self.path));
+        }
         let mut metadata = Metadata::new(records).map_err(|source| SourceError::Record {
             path: self.path.clone(),
             source,

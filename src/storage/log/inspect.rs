@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
+use super::disk_interface::FileSystem;
 use super::error::{cannot_open, damaged, missing};
 use super::recent_entries::size_in_file;
 use super::tables::{ENTRIES, META, decode};
-use super::wal::{FLUSHED, MARK};
+use super::wal::{self, FLUSHED, MARK};
 use super::{Bounds, LogError};
-use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
+use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::format::redb::tables;
 use crate::storage::redb::check_and_open::{contained, missing_table};
@@ -184,4 +185,19 @@ fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
 fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
     let bare = raft_metadata::position(name, bytes).map(Some);
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))
+}
+
+/// The entries after `last` that only the write-ahead log of the log `path` has. `mark` is the record
+/// by which the log names that file. Changes nothing.
+pub(crate) fn entries_in_wal(
+    path: &Path,
+    mark: &[u8],
+    last: Option<LogId>,
+) -> Result<Vec<Entry>, LogError> {
+    let entries = wal::unflushed(path, &FileSystem, mark, last)?
+        .entries
+        .into_iter();
+    entries
+        .map(|(index, bytes)| decode(path, index, &bytes))
+        .collect()
 }

@@ -61,6 +61,7 @@ pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
+pub(crate) use self::inspect::entries_in_wal;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
 use crate::format::entry::{Entry, VOTE, Vote};

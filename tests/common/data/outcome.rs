@@ -105,10 +105,12 @@ fn files(dir: &Path, known: &BTreeSet<String>) -> Vec<(String, u32, Option<Strin
 
 /// The record in the database, which must be the history's only line.
 fn record(dir: &Path, root: &Path, known: &BTreeSet<String>) -> Option<Value> {
-    let rows = read::query(
-        &dir.join("state-machine.db"),
-        "SELECT record FROM aspen_migrations",
-    );
+    let query = |sql| read::query(&dir.join("state-machine.db"), sql);
+    // A legacy node's own database has no such table.
+    let rows = match &query("SELECT 1 FROM sqlite_schema WHERE name = 'aspen_migrations'")[..] {
+        [] => Vec::new(),
+        _ => query("SELECT record FROM aspen_migrations"),
+    };
     let history = std::fs::read_to_string(dir.join("migrations.jsonl")).unwrap_or_default();
     let lines: Vec<&str> = history.lines().collect();
     let stored: Vec<&str> = rows.iter().map(|row| row[0].as_str()).collect();

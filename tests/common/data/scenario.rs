@@ -13,6 +13,7 @@ use crate::harness::current_test;
 use crate::node::{Launch, Node, bare_node, own_network};
 use crate::outcome::{Outcome, outcome};
 use crate::read;
+use crate::recorded::Installation;
 use nix::sys::signal::Signal;
 
 /// The operator's configuration file.
@@ -62,6 +63,15 @@ impl Scenario {
         Self::new("golden", "alone-redb-2.6-clean", backend)
     }
 
+    /// The only node of a recorded installation, whose state machine is in `state-machine.redb`.
+    pub fn recorded(installation: &Installation) -> Self {
+        Self::of(
+            &installation.data(1),
+            state_of(installation.expected()),
+            "sqlite",
+        )
+    }
+
     fn of(data: &Path, state: State, backend: &'static str) -> Self {
         let template = scratch();
         std::fs::create_dir(template.join("etc")).unwrap();
@@ -86,17 +96,7 @@ impl Scenario {
     pub fn of_rows(rows: &[(String, String)]) -> Self {
         let scratch = scratch();
         write_redb(&scratch.join("state-machine.redb"), rows);
-        let bytes = |(key, value): &(String, String)| (key.clone().into(), value.clone().into());
-        let table: read::Table = rows.iter().map(bytes).collect();
-        let state = State {
-            rows: table.len() as u64,
-            rows_sha256: read::rows_sha256(&table),
-            checksum: None,
-            last_applied: None,
-            membership: None,
-            listed_rows: None,
-        };
-        Self::of(&scratch, state, "sqlite")
+        Self::of(&scratch, state_of(rows.iter().cloned()), "sqlite")
     }
 
     /// Configures hard links for backups.
@@ -142,6 +142,21 @@ impl Scenario {
             root: root.to_owned(),
             scratch: None,
         }
+    }
+}
+
+fn state_of(rows: impl IntoIterator<Item = (String, String)>) -> State {
+    let rows = rows
+        .into_iter()
+        .map(|(key, value)| (key.into(), value.into()));
+    let table: read::Table = rows.collect();
+    State {
+        rows: table.len() as u64,
+        rows_sha256: read::rows_sha256(&table),
+        checksum: None,
+        last_applied: None,
+        membership: None,
+        listed_rows: None,
     }
 }
 

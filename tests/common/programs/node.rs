@@ -110,6 +110,11 @@ impl Launch {
         self
     }
 
+    /// Runs it with `--dry-run`.
+    pub fn dry_run(mut self) -> crate::Run {
+        crate::finished(&self.command.arg("--dry-run").output().unwrap())
+    }
+
     pub fn start(mut self) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");

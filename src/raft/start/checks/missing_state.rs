@@ -7,14 +7,16 @@
 //! | is missing or empty | some | is refused if the node is alone, unless [`START_EMPTY`] exists |
 //! | is missing or empty | none | is empty |
 //!
-//! A member of a cluster may start empty: the others have its data, and bar it if they knew it.
+//! A member of a cluster may start empty: the others have its data, and bar it if they knew it. That
+//! does not hold beside the files of a legacy node: all members may have the same wrong directory.
+//! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-pub(crate) use super::signs_of_data::listed;
 use super::signs_of_data::{Signs, StateFile};
+pub(crate) use super::signs_of_data::{is_legacy_node, listed};
 use super::{NEW_MEMBER, restore_in_place_of, restore_into};
 use crate::config::settings::Backend;
 use crate::format::Kind;
@@ -39,8 +41,8 @@ pub(crate) enum Beginning {
     Refused(String),
 }
 
-/// Decides how the node in `dir` begins. Changes nothing. `also_meant` is another directory that the
-/// configuration may mean.
+/// Decides how the node in `dir` begins. Changes nothing. `also_meant` are other directories that
+/// the configuration may mean.
 ///
 /// # Errors
 /// When there is no state machine, and the Raft log cannot be read.
@@ -48,7 +50,7 @@ pub(crate) fn decide(
     dir: &DataDir,
     backend: Backend,
     options: &NodeOptions,
-    also_meant: Option<&Path>,
+    also_meant: &[PathBuf],
     stop: Arc<AtomicBool>,
 ) -> Result<Beginning, SourceError> {
     if is_usual(dir, backend) {
@@ -59,8 +61,14 @@ pub(crate) fn decide(
         Backend::Redb => dir.redb(),
         _ => dir.sqlite(),
     };
+    let marker = dir.path().join(START_EMPTY);
+    // A legacy node in memory has stored no data.
+    let is_legacy = backend != Backend::Memory && is_legacy_node(dir.path());
     if durable::exists(&dir.raft_log()) {
         let log = Source::open(&dir.raft_log(), stop)?;
+        if is_legacy && log.identity().is_legacy() && !durable::exists(&marker) {
+            return Ok(Beginning::Refused(moved_legacy_file(dir, &dir.redb())));
+        }
         let purged = log.log_records()?.remove(LAST_PURGED).and_then(|bytes| {
             // A legacy node may have stored an `Option<LogId>`.
             let plain = raft_metadata::position(LAST_PURGED, &bytes).ok();
@@ -76,13 +84,28 @@ pub(crate) fn decide(
         }
     }
     let signs = Signs::around(dir, options.id, also_meant);
-    let (mut seen, marker) = (signs.paths(), dir.path().join(START_EMPTY));
-    if options.join || options.members.len() > 1 {
+    let mut seen = signs.paths();
+    if backend == Backend::Memory {
+        seen.retain(|path| *path != dir.legacy_metadata());
+    }
+    let is_beside_legacy = is_legacy || signs.has_legacy_node();
+    if options.join || options.members.len() > 1 && !is_beside_legacy {
         return Ok(Beginning::Empty(seen));
     }
     if seen.is_empty() || durable::exists(&marker) {
         seen.extend(Signs::namesakes(dir.path()));
         return Ok(Beginning::Empty(seen));
+    }
+    if is_legacy && seen.len() == 1 {
+        return Ok(Beginning::Refused(format!(
+            "{} is missing, but a legacy node has run here: there is {}. No empty store was made. \
+             If the legacy settings gave its files other paths, set those again: a start then \
+             prints the commands that move the files here. If it kept its data in memory, as it \
+             did without ASPEN_STORAGE_BACKEND, or to start empty on purpose, create the file {}",
+            state.display(),
+            dir.legacy_metadata().display(),
+            marker.display(),
+        )));
     }
     Ok(Beginning::Refused(format!(
         "{} is missing, but there are signs of data: {}. No empty store was made. To start empty \
@@ -92,6 +115,20 @@ pub(crate) fn decide(
         marker.display(),
         advice_without_log(dir, &signs, options)
     )))
+}
+
+/// The refusal of a legacy node's directory that has only one of its two files.
+pub(crate) fn moved_legacy_file(dir: &DataDir, missing: &Path) -> String {
+    let metadata = dir.legacy_metadata();
+    let aside = durable::unused_name(dir.path().join("metadata.set-aside"));
+    format!(
+        "{} is missing, but a legacy node has run here. If the legacy settings gave that file \
+         another path, set it again: a start then prints the command that moves the file here. \
+         Only if the file is lost, set node.id, and go on without it: mv -n {} {}",
+        missing.display(),
+        shell_quote::path(&metadata),
+        shell_quote::path(&aside)
+    )
 }
 
 fn is_usual(dir: &DataDir, backend: Backend) -> bool {
@@ -128,7 +165,7 @@ pub(crate) fn check_empty(
 }
 
 fn purged_log(dir: &DataDir, problem: &str, purged: LogId, options: &NodeOptions) -> StartError {
-    let signs = Signs::around(dir, options.id, None);
+    let signs = Signs::around(dir, options.id, &[]);
     let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let files = signs.state_files();
     let advice = match (files.iter().find(|file| fits(file)), files.first()) {
@@ -210,7 +247,8 @@ fn with_loss(file: &StateFile) -> String {
 /// state machine comes last, so that no node starts on a part of the files.
 fn put_back(file: &StateFile, dir: &DataDir) -> String {
     let state = match file.kind {
-        Kind::Sqlite => dir.sqlite(),
+        // A start gives a legacy database of that name its proper one.
+        Kind::Sqlite if !file.path.ends_with(names::STATE_MACHINE_REDB) => dir.sqlite(),
         _ => dir.redb(),
     };
     let name_of = |path: &Path| {
@@ -228,6 +266,7 @@ fn put_back(file: &StateFile, dir: &DataDir) -> String {
         let mut others = vec![wal];
         if !durable::exists(&log) {
             others.extend([names::raft_log_wal(&log), log]);
+            others.extend([dir.legacy_sqlite_log(), dir.legacy_metadata()]);
         }
         let renamed = |to: &Path| {
             file.path

@@ -2,6 +2,7 @@
 //! search is bounded, and passes over whatever it cannot read.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,11 +17,12 @@ const MAX_NAMES: usize = 200;
 /// The most paths in a message.
 const MAX_LISTED: usize = 12;
 /// A file that has one of these in its name comes from a node, or is a packed backup.
-const NAME_PARTS: [&str; 6] = [
+const NAME_PARTS: [&str; 7] = [
     "state-machine",
     "raft-log",
     "memory-snapshot",
     names::HISTORY,
+    names::LEGACY_METADATA,
     ".db.",
     "backup.tar",
 ];
@@ -48,7 +50,7 @@ pub(super) struct StateFile {
 impl Signs {
     /// Searches `dir`, two levels below it, the directory above it, and `also_meant`. `dir` must be
     /// absolute.
-    pub(super) fn around(dir: &DataDir, node_id: u64, also_meant: Option<&Path>) -> Self {
+    pub(super) fn around(dir: &DataDir, node_id: u64, also_meant: &[PathBuf]) -> Self {
         let own = dir.path();
         let mut files = entries(own);
         let in_use = [dir.sqlite(), dir.redb(), dir.raft_log()];
@@ -74,8 +76,15 @@ impl Signs {
         };
         let above = own.ancestors().skip(1).take(levels);
         dirs.extend(above.filter(|dir| !is_shared(dir)).map(Path::to_owned));
-        dirs.extend(also_meant.and_then(|dir| std::path::absolute(dir).ok()));
-        dirs.retain(|dir| has_node_data(dir) && !durable::is_same_dir(dir, own));
+        dirs.extend(
+            also_meant
+                .iter()
+                .filter_map(|dir| std::path::absolute(dir).ok()),
+        );
+        dirs.retain(|dir| has_node_data(dir) || is_legacy_node(dir));
+        dirs.retain(|dir| !durable::is_same_dir(dir, own));
+        let mut seen = BTreeSet::new();
+        dirs.retain(|dir| seen.insert(dir.clone()));
         dirs.sort_by_key(|dir| !dir.ends_with(format!("node-{node_id}")));
         Self { files, dirs }
     }
@@ -96,6 +105,11 @@ impl Signs {
         found
     }
 
+    /// Whether a legacy node has run in one of the other directories.
+    pub(super) fn has_legacy_node(&self) -> bool {
+        self.dirs.iter().any(|dir| is_legacy_node(dir))
+    }
+
     pub(super) fn paths(&self) -> Vec<PathBuf> {
         [&self.dirs[..], &self.files].concat()
     }
@@ -111,6 +125,11 @@ impl Signs {
         found.sort_by_key(|file| (Reverse(file.applied), file.is_backup));
         found
     }
+}
+
+/// Whether a legacy node has run in `dir`.
+pub(crate) fn is_legacy_node(dir: &Path) -> bool {
+    durable::exists(&DataDir::new(dir).legacy_metadata())
 }
 
 /// `paths` for a message.

@@ -7,13 +7,10 @@
 //! the previous state.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
+use super::{ContentReader, LogAndState};
 use crate::format::entry::{Change, Payload, Request};
-use crate::format::raft_metadata::LogId;
 use crate::raft::start_error::StartError;
-use crate::storage::StateMachine;
-use crate::storage::log::Log;
 
 /// How many entries before the last applied one are checked. This adds a few milliseconds to a
 /// start.
@@ -21,17 +18,17 @@ const ENTRIES: u64 = 64;
 /// No further entry is checked once this many keys were seen.
 const KEYS: usize = 256;
 
-/// Refuses a state machine that does not contain the results of the last writes up to `applied`.
-pub(crate) fn check(
-    machine: &dyn StateMachine,
-    log: &Log,
-    applied: LogId,
-    path: &Path,
-    restore: &dyn Fn() -> String,
-) -> Result<(), StartError> {
+/// Refuses a state machine that does not contain the results of the last writes that it has applied.
+pub(super) fn check<E: From<StartError>>(
+    input: &LogAndState<'_>,
+    contents: &ContentReader<'_, E>,
+) -> Result<(), E> {
+    let Some(applied) = input.applied.last_applied else {
+        return Ok(());
+    };
     let mut seen = BTreeSet::new();
     for index in (applied.index.saturating_sub(ENTRIES)..=applied.index).rev() {
-        let entry = log.read(index..index + 1, u64::MAX)?.pop();
+        let entry = (contents.entry)(index)?;
         let Some(entry) = entry.filter(|_| seen.len() < KEYS) else {
             break;
         };
@@ -46,7 +43,7 @@ pub(crate) fn check(
             let FinalValue::Known(value) = final_value else {
                 continue;
             };
-            if machine.get(&[key.to_owned()])? != [value.map(str::to_owned)] {
+            if (contents.value)(key)?.as_deref() != value {
                 return Err(StartError::Inconsistent(format!(
                     "the state machine has applied up to {applied}, but does not hold what entry \
                      {} of the log {} wrote: they come from two copies of this node that ran \
@@ -54,9 +51,10 @@ pub(crate) fn check(
                      Only if no other node is left, begin a new cluster with this state machine: \
                      {}",
                     entry.log_id,
-                    path.display(),
-                    restore()
-                )));
+                    input.log.display(),
+                    (input.restore)()
+                ))
+                .into());
             }
         }
     }

@@ -85,3 +85,30 @@ fn a_torn_commit_is_refused_exactly_if_redb_would_roll_its_rows_back() {
         assert_eq!(counts.map(|count| count > 0), [rows > 0; 2]);
     }
 }
+
+/// Regression test: the advice was to start the legacy node, which then returns to its snapshot.
+#[test]
+fn the_command_of_the_refusal_gives_the_rows_that_redb_would_recover() {
+    let dir = common::fixture::quick_scratch();
+    let (v2, v3) = (dir.join("2"), dir.join("3"));
+    for (path, (mut torn, after)) in [
+        (&v2, last_commit!(redb2, &v2, 5)),
+        (&v3, last_commit!(redb4, &v3, 5)),
+    ] {
+        // Only the header has reached the disk.
+        torn.resize(after.len(), 0);
+        torn[..PAGE].copy_from_slice(&after[..PAGE]);
+        std::fs::write(path, torn).unwrap();
+        let recovered = by_redb::pairs(path).unwrap();
+        let refusal = checked(path, FileRole::StateMachine)
+            .unwrap_err()
+            .to_string();
+        let (_, command) = refusal.split_once("drop the commit: ").unwrap();
+        let ran = std::process::Command::new("sh")
+            .args(["-c", command])
+            .output();
+        assert!(ran.unwrap().status.success());
+        let source = checked(path, FileRole::StateMachine).unwrap();
+        assert!(scan(&source).unwrap() == recovered);
+    }
+}

@@ -1,0 +1,179 @@
+//! A Raft log as its file holds it, legacy or not, for the checks before a start changes anything.
+//!
+//! It also finds the two faults by which a legacy node leaves a log that Raft cannot run on:
+//!
+//! - On redb, its snapshot records the position shifted by one byte: term 256 t + 1, node 256 n,
+//!   index 256 i. At the next start that position seems to be the newest. The node returns to the
+//!   snapshot, loses all later writes, and goes on from that index in its true, lower term.
+//! - After a change of its backend it begins a new log, and with it the terms begin again.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::read_raft_log::{decode_entry, read_records};
+use crate::format::entry::{Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
+use crate::format::raft_metadata::{self, LogId, Membership};
+use crate::migration::MigrationError;
+use crate::migration::error::step::RaftLogError;
+use crate::statefile::reader::{EntryScan, FileRole, Metadata, Source, StopScan};
+
+/// A log that is open for reading, and not locked.
+pub(crate) struct StoredLog {
+    source: Source,
+    /// Its metadata.
+    pub(crate) records: BTreeMap<String, Vec<u8>>,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) purged: Option<LogId>,
+    /// The first entry that is not purged.
+    pub(crate) first: Option<LogId>,
+    /// The last entry, or else `purged`.
+    pub(crate) last: Option<LogId>,
+}
+
+/// Why Raft cannot run on a log and its state machine as they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Disorder {
+    /// The state machine's last entry. Only that and the entries after it are of use.
+    pub(crate) applied: LogId,
+    /// The position of the snapshot to which the legacy node returned, if that is the cause.
+    pub(crate) shifted: Option<LogId>,
+    /// The only member. If there are others, a new order would let this node pass for up to date.
+    pub(crate) alone: Option<u64>,
+}
+
+impl StoredLog {
+    /// Reads the metadata of the log `path`, and its first and last entry.
+    pub(crate) fn peek(path: &Path) -> Result<Self, MigrationError> {
+        let source = Source::peek(path, FileRole::RaftLog)?;
+        let records = read_records(&source)?;
+        let purged = records.get(LAST_PURGED);
+        let purged = purged.and_then(|bytes| raft_metadata::position(LAST_PURGED, bytes).ok());
+        let mut log = Self {
+            vote: records.get(VOTE).and_then(|it| Vote::decode(it).ok()),
+            first: None,
+            last: purged,
+            purged,
+            source,
+            records,
+        };
+        log.first = log
+            .next(EntryScan::From(after(purged)))?
+            .map(|it| it.log_id);
+        if log.first.is_some() {
+            log.last = log.next(EntryScan::Backwards)?.map(|it| it.log_id);
+        }
+        Ok(log)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.source.path()
+    }
+
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.source.identity().is_legacy()
+    }
+
+    /// The mark of a write-ahead log that may hold further entries.
+    pub(crate) fn wal_mark(&self) -> Option<&[u8]> {
+        self.records.get(WAL_MARK).map(Vec::as_slice)
+    }
+
+    /// Whether no node has voted or stored an entry in it.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.vote.is_none() && self.first.is_none()
+    }
+
+    fn next(&self, which: EntryScan) -> Result<Option<Entry>, MigrationError> {
+        let mut found = None;
+        self.source.scan_entries(which, &mut |index, bytes| {
+            found = Some(decode_entry(&self.source, index, bytes));
+            Err(StopScan)
+        })?;
+        found.transpose()
+    }
+
+    /// The entry at `index`, unless it is purged or was never written.
+    pub(crate) fn entry(&self, index: u64) -> Result<Option<Entry>, MigrationError> {
+        let found = self.next(EntryScan::From(index.max(after(self.purged))))?;
+        Ok(found.filter(|entry| entry.log_id.index == index))
+    }
+
+    /// Whether a state machine that has applied up to `applied` can go on with this log.
+    pub(super) fn continues(&self, applied: Option<LogId>) -> bool {
+        let has = |id: LogId| matches!(self.entry(id.index), Ok(Some(it)) if it.log_id == id);
+        self.purged == applied || applied.is_some_and(has)
+    }
+
+    /// The members according to the last entry that names any, applied or not.
+    pub(crate) fn membership(&self, state: &Metadata) -> Result<Membership, MigrationError> {
+        let mut found = Ok(state.membership.clone().unwrap_or_default().membership);
+        let unapplied = EntryScan::From(after(state.last_applied));
+        self.source.scan_entries(unapplied, &mut |index, bytes| {
+            match decode_entry(&self.source, index, bytes).map(|entry| entry.payload) {
+                Ok(Payload::Membership(members)) => found = Ok(members),
+                Ok(_) => {}
+                Err(error) => found = Err(error),
+            }
+            StopScan::when(found.is_err())
+        })?;
+        found
+    }
+
+    /// Whether a position is lower than the one before it, or the vote is older than the log.
+    pub(crate) fn is_inverted(&self) -> bool {
+        let positions = [self.purged, self.first, self.last];
+        let voted = self.vote.map_or(0, |vote| vote.term);
+        !positions.iter().flatten().is_sorted() || self.last.is_some_and(|it| voted < it.term)
+    }
+
+    /// What is wrong with the order of this log and of `state`, if anything.
+    pub(crate) fn disorder(&self, state: &Metadata) -> Result<Option<Disorder>, MigrationError> {
+        let applied = state.membership.iter().map(|it| &it.membership.nodes);
+        let mut members: Vec<u64> = applied.flat_map(|nodes| nodes.keys().copied()).collect();
+        let is_shifted = |id: &LogId| {
+            let low_bytes = [id.term, id.node_id, id.index].map(|number| number % 256);
+            id.term > 256 && low_bytes == [1, 0, 0] && !members.contains(&id.node_id)
+        };
+        let mut positions = [state.last_applied, self.purged].into_iter().flatten();
+        let shifted = positions.find(is_shifted);
+        // A log that was put in order keeps the shifted position, and is no legacy log any more.
+        let is_wrong = self.is_inverted() || shifted.is_some() && self.is_legacy();
+        let Some(applied) = state.last_applied.filter(|_| is_wrong) else {
+            return Ok(None);
+        };
+        members.extend(self.membership(state)?.nodes.keys());
+        let member = members.first().copied().unwrap_or(applied.node_id);
+        Ok(Some(Disorder {
+            applied,
+            shifted,
+            alone: members.iter().all(|id| *id == member).then_some(member),
+        }))
+    }
+}
+
+impl Disorder {
+    /// The error for the `log` of a node that is not alone.
+    pub(crate) fn refusal(&self, log: &Path) -> MigrationError {
+        let (path, cause) = (log.to_owned(), self.cause());
+        RaftLogError::SetBack { path, cause }.into()
+    }
+
+    /// What the legacy node has done to its data, for a message.
+    pub(crate) fn cause(&self) -> String {
+        match self.shifted {
+            Some(snapshot) => format!(
+                "the legacy release has lost writes: at a restart it returned to its snapshot, whose \
+                 position was wrong ({snapshot}), and dropped all that it had confirmed between \
+                 that snapshot and that restart"
+            ),
+            None => {
+                "the legacy release has forgotten its vote, so its terms are out of order".into()
+            }
+        }
+    }
+}
+
+/// The index that follows `id`.
+pub(crate) fn after(id: Option<LogId>) -> u64 {
+    id.map_or(0, |id| id.index.saturating_add(1))
+}

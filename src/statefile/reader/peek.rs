@@ -1,0 +1,51 @@
+//! Reads a few records of a file without locking it, even while another process has it open.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::lock::require_readable_sqlite;
+use super::redb::{EntryScan, RedbReader};
+use super::{Engine, FileRole, LockedSource, Source, SourceError, identify};
+use crate::format::Kind;
+
+/// The table of a legacy node's `metadata.redb`: from the node's id to a record.
+const NODE_METADATA: &str = "node_metadata";
+
+impl Source {
+    /// Opens `path`, which must fit `role`. Each redb page is checked as it is read. If another
+    /// process writes to the file meanwhile, a read may fail as if the file were damaged.
+    pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
+        let source = Self::unlocked(path)?;
+        source.require_role(role)?;
+        Ok(source)
+    }
+
+    fn unlocked(path: &Path) -> Result<Self, SourceError> {
+        let (file, identity) = identify(path)?;
+        if identity.kind == Kind::Sqlite {
+            require_readable_sqlite(path)?;
+        }
+        let mut source = LockedSource::new(path, file, identity, Arc::default())?.open()?;
+        if let Engine::Redb(reader) = &mut source.engine {
+            *reader = RedbReader::direct(path, &source.file)?;
+        }
+        Ok(source)
+    }
+}
+
+/// The ids under which a legacy node has run, by its `metadata.redb`: the latest one first. None if
+/// the file is missing or unreadable, because the membership then still guards the id.
+pub(crate) fn legacy_node_ids(metadata: &Path) -> Vec<u64> {
+    let mut found = Vec::new();
+    if let Ok(source) = Source::unlocked(metadata)
+        && let Engine::Redb(reader) = &source.engine
+    {
+        let _ = reader.scan_entries(NODE_METADATA, EntryScan::From(0), &mut |id, record| {
+            // A record ends with the time of its last change.
+            found.push((record.last_chunk().copied().map(u64::from_le_bytes), id));
+            Ok(())
+        });
+    }
+    found.sort_unstable();
+    found.into_iter().rev().map(|(_, id)| id).collect()
+}
