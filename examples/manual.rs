@@ -248,7 +248,7 @@ mod tests {
     fn the_pages_name_every_option_key_and_exit_code_of_their_program() {
         for page in &pages() {
             let text = plain(page);
-            for option in page.command.get_opts() {
+            for option in page.command.get_opts().filter(|it| !it.is_hide_set()) {
                 let long = option.get_long().unwrap();
                 assert!(text.contains(&format!("--{long}")), "{long}: {text}");
             }
