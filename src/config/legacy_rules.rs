@@ -28,7 +28,7 @@ pub(super) fn disagreements(given: &[Fragment]) -> Vec<ConfigProblem> {
             key: Some(winner.path.clone()),
             message: format!(
                 "found {}, but {} says {}, which is what the legacy release used; expected \
-                     the same value, so remove or correct this setting",
+                     the same value, so remove or correct one of the two",
                 shown(winner.key, &winner.value),
                 flat.origin,
                 shown(flat.key, &flat.value),

@@ -95,10 +95,15 @@ pub(super) fn other_id(
     let (configured, metadata) = (loaded.settings.node.id, dir.legacy_metadata());
     let ids = legacy_node_ids(&metadata);
     let own = ids.first().filter(|_| !ids.contains(&configured))?;
+    let origin = loaded.origin("node.id");
+    // The setting may have its legacy name, and a second one would contradict it.
+    let cure = match origin == "default" {
+        true => format!("set node.id = {own}"),
+        false => format!("replace that setting with node.id = {own}"),
+    };
     Some(NodeError::Unfit(format!(
-        "node.id is {configured} by {}, but {} says that this is the data of node {own}; set \
-         node.id = {own}, or set node.data_dir to the directory of node {configured}",
-        loaded.origin("node.id"),
+        "node.id is {configured} by {origin}, but {} says that this is the data of node {own}; \
+         {cure}, or set node.data_dir to the directory of node {configured}",
         metadata.display()
     )))
 }

@@ -288,5 +288,8 @@ fn put_back(file: &StateFile, dir: &DataDir) -> String {
             shell_quote::path(to)
         )
     });
-    commands.collect::<Vec<_>>().join(" && ")
+    // A dry run has not made the directory.
+    let make_dir = format!("mkdir -p {}", shell_quote::path(dir.path()));
+    let make_dir = (!durable::exists(dir.path())).then_some(make_dir);
+    Vec::from_iter(make_dir.into_iter().chain(commands)).join(" && ")
 }
