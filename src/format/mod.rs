@@ -6,6 +6,7 @@
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+pub(crate) mod checksum;
 pub mod compatibility;
 pub mod digest;
 pub mod entry;

@@ -6,9 +6,11 @@
 //! target sees the data.
 
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Arc, OnceLock};
 
 use super::progress_and_cancel::CopyControl;
 use super::reader::{Source, SourceError, StopScan};
+use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::os::{threads, throttle};
@@ -45,6 +47,8 @@ pub struct Feed {
     batch: RowBatch,
     row: usize,
     pairs_only: bool,
+    /// Set before the last batch's channel closes.
+    sum: Arc<OnceLock<RowSum>>,
 }
 
 impl Feed {
@@ -52,6 +56,12 @@ impl Feed {
     pub(crate) fn pairs_only(mut self) -> Self {
         self.pairs_only = true;
         self
+    }
+
+    /// The sum of all pairs and idempotent writes, once all were taken. `None` if the source has
+    /// failed, and for [`pairs_only`](Self::pairs_only).
+    pub(crate) fn sum(&self) -> Option<RowSum> {
+        self.sum.get().copied().filter(|_| !self.pairs_only)
     }
 
     /// Moves to the next row; false when there is none.
@@ -133,6 +143,9 @@ pub fn stream<T, E: From<SourceError> + Send>(
 ) -> Result<(T, ReadSummary), E> {
     let scan = move |sender: &mut RowSender<'_>| {
         source.scan(&mut |key, value| sender.row(key, value))?;
+        if let Some(pairs) = sender.sum().filter(|_| !control.stopped()) {
+            source.require_checksum(pairs)?;
+        }
         if !control.stopped() {
             source.scan_idempotency(&mut |index, key, record| {
                 sender.idempotent(index, key, record)
@@ -156,7 +169,9 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
 ) -> Result<(T, ReadSummary), E> {
     let (full_sender, full) = sync_channel(MAX_WAITING_BATCHES);
     let (empty, empty_receiver) = channel();
+    let sum = Arc::new(OnceLock::new());
     let feed = Feed {
+        sum: Arc::clone(&sum),
         full,
         empty,
         table: BatchContents::Pairs,
@@ -180,8 +195,13 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
                 keys: Digester::default(),
                 idempotency: Digester::default(),
                 sample: Vec::new(),
+                sum: RowSum::default(),
+                has_ended: false,
             };
             scan(&mut sender)?;
+            if let Some(whole) = sender.sum() {
+                sum.get_or_init(|| whole);
+            }
             Ok(sender.finish())
         });
         let reader = reader.map_err(SourceError::from)?;
@@ -207,9 +227,17 @@ pub(crate) struct RowSender<'a> {
     keys: Digester,
     idempotency: Digester,
     sample: Vec<(u64, String)>,
+    sum: RowSum,
+    /// Whether the scan was told to end.
+    has_ended: bool,
 }
 
 impl RowSender<'_> {
+    /// The sum of the rows so far; `None` if the scan was told to end, and so may lack some.
+    pub(crate) fn sum(&self) -> Option<RowSum> {
+        (!self.has_ended).then_some(self.sum)
+    }
+
     /// Adds the next row in key order. May fail once the writer has ended or a stop is requested.
     pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
@@ -220,6 +248,7 @@ impl RowSender<'_> {
         self.key_batch.push(key.as_bytes(), b"");
         self.keys.drain_if_full(&mut self.key_batch);
         self.done += 1;
+        self.sum += RowSum::pair(key, value);
         #[cfg(debug_assertions)]
         test_delay(self.done, self.rows, self.control);
         self.send_if_full()
@@ -239,6 +268,7 @@ impl RowSender<'_> {
             self.table = BatchContents::Idempotency;
         }
         idempotency::digest(&mut self.idempotency, index, key, record);
+        self.sum += RowSum::idempotent(index, key, record);
         let value = [&index.to_le_bytes(), record].concat();
         self.batch.push(key.as_bytes(), &value);
         self.send_if_full()
@@ -258,13 +288,12 @@ impl RowSender<'_> {
         throttle::rest();
         let next = self.empty.try_recv().unwrap_or_default();
         let full = std::mem::replace(&mut self.batch, next);
-        self.full.send((self.table, full)).map_err(|_| StopScan)?;
-        let (observer, done) = (self.control.observer, self.done);
-        observer.copying(done, self.rows);
-        if self.control.stopped() {
-            return Err(StopScan);
+        let is_sent = self.full.send((self.table, full)).is_ok();
+        if is_sent {
+            self.control.observer.copying(self.done, self.rows);
         }
-        Ok(())
+        self.has_ended |= !is_sent || self.control.stopped();
+        StopScan::when(self.has_ended)
     }
 
     fn finish(mut self) -> ReadSummary {

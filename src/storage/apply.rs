@@ -53,7 +53,7 @@ pub(super) trait Rows {
     fn remove_record(&mut self, index: u64) -> Result<(), Self::Error>;
 }
 
-/// Applies entries in their order, and returns one outcome for each.
+/// Applies entries in their order, and returns one outcome for each. For rows without a checksum.
 pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Effect>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }.into()),

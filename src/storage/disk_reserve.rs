@@ -405,7 +405,7 @@ pub(super) fn checkpoint_threshold(dir: &Path) -> u64 {
 }
 
 /// Fails unless `bytes` can be written to the file `path`, and the node can still stop and start.
-pub(super) fn require_room(path: &Path, bytes: u64) -> Result<(), StorageError> {
+pub(crate) fn require_room(path: &Path, bytes: u64) -> Result<(), StorageError> {
     match volume(durable::parent(path)) {
         Some((free, size)) if free < bytes + floor(size) => Err(StorageError::NoRoom {
             dir: durable::parent(path).to_owned(),

@@ -10,6 +10,7 @@ use crate::fs::durable::{self, DurableError};
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::reader::SourceError;
+use crate::statefile::reader::sqlite::SqliteError;
 use crate::statefile::writer::TargetError;
 
 /// Why the state machine cannot be opened, read or written.
@@ -229,10 +230,40 @@ impl StorageError {
         }
     }
 
+    /// What is wrong with the content of the file, if that is the cause. A full disk, a lock and a
+    /// stop are no damage. Nor is this about the source of a live migration, which has its own cure.
+    pub(crate) fn damage(&self) -> Option<String> {
+        match self {
+            Self::Sqlite { source, .. }
+            | Self::Open(OpenError::Sqlite { source, .. })
+            | Self::Source(SourceError::Sqlite(SqliteError::Read { source, .. })) => {
+                is_damage(source).then(|| source.to_string())
+            }
+            Self::Redb { source, .. } => {
+                let is_wrong =
+                    matches!(**source, ::redb::Error::Corrupted(_) | ::redb::Error::Io(_));
+                (is_wrong && check_and_open::exit(source) == Exit::Data).then(|| source.to_string())
+            }
+            Self::Source(SourceError::SqliteDamaged { complaint, .. }) => {
+                Some(complaint.replace('\n', " "))
+            }
+            Self::Source(SourceError::Sqlite(SqliteError::Row {
+                row, column, found, ..
+            })) => Some(format!("the {column} in row {row} is {found}")),
+            Self::Record(error @ RecordError::Damaged { .. })
+            | Self::Source(SourceError::Record {
+                source: error @ RecordError::Damaged { .. },
+                ..
+            }) => Some(error.to_string()),
+            _ => None,
+        }
+    }
+
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
+            _ if self.damage().is_some() => Exit::Data,
             Self::Open(error) => error.exit(),
             Self::OpenRedb { source, .. } | Self::Redb { source, .. } => {
                 check_and_open::exit(source)
@@ -256,4 +287,22 @@ impl StorageError {
             Self::Closed => Exit::Software,
         }
     }
+}
+
+/// Whether SQLite has met something that no node writes.
+fn is_damage(error: &rusqlite::Error) -> bool {
+    use rusqlite::Error::{
+        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
+    };
+    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, TooBig};
+    matches!(
+        error,
+        FromSqlConversionFailure(..)
+            | IntegralValueOutOfRange(..)
+            | InvalidColumnType(..)
+            | Utf8Error(..)
+    ) || matches!(
+        error.sqlite_error_code(),
+        Some(DatabaseCorrupt | NotADatabase | TooBig)
+    )
 }

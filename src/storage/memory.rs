@@ -1,6 +1,6 @@
 //! A state machine that lives as long as its process.
 //!
-//! Applied entries are never durable, and [`persist`](StateMachine::persist) reports that. So the
+//! Applied entries are never durable, and [`persist`](super::StateMachine::persist) reports that. So the
 //! node never shortens the log, and applies the whole log again at each start. The exception is a
 //! snapshot from another node: once it is installed, the log no longer has the entries that it
 //! covers. So the file of that snapshot is kept, and is loaded first at each start.
@@ -20,15 +20,13 @@ use parking_lot::{Mutex, RwLock};
 
 use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
+use super::engine::{EngineFile, StorageEngine, WholeView};
 use super::pagination::{self, Collector};
-use super::{
-    Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine, StorageError,
-    snapshot_file,
-};
+use super::{Applied, Effect, Query, QueryResult, Range, StorageError, snapshot_file};
 use crate::format::entry::Entry;
 use crate::format::expiry::{Expiries, Expiry};
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::raft_metadata::{self, LogId};
+use crate::format::raft_metadata::{self};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::statefile::reader::{Metadata, StopScan};
@@ -183,14 +181,61 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
     })
 }
 
-impl StateMachine for Memory {
-    fn backend(&self) -> &'static str {
-        "memory"
+impl WholeView for MemoryState {
+    fn metadata(&self) -> Result<Metadata, StorageError> {
+        let (applied, mut records) = (&self.applied, BTreeMap::new());
+        let mut add = |name: &str, record| records.insert(name.to_owned(), record);
+        if *applied != Applied::default() {
+            add(
+                raft_metadata::LAST_APPLIED,
+                raft_metadata::encode_last_applied(applied.last_applied)?,
+            );
+            add(
+                raft_metadata::LAST_MEMBERSHIP,
+                raft_metadata::encode_membership(&applied.membership)?,
+            );
+        }
+        if let Some(id) = &applied.cluster {
+            add(raft_metadata::CLUSTER, id.clone().into_bytes());
+        }
+        if applied.feature_level > 0 {
+            add(
+                raft_metadata::FEATURE_LEVEL,
+                raft_metadata::encode_feature_level(applied.feature_level)?,
+            );
+        }
+        Ok(Metadata {
+            records,
+            last_applied: applied.last_applied,
+            expiries: self.data.expiries.clone(),
+            ..Metadata::default()
+        })
     }
 
-    fn relies_on_log(&self) -> bool {
-        true
+    fn steps(&self) -> Result<u64, StorageError> {
+        Ok(self.data.pairs.len() as u64)
     }
+
+    fn check_structure(&self, _: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError> {
+        for (key, value) in &self.data.pairs {
+            digesting
+                .pair(key, value)
+                .map_err(|_| StorageError::Closed)?;
+        }
+        for (index, (key, record)) in &self.data.idempotency {
+            let added = digesting.idempotent(*index, key, &record.encode()?);
+            added.map_err(|_| StorageError::Closed)?;
+        }
+        Ok(())
+    }
+}
+
+impl StorageEngine for Memory {
+    const NAME: &'static str = "memory";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         let MemoryState { data, applied } = &*self.state.read();
@@ -233,30 +278,9 @@ impl StateMachine for Memory {
         Ok(outcomes)
     }
 
-    fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        Ok(None)
-    }
-
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let MemoryState { data, applied } = self.state.read().clone();
-        let mut metadata = Metadata::default();
-        if applied != Applied::default() {
-            let last_applied = raft_metadata::encode_last_applied(applied.last_applied)?;
-            let membership = raft_metadata::encode_membership(&applied.membership)?;
-            metadata.records = BTreeMap::from([
-                (raft_metadata::LAST_APPLIED.to_owned(), last_applied),
-                (raft_metadata::LAST_MEMBERSHIP.to_owned(), membership),
-            ]);
-            let cluster = applied.cluster.clone().map(String::into_bytes);
-            let cluster = cluster.map(|id| (raft_metadata::CLUSTER.to_owned(), id));
-            metadata.records.extend(cluster);
-            if applied.feature_level > 0 {
-                let level = raft_metadata::encode_feature_level(applied.feature_level)?;
-                let name = raft_metadata::FEATURE_LEVEL.to_owned();
-                metadata.records.insert(name, level);
-            }
-        }
-        metadata.expiries.clone_from(&data.expiries);
+        let state = self.state.read().clone();
+        let (metadata, MemoryState { data, applied }) = (state.metadata()?, state);
         snapshot_file::write(to, &metadata, &self.stop, |sender| {
             for (key, value) in &data.pairs {
                 if sender.row(key, value).is_err() {
@@ -273,26 +297,12 @@ impl StateMachine for Memory {
         Ok(applied)
     }
 
-    fn digest(
+    fn with_view<T>(
         &self,
-        stop: &AtomicBool,
-        on_view_taken: &mut dyn FnMut(),
-    ) -> Result<StateDigests, StorageError> {
-        let MemoryState { data, applied } = self.state.read().clone();
-        on_view_taken();
-        let mut digesting = Digesting::new([stop, &self.stop]);
-        for (key, value) in &data.pairs {
-            if digesting.pair(key, value).is_err() {
-                return Err(StorageError::Closed);
-            }
-        }
-        for (index, (key, record)) in &data.idempotency {
-            let record = record.encode()?;
-            if digesting.idempotent(*index, key, &record).is_err() {
-                return Err(StorageError::Closed);
-            }
-        }
-        Ok(digesting.finish(applied.last_applied, &data.expiries))
+        work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let state = self.state.read().clone();
+        work(&state)
     }
 
     /// The rename is the commit point: the state in memory is replaced after it.
@@ -323,8 +333,12 @@ impl StateMachine for Memory {
         Ok(applied)
     }
 
-    fn sizes(&self) -> Sizes {
-        Sizes::default()
+    fn file(&self) -> Option<&dyn EngineFile> {
+        None
+    }
+
+    fn closing(&self) -> &Arc<AtomicBool> {
+        &self.stop
     }
 
     fn close(&self) -> Result<(), StorageError> {

@@ -13,19 +13,24 @@
 //! - Applying never fails because of a request's content: limits were enforced before the request
 //!   entered the log. Applying fails only because of the disk, a damaged file or another process,
 //!   and then no part of the batch is visible.
+//! - A file has a running checksum, which changes in the same transaction. No snapshot, digest or
+//!   compaction of rows that do not match it succeeds.
 
 pub mod disk_reserve;
 pub mod log;
 
+mod adapter;
 mod apply;
 mod compaction;
 mod digest;
+mod engine;
 pub(crate) mod enospc_retry;
 mod error;
 mod live;
 mod memory;
 mod pagination;
 mod redb;
+mod running_checksum;
 mod snapshot_file;
 mod sqlite;
 #[cfg(test)]
@@ -39,10 +44,12 @@ use std::time::Duration;
 
 pub use self::apply::Effect;
 pub use self::compaction::ReadLog;
+pub use self::digest::Scrub;
 use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
 pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
+pub(crate) use self::snapshot_file::verify_snapshot;
 pub use self::view::{Query, QueryResult};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
@@ -269,6 +276,23 @@ pub trait StateMachine: Send + Sync {
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError>;
+
+    /// Whether the file has a checksum of all its rows. If not, it needs a [`scrub`](Self::scrub).
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn has_checksum(&self) -> Result<bool, StorageError> {
+        Ok(true)
+    }
+
+    /// Like [`digest`](Self::digest), but also checks the structure of the file, and gives it a
+    /// checksum if it has none. Only one thread at a time may call it.
+    ///
+    /// # Errors
+    /// As `digest`, and when the checksum cannot be written.
+    fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
+        self.digest(scrub.stop, scrub.on_view_taken)
+    }
 
     /// Replaces the content of the state machine with the snapshot at `from`. Afterwards that file
     /// is gone, and the new content is durable. A crash leaves the old content or the new one. The

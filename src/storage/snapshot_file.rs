@@ -26,7 +26,7 @@ impl From<&Metadata> for Applied {
 }
 
 /// Opens a snapshot for reading and verifies that it is a sound state machine:
-/// structure, tables, metadata, and that every row is text.
+/// structure, tables, metadata, the checksum, and that every row is text.
 pub(super) fn check(
     from: &Path,
     stop: &Arc<AtomicBool>,
@@ -37,6 +37,11 @@ pub(super) fn check(
     // Fails on a record that cannot be decoded.
     source.scan_idempotency(&mut |_, _, _| Ok(()))?;
     Ok((source, metadata))
+}
+
+/// Reads all of the snapshot at `from`, as its installation will. Returns what it has applied.
+pub(crate) fn verify_snapshot(from: &Path) -> Result<Applied, StorageError> {
+    Ok(Applied::from(&check(from, &Arc::default())?.1))
 }
 
 /// Opens a snapshot. A wrong schema gets its own error, because the operator must correct it on the

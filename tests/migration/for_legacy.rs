@@ -126,6 +126,8 @@ fn sqlite_tables(database: &Path) -> (read::Table, read::Table) {
         let count = read::query(database, &format!("SELECT count(*) FROM {table}"));
         assert_eq!(count, [["0"]], "{table}");
     }
+    let records = "SELECT count(*) FROM state_machine_meta WHERE key LIKE 'aspen%'";
+    assert_eq!(read::query(database, records), [["0"]]);
     let table = |name| read::sqlite_table(database, name);
     (table("state_machine_kv"), table("state_machine_meta"))
 }

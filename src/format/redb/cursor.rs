@@ -152,6 +152,43 @@ impl CheckedTable {
         Ok(None)
     }
 
+    /// Hands the rows of all sound pages to `sink`, until it ends the scan. Returns the keys between
+    /// which each other page lies; `None` is an end of the table.
+    pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Vec<[Option<Vec<u8>>; 2]> {
+        let mut lost = Vec::new();
+        match self.read_root() {
+            Ok(None) => {}
+            Ok(Some(root)) => drop(self.salvage_page(&root, [None, None], sink, &mut lost)),
+            Err(_) => lost.push([None, None]),
+        }
+        lost
+    }
+
+    fn salvage_page(
+        &self,
+        page: &CheckedPage,
+        [low, high]: [Option<&[u8]>; 2],
+        sink: BytesSink<'_, ()>,
+        lost: &mut Vec<[Option<Vec<u8>>; 2]>,
+    ) -> ControlFlow<()> {
+        for n in 0..page.slots() {
+            let before = n.checked_sub(1).and_then(|n| page.key(n).ok());
+            let own = (n + 1 < page.slots()).then(|| page.key(n).ok()).flatten();
+            let bounds = [before.or(low), own.or(high)];
+            let read = match page.is_branch() {
+                true => self
+                    .read_child(page, n)
+                    .map(|child| self.salvage_page(&child, bounds, sink, lost)),
+                false => page.key(n).and_then(|key| Ok(sink(key, page.value(n)?))),
+            };
+            match read {
+                Ok(flow) => flow?,
+                Err(_) => lost.push(bounds.map(|key| key.map(<[u8]>::to_vec))),
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
     fn read_root(&self) -> Result<Option<CheckedPage>, TreeError> {
         let read = |(root, tree): &([u8; ROOT_BYTES], Tree)| {
             let reference = read_u64(root, 0).zip(read_checksum(root, 8));

@@ -228,6 +228,14 @@ const SUPPORTED: &str = "file of a supported version";
 
 impl SourceError {
     /// `path` was written by a later version of the legacy program.
+    /// Damage of a state machine of either engine, which `complaint` describes.
+    pub(crate) fn wrong_rows(path: &Path, complaint: impl ToString) -> Self {
+        Self::SqliteDamaged {
+            path: path.to_owned(),
+            complaint: complaint.to_string(),
+        }
+    }
+
     pub(crate) fn later_legacy(path: &Path) -> Self {
         Self::WrongContent {
             path: path.to_owned(),

@@ -6,6 +6,7 @@ use std::path::Path;
 use time::OffsetDateTime;
 
 use super::SourceError;
+use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
 use crate::format::digest::{Digester, RowsDigest};
 use crate::format::expiry::{self, Expiries};
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
@@ -81,6 +82,35 @@ impl Metadata {
             metadata_checksum: records.finish().to_string(),
             cluster_id: None,
         }
+    }
+
+    pub(crate) fn checksum(&self) -> Checksum {
+        let record = self.records.get(CHECKSUM).map(Vec::as_slice);
+        Checksum::of(record, self.last_applied)
+    }
+
+    /// The sum of a whole state machine, from the sum of its pairs and idempotent writes.
+    pub(crate) fn sum_with(&self, rows: RowSum) -> RowSum {
+        let records = self
+            .records
+            .iter()
+            .map(|(name, it)| RowSum::record(name, it));
+        let ttls = self
+            .expiries
+            .iter()
+            .map(|(key, it)| RowSum::expiry(key, *it));
+        records.chain(ttls).fold(rows, |sum, row| sum + row)
+    }
+
+    /// The checksum record for a copy with these `rows`.
+    pub(crate) fn checksum_for(&self, rows: RowSum) -> Vec<u8> {
+        Checksum::whole(self.last_applied, self.sum_with(rows)).encode()
+    }
+
+    /// Fails if the file at `path` has a checksum, and its `rows` do not match it.
+    pub(crate) fn require_checksum(&self, path: &Path, rows: RowSum) -> Result<(), SourceError> {
+        let complaint = self.checksum().complaint(self.sum_with(rows));
+        complaint.map_or(Ok(()), |it| Err(SourceError::wrong_rows(path, it)))
     }
 
     /// The id of the data's cluster: the state machine's own, else the one in a backup's summary.

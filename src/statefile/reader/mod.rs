@@ -13,6 +13,7 @@ mod page_by_page;
 mod peek;
 mod raft_log;
 pub(crate) mod redb;
+mod salvage;
 pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,6 +40,7 @@ use self::redb::RedbReader;
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::read_only_overlay::Overlay;
+use crate::format::checksum::{Coverage, RowSum};
 use crate::format::expiry::Expiries;
 use crate::format::redb::tables;
 use crate::format::{Kind, later_legacy, raft_metadata};
@@ -258,8 +260,8 @@ impl Source {
     }
 
     /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
-    /// holds no data that a copy would leave behind. A SQLite file has no checksums, so its
-    /// structure is checked instead, and `role` is ignored. Also sorts the rows, if `sort_in` asked
+    /// holds no data that a copy would leave behind. Of a SQLite file, it checks the
+    /// structure and the running checksum, and ignores `role`. Also sorts the rows, if `sort_in` asked
     /// for that.
     ///
     /// # Errors
@@ -271,17 +273,30 @@ impl Source {
         };
         let stop = &self.stop;
         let stopped = || stop.load(Ordering::Relaxed);
-        if let Some(complaint) = reader.check_integrity(&stopped)?.filter(|_| !stopped()) {
-            return Err(SourceError::SqliteDamaged {
-                path: self.path.clone(),
-                complaint,
-            });
+        match reader.check_integrity(&stopped)? {
+            _ if stopped() => {}
+            Err(complaint) => return Err(SourceError::wrong_rows(&self.path, complaint)),
+            Ok(pairs) => drop(self.require_checksum(pairs)?),
         }
         self.sort();
         match self.stop.load(Ordering::Relaxed) {
             true => Err(SourceError::Stopped),
             false => Ok(()),
         }
+    }
+
+    /// Fails if the file has a checksum that does not fit these `pairs` and its other rows. Returns
+    /// whether it has one. A backup's summary is compared instead, since it tells more.
+    pub(crate) fn require_checksum(&self, mut pairs: RowSum) -> Result<bool, SourceError> {
+        let metadata = self.metadata()?;
+        if metadata.backup.is_some() || metadata.checksum().coverage == Coverage::Changes {
+            return Ok(false);
+        }
+        self.scan_idempotency(&mut |index, key, record| {
+            pairs += RowSum::idempotent(index, key, record);
+            Ok(())
+        })?;
+        metadata.require_checksum(&self.path, pairs).map(|()| true)
     }
 
     fn check_redb(&mut self, role: FileRole) -> Result<(), SourceError> {

@@ -97,6 +97,22 @@ impl RedbReader {
         })
     }
 
+    /// Reads around damaged pages. Returns the bounds of each lost range.
+    pub(super) fn salvage(
+        &self,
+        table: &str,
+        sink: RowSink<'_>,
+    ) -> Result<Vec<[Option<String>; 2]>, EngineError> {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let mut take = |key: &[u8], value: &[u8]| match sink(&text(key), &text(value)) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(StopScan) => ControlFlow::Break(()),
+        };
+        let lost = self.table(table, ["&str", "&str"])?.salvage(&mut take);
+        let as_text = |range: [Option<Vec<u8>>; 2]| range.map(|key| key.as_deref().map(text));
+        Ok(lost.into_iter().map(as_text).collect())
+    }
+
     pub(super) fn tables(&self) -> Result<Vec<Table>, EngineError> {
         let tables = self.0.iter().map(|(name, table)| Table {
             name: name.clone(),

@@ -13,6 +13,7 @@
 //! ([`hot_journal`]).
 
 mod check;
+mod salvage;
 mod sort;
 
 use std::cell::Cell;

@@ -208,7 +208,7 @@ fn the_check_finds_in_an_index_what_sqlites_complete_check_finds() {
 
 fn passes_in_sequence(path: &Path) -> bool {
     let reader = SqliteReader::open(path).unwrap();
-    matches!(reader.check_sequentially(&|| false), Ok(None))
+    matches!(reader.check_sequentially(&|| false), Ok(Ok(_)))
 }
 
 /// The length of an entry's header is written with two bytes. A scan reads that, and a search does

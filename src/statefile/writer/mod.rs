@@ -18,6 +18,7 @@ pub use self::error::TargetError;
 use super::copy_rows::{ReadSummary, SampledRow};
 use super::progress_and_cancel::{CopyControl, VerifiedPart};
 use super::reader::Metadata;
+use crate::format::checksum::CHECKSUM;
 use crate::format::digest::RowsDigest;
 use crate::format::expiry::Expiries;
 use crate::format::redb::tables;
@@ -94,10 +95,11 @@ fn compare_sample(
     Ok(())
 }
 
-/// Compares metadata; the error names the first record that differs, or that one side lacks.
+/// Compares metadata; the error names the first record that differs, or that one side lacks. A
+/// copy gets a checksum of its own.
 fn compare_records(wanted: &Records, found: &Records) -> Result<(), TargetError> {
     let mut names = wanted.keys().chain(found.keys());
-    let differs = names.find(|&name| wanted.get(name) != found.get(name));
+    let differs = names.find(|&name| name != CHECKSUM && wanted.get(name) != found.get(name));
     differs.map_or(Ok(()), |record| {
         let record = record.clone();
         Err(TargetError::Metadata { record })

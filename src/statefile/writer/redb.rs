@@ -12,6 +12,7 @@ use redb::{
 };
 
 use super::{Expected, Records, TargetError, compare_records, compare_sample};
+use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::digest::Digester;
 use crate::format::expiry::Expiries;
 use crate::format::idempotency;
@@ -43,14 +44,28 @@ pub(crate) fn build(
     with_context("write ttls to", path, || {
         write_expiries(&database, &metadata.expiries)
     })?;
+    if let Some(rows) = feed.sum() {
+        with_context("write the checksum to", path, || {
+            let write = begin(&database)?;
+            write_records(&write, META, &checksum(metadata, rows))?;
+            Ok(write.commit()?)
+        })?;
+    }
     finish(path, &database)
+}
+
+fn checksum(metadata: &Metadata, rows: RowSum) -> Records {
+    Records::from([(CHECKSUM.to_owned(), metadata.checksum_for(rows))])
 }
 
 /// Makes an empty state machine in the empty `file`.
 pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> {
     with_context("create", path, || {
         let database = open(file)?;
-        create_tables(&database, &Records::new())?;
+        create_tables(
+            &database,
+            &checksum(&Metadata::default(), RowSum::default()),
+        )?;
         // This empty commit makes the tables durable.
         Ok(database.begin_write()?.commit()?)
     })

@@ -18,6 +18,7 @@ use rusqlite::{Connection, OpenFlags};
 
 pub(crate) use self::verify::{verify, verify_sample};
 use super::TargetError;
+use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::sqlite;
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::with_large_writes;
@@ -60,6 +61,7 @@ pub(crate) fn create_empty(path: &Path) -> Result<(), TargetError> {
     let failed = TargetError::sqlite("create", path);
     let connection = sqlite::connect(path, flags()).map_err(failed)?;
     prepare(&connection).map_err(failed)?;
+    write_checksum(&connection, &Metadata::default(), RowSum::default()).map_err(failed)?;
     connection
         .pragma_update(None, "journal_mode", "WAL")
         .map_err(failed)?;
@@ -131,6 +133,19 @@ fn fill(
         while let Some((index, key, record)) = feed.next_idempotent() {
             insert.execute((sqlite::log_index(index), ValueRef::Text(key), record))?;
         }
+        if let Some(rows) = feed.sum() {
+            write_checksum(connection, metadata, rows)?;
+        }
     }
     connection.execute_batch("COMMIT")
+}
+
+fn write_checksum(
+    connection: &Connection,
+    metadata: &Metadata,
+    rows: RowSum,
+) -> rusqlite::Result<()> {
+    let replace = "REPLACE INTO state_machine_meta VALUES (?1, ?2)";
+    let record = (CHECKSUM, metadata.checksum_for(rows));
+    connection.execute(replace, record).map(drop)
 }

@@ -24,7 +24,7 @@ use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
+    Applied, Checkpoint, Effect, Query, QueryResult, Scrub, Sizes, StateDigests, StateMachine,
     StorageError,
 };
 use crate::format::entry::Entry;
@@ -256,6 +256,20 @@ impl StateMachine for LiveEngine {
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
         self.sqlite()?.digest(stop, on_view_taken)
+    }
+
+    /// The migration gives its copy one.
+    fn has_checksum(&self) -> Result<bool, StorageError> {
+        self.sqlite().map_or(Ok(true), StateMachine::has_checksum)
+    }
+
+    fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
+        self.sqlite()?.scrub(scrub)
+    }
+
+    fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        self.sqlite()
+            .map_or(Ok(()), StateMachine::checkpoint_if_due)
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {

@@ -7,14 +7,15 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
-use redb::{Builder, Database, ReadableDatabase as _, Table};
+use redb::{Builder, Database, ReadableDatabase as _, StorageBackend, Table};
 
 use super::LogError;
 use super::disk_interface::{Disk, DiskFile};
@@ -26,10 +27,12 @@ use super::tables::{ENTRIES, META, MetaTable};
 use super::wal::{self, Unflushed};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId};
+use crate::format::redb::tables::RAFT_LOG;
 use crate::fs::{durable, names};
 use crate::os::blocking_pool::assert_may_wait;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::check_and_open::{self, Opened, contained};
+use crate::storage::redb::pinned::PinnedCommit;
 
 /// Memory for cached pages: enough for the pages that a large transaction changes, and for the
 /// inner pages of the B-tree. Recent entries have a cache of their own. redb's default is 1 GiB.
@@ -41,6 +44,14 @@ pub(super) struct LogFile {
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// `None` once closed.
     database: RwLock<Option<Opened>>,
+    /// The file as the database reads it.
+    pages: Weak<dyn StorageBackend>,
+    /// Held during a transaction that writes.
+    writing: Mutex<()>,
+    /// The commit before that transaction. Reads use it, so that they never wait for a write.
+    before_write: Mutex<Option<Arc<PinnedCommit>>>,
+    /// The first damage that a read has met.
+    pub(super) damage: OnceLock<LogError>,
     /// How often the file and its WAL were synced.
     pub(super) syncs: Arc<AtomicU64>,
 }
@@ -85,14 +96,15 @@ impl LogFile {
             Arc::new(EnospcRetry::for_log()),
             Arc::<AtomicU64>::default(),
         );
-        let attached = FileBackend::new(file).map(|file| Backend {
-            file: disk.attach(DiskFile::Log, file),
+        let attached = FileBackend::new(file).map_err(|error| cannot_open(path, error.into()))?;
+        let attached: Arc<dyn StorageBackend> = disk.attach(DiskFile::Log, attached).into();
+        let pages = Arc::downgrade(&attached);
+        let backend = Backend {
+            file: attached,
             enospc_retry: Arc::clone(&enospc_retry),
             syncs: Arc::clone(&syncs),
-        });
-        let database = attached
-            .map_err(redb::Error::from)
-            .and_then(|file| check_and_open::open(file, CACHE_BYTES));
+        };
+        let database = check_and_open::open(backend, CACHE_BYTES);
         let database = database.map_err(|error| match error {
             redb::Error::UpgradeRequired(version) => LogError::Old {
                 path: path.to_owned(),
@@ -121,6 +133,10 @@ impl LogFile {
             path: path.to_owned(),
             enospc_retry,
             database: RwLock::new(Some(database)),
+            pages,
+            writing: Mutex::default(),
+            before_write: Mutex::default(),
+            damage: OnceLock::new(),
             syncs,
         };
         Ok((file, summary))
@@ -131,7 +147,11 @@ impl LogFile {
         &self,
         work: impl FnOnce(&mut Tables<'_>) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
-        self.with_database(|database| {
+        let _writing = self.writing.lock();
+        let written = self.with_database(|database| {
+            let mut before_write = self.before_write.lock();
+            *before_write = Some(self.pin(database)?);
+            drop(before_write);
             let transaction = database.begin_write()?;
             let result = work(&mut Tables {
                 entries: transaction.open_table(ENTRIES)?,
@@ -139,36 +159,64 @@ impl LogFile {
             })?;
             transaction.commit()?;
             Ok(result)
-        })
+        });
+        // After a failed commit, the file's header may describe pages that were never written.
+        if written.is_ok() {
+            *self.before_write.lock() = None;
+        }
+        written
+    }
+
+    /// The caller holds `before_write`, and no transaction is open.
+    fn pin(&self, database: &Database) -> Result<Arc<PinnedCommit>, redb::Error> {
+        let file = self.pages.upgrade().ok_or(redb::Error::DatabaseClosed)?;
+        let length = file.len()?;
+        let pages = Arc::new(move |at, page: &mut [u8]| file.read(at, page));
+        PinnedCommit::new(database, pages, length).map(Arc::new)
     }
 
     /// Reads the entries from `from` up to `to`, exclusive, or up to the first missing one. Returns
-    /// as many as fit into `max_bytes` bytes, and at least one if `at_least_one`.
+    /// as many as fit into `max_bytes` bytes, and at least one if `at_least_one`. Every page is checked.
     pub(super) fn read(
         &self,
         from: u64,
         to: u64,
         max_bytes: u64,
         at_least_one: bool,
-    ) -> Result<ReadEntries, redb::Error> {
-        self.with_database(|database| {
-            let entries = database.begin_read()?.open_table(ENTRIES)?;
-            let mut read = ReadEntries::default();
-            for (entry, expected) in entries.range(from..to)?.zip(from..) {
-                let (index, bytes) = entry?;
-                if index.value() != expected {
-                    break;
-                }
-                let bytes = bytes.value();
-                read.reached_limit = read.bytes + bytes.len() as u64 > max_bytes;
-                if read.reached_limit && !(at_least_one && read.entries.is_empty()) {
-                    break;
-                }
-                read.bytes += bytes.len() as u64;
-                read.entries.push(bytes.into());
+    ) -> Result<ReadEntries, LogError> {
+        let mut read = ReadEntries::default();
+        let mut take = |index: &[u8], bytes: &[u8]| {
+            let expected = from + read.entries.len() as u64;
+            if index != expected.to_le_bytes() {
+                return ControlFlow::Break(());
             }
-            Ok(read)
-        })
+            read.reached_limit = read.bytes + bytes.len() as u64 > max_bytes;
+            if read.reached_limit && !(at_least_one && read.entries.is_empty()) {
+                return ControlFlow::Break(());
+            }
+            read.bytes += bytes.len() as u64;
+            read.entries.push(bytes.into());
+            match expected + 1 < to {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        };
+        let scanned = self.with_database(|database| {
+            let before_write = self.before_write.lock();
+            let commit = before_write
+                .clone()
+                .map_or_else(|| self.pin(database), Ok)?;
+            drop(before_write);
+            commit.scan(RAFT_LOG, &from.to_le_bytes(), &mut take)
+        });
+        match scanned {
+            Ok(()) => Ok(read),
+            Err(redb::Error::Corrupted(what)) => Err(self
+                .damage
+                .get_or_init(|| damaged(&self.path, what))
+                .clone()),
+            Err(error) => Err(LogError::of("read", &self.path, error)),
+        }
     }
 
     /// Reads a metadata record.
@@ -196,6 +244,7 @@ impl LogFile {
     /// Closes the file so that the next open has nothing to repair.
     pub(super) fn close(&self) -> Result<(), redb::Error> {
         let database = self.database.write().take();
+        *self.before_write.lock() = None;
         database.map_or(Ok(()), Opened::close)
     }
 

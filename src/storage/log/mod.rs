@@ -326,7 +326,7 @@ impl Log {
                 if state.recent.truncations != truncations || state.recent.begin > start {
                     continue 'again;
                 }
-                let read = read.map_err(|error| LogError::of("read", &file.path, error))?;
+                let read = read?;
                 if read.entries.is_empty() && !read.reached_limit {
                     return Err(error::missing(&file.path, next));
                 }
@@ -339,6 +339,11 @@ impl Log {
             }
             return Ok((start, entries));
         }
+    }
+
+    /// The damage that a read of entries has met, if any.
+    pub(crate) fn damage(&self) -> Option<LogError> {
+        self.queue().file.damage.get().cloned()
     }
 
     /// Reads a metadata record other than Raft's own, such as the node's identity. It reads the

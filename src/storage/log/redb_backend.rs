@@ -15,7 +15,7 @@ use crate::telemetry::counters;
 
 #[derive(Debug)]
 pub(super) struct Backend {
-    pub(super) file: Box<dyn StorageBackend>,
+    pub(super) file: Arc<dyn StorageBackend>,
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// How often the log's file and its WAL were synced. The WAL shares this counter.
     pub(super) syncs: Arc<AtomicU64>,

@@ -33,7 +33,7 @@ const SHORT_PAGE_BYTES: u64 = 1 << 20;
 
 /// What is wrong with a file, apart from redb's own errors.
 #[derive(Debug, thiserror::Error)]
-enum Damage {
+enum FileDamage {
     #[error(transparent)]
     Header(#[from] HeaderError),
     #[error(transparent)]
@@ -42,10 +42,10 @@ enum Damage {
     HugePage(u64),
 }
 
-impl From<Damage> for io::Error {
-    fn from(damage: Damage) -> Self {
+impl From<FileDamage> for io::Error {
+    fn from(damage: FileDamage) -> Self {
         match damage {
-            Damage::Tree(TreeError::Read(error)) => error,
+            FileDamage::Tree(TreeError::Read(error)) => error,
             damage => Self::new(io::ErrorKind::InvalidData, damage),
         }
     }
@@ -112,7 +112,7 @@ pub(super) fn open_for_reading(
     opened.map_err(|error| match error {
         // `CheckedFile` can report damage only as an I/O error. Report it as corruption, because
         // the disk has not failed.
-        redb::Error::Io(error) if error.get_ref().is_some_and(|why| why.is::<Damage>()) => {
+        redb::Error::Io(error) if error.get_ref().is_some_and(|why| why.is::<FileDamage>()) => {
             redb::Error::Corrupted(error.to_string())
         }
         error => error,
@@ -187,7 +187,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
     let Ok(header) = Header::parse(bytes, length) else {
         return Ok(());
     };
-    let check = || -> Result<(), Damage> {
+    let check = || -> Result<(), FileDamage> {
         let commit = header.commit()?;
         if commit.version != 3 {
             // redb itself reports that the file needs an upgrade.
@@ -246,7 +246,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         let child_bytes = tree::longest_child(out);
         if child_bytes > SHORT_PAGE_BYTES && child_bytes > self.file.len()?.min(LONGEST_PAGE_BYTES)
         {
-            return Err(Damage::HugePage(child_bytes).into());
+            return Err(FileDamage::HugePage(child_bytes).into());
         }
         Ok(())
     }

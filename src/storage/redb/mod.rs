@@ -1,7 +1,7 @@
 //! The legacy state machine in redb, format v3.
 //!
 //! - Every batch is one transaction, durable when `apply` returns. So
-//!   [`persist`](StateMachine::persist) has nothing left to do. redb can commit without making a
+//!   [`persist`](super::StateMachine::persist) has nothing left to do. redb can commit without making a
 //!   batch durable. But then an error such as a full disk would undo *earlier* batches too, and
 //!   redb would reuse no page before the next durable commit.
 //! - After one failed read or write redb refuses everything else (`PreviousIo`). The next operation
@@ -12,8 +12,10 @@
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
 pub(super) mod check_and_open;
+pub(super) mod pinned;
 mod replace;
 mod scan;
+mod whole_view;
 mod write;
 
 use std::io;
@@ -24,21 +26,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
-use redb::{Database, ReadableDatabase as _, TableDefinition};
+use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 
 use self::check_and_open::{Opened, commit_empty, contained, missing_table};
 use self::replace::PageCount;
-use self::scan::{Row, each_row, metadata_records, send_rows};
-use self::write::{apply_rows, damaged};
+use self::scan::metadata_records;
+use self::write::{apply_rows, correct_checksum, damaged};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
-use super::digest::Digesting;
 use super::disk_reserve::{self, Demand, PageGauge, Pages};
 use super::pagination::{self, Collector};
 use super::{
-    Applied, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine, StorageError,
-    snapshot_file,
+    Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, engine, snapshot_file,
 };
+use crate::format::checksum::{Checksum, RowSum};
 use crate::format::entry::{Entry, Payload};
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{self, LogId};
@@ -76,6 +77,8 @@ pub(super) struct RedbEngine {
     /// Locked for reading while a snapshot or a digest is made, and for writing while
     /// the file is replaced.
     snapshots: RwLock<()>,
+    /// Held during a transaction that writes. It is taken after `state`.
+    writing: Mutex<()>,
     stop: Arc<AtomicBool>,
     /// Set when a commit did not reach the disk. This process must then not reopen the file: it
     /// could find the commit in the page cache and take it for durable, and no later sync would
@@ -116,6 +119,7 @@ impl RedbEngine {
             state: RwLock::new(DatabaseState::Open(database)),
             applied: RwLock::new(applied),
             snapshots: RwLock::new(()),
+            writing: Mutex::default(),
             stop: Arc::default(),
             sync_failed: AtomicBool::new(false),
             needs_empty_commit: AtomicBool::new(false),
@@ -150,6 +154,22 @@ impl RedbEngine {
                 self.mark_failed();
             }
             self.failed(operation, source)
+        })
+    }
+
+    /// Does `work` in one transaction, durable when this returns.
+    fn write(
+        &self,
+        work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), StorageError> {
+        self.with("write", |database| {
+            let _writing = self.writing.lock();
+            if self.needs_empty_commit.swap(false, Ordering::AcqRel) {
+                self.record_commit(commit_empty(database))?;
+            }
+            let write = database.begin_write()?;
+            work(&write)?;
+            self.record_commit(write.commit().map_err(redb::Error::from))
         })
     }
 
@@ -276,10 +296,8 @@ fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageErro
     Ok(Applied::from(&Metadata::new(records)?))
 }
 
-impl StateMachine for RedbEngine {
-    fn backend(&self) -> &'static str {
-        "redb"
-    }
+impl engine::StorageEngine for RedbEngine {
+    const NAME: &'static str = "redb";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.with("read", |database| {
@@ -332,13 +350,9 @@ impl StateMachine for RedbEngine {
             |entry: &Entry| matches!(&entry.payload, Payload::Normal(it) if Demand::of(it).adds);
         let size_before_deletes = (!entries.iter().any(adds)).then(|| self.file_bytes());
         let mut outcomes = Vec::new();
-        let written = self.with("write", |database| {
-            if self.needs_empty_commit.swap(false, Ordering::AcqRel) {
-                self.record_commit(commit_empty(database))?;
-            }
-            let write = database.begin_write()?;
-            outcomes = apply_rows(&write, entries, &records)?;
-            self.record_commit(write.commit().map_err(redb::Error::from))
+        let written = self.write(|write| {
+            outcomes = apply_rows(write, entries, &records)?;
+            Ok(())
         });
         if let Err(error) = written {
             if self.sync_failed.load(Ordering::Acquire) {
@@ -360,48 +374,66 @@ impl StateMachine for RedbEngine {
         Ok(outcomes)
     }
 
-    fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.last_applied())
-    }
-
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
-        let (read, metadata) = self.view_for_copy(to)?;
+        let (view, metadata) = self.view_for_copy(to)?;
         snapshot_file::write(to, &metadata, &self.stop, |sender| {
-            send_rows(&read, sender).map_err(|source| self.failed("read", source))
+            view.send_rows(&metadata, sender)
         })?;
         Ok(Applied::from(&metadata))
     }
 
-    fn digest(
+    fn with_view<T>(
         &self,
-        stop: &AtomicBool,
-        on_view_taken: &mut dyn FnMut(),
-    ) -> Result<StateDigests, StorageError> {
+        work: impl FnOnce(&dyn engine::WholeView) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
         let _blocks_install = self.snapshots.read();
-        let read = self.with("read", |database| Ok(database.begin_read()?))?;
-        on_view_taken();
-        let failed = |source| self.failed("read", source);
-        let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
-        let expiries = contained(|| redb_expiry::read_all(&read)).map_err(failed)?;
-        let mut digesting = Digesting::new([stop, &self.stop]);
-        let take = |row: Row<'_>| match row {
-            Row::Pair(key, value) => digesting.pair(key, value).is_ok(),
-            Row::Idempotent(index, key, record) => digesting.idempotent(index, key, record).is_ok(),
-        };
-        each_row(&read, take).map_err(failed)?;
-        match digesting.stopped() {
-            true => Err(StorageError::Closed),
-            false => Ok(digesting.finish(metadata.last_applied, &expiries)),
-        }
+        work(&self.view()?)
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         self.install(from)
     }
 
-    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
-        self.compact_into(to, log).map(|()| true)
+    fn file(&self) -> Option<&dyn engine::EngineFile> {
+        Some(self)
+    }
+
+    fn closing(&self) -> &Arc<AtomicBool> {
+        &self.stop
+    }
+
+    fn close(&self) -> Result<(), StorageError> {
+        self.stop.store(true, Ordering::Relaxed);
+        // Dropping the database closes it, which writes to the file. An error is ignored: the next
+        // open then repairs the file.
+        *self.state.write() = DatabaseState::Closed;
+        Ok(())
+    }
+}
+
+impl engine::EngineFile for RedbEngine {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        Ok(self.last_applied())
+    }
+
+    fn checksum(&self) -> Result<Checksum, StorageError> {
+        let records = self.with("read", |it| metadata_records(&it.begin_read()?))?;
+        Ok(Metadata::new(records)?.checksum())
+    }
+
+    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError> {
+        // As in `require_space`: a few pages are written anew.
+        disk_reserve::require_room(&self.path, 64 << 10)?;
+        self.write(|write| correct_checksum(write, lacking))
+    }
+
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
+        self.compact_into(to, log)
     }
 
     fn reclaimable(&self) -> Option<u64> {
@@ -423,12 +455,8 @@ impl StateMachine for RedbEngine {
         }
     }
 
-    fn close(&self) -> Result<(), StorageError> {
-        self.stop.store(true, Ordering::Relaxed);
-        // Dropping the database closes it, which writes to the file. An error is ignored: the next
-        // open then repairs the file.
-        *self.state.write() = DatabaseState::Closed;
-        Ok(())
+    fn wal(&self) -> Option<&dyn engine::EngineWal> {
+        None
     }
 }
 

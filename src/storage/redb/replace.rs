@@ -13,7 +13,7 @@ use redb::{
 };
 
 use super::check_and_open::{self, Opened, contained};
-use super::scan::{metadata_records, send_rows};
+use super::whole_view::RedbView;
 use super::write::apply_rows;
 use super::{DatabaseState, RedbEngine, open, read_applied};
 use crate::format::raft_metadata::LogId;
@@ -22,9 +22,9 @@ use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
-use crate::statefile::redb_expiry;
 use crate::statefile::{copy_rows, writer};
 use crate::storage::compaction::{Follower, ReadLog};
+use crate::storage::engine::WholeView as _;
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
 
 /// redb counts the pages in use by reading them all. Of a larger file, they are counted only for a
@@ -103,10 +103,10 @@ impl RedbEngine {
     /// Makes a durable redb file of the live data in the empty file `to`.
     fn copy_live_data(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
-        let (read, metadata) = self.view_for_copy(to)?;
+        let (view, metadata) = self.view_for_copy(to)?;
         let file = durable::open_to_write(to).map_err(|source| StorageError::file(to, source))?;
         copy_rows::stream_rows(
-            |sender| send_rows(&read, sender).map_err(|source| self.failed("read", source)),
+            |sender| view.send_rows(&metadata, sender),
             0,
             &CopyControl::unwatched(&self.stop),
             |feed| Ok(writer::redb::build(to, &file, feed, &metadata, &self.stop)?),
@@ -123,17 +123,13 @@ impl RedbEngine {
     pub(super) fn view_for_copy(
         &self,
         to: &Path,
-    ) -> Result<(ReadTransaction, Metadata), StorageError> {
-        let read = self.with("read", |database| Ok(database.begin_read()?))?;
-        let failed = |source| self.failed("read", source);
+    ) -> Result<(RedbView<'_>, Metadata), StorageError> {
+        let view = self.view()?;
         if disk_reserve::require_room(to, self.file_bytes()).is_err() {
-            let used = contained(|| bytes_in_use(&read)).map_err(failed)?;
-            disk_reserve::require_room(to, used)?;
+            disk_reserve::require_room(to, view.read(|| bytes_in_use(&view.commit.read))?)?;
         }
-        let records = contained(|| metadata_records(&read)).map_err(failed)?;
-        let mut metadata = Metadata::new(records)?;
-        metadata.expiries = contained(|| redb_expiry::read_all(&read)).map_err(failed)?;
-        Ok((read, metadata))
+        let metadata = view.metadata()?;
+        Ok((view, metadata))
     }
 
     /// Renames the open database `new` from `temporary` to the engine's path, and uses it from then

@@ -6,7 +6,6 @@ use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
 
 use super::check_and_open::contained;
 use super::{IDEMPOTENCY, IdempotencyRow, KV, META};
-use crate::statefile::copy_rows::RowSender;
 
 pub(super) fn metadata_records(
     read: &ReadTransaction,
@@ -47,17 +46,6 @@ pub(super) enum Row<'r> {
     Pair(&'r str, &'r str),
     /// An idempotent write: the index of its entry, the client's key and the encoded record.
     Idempotent(u64, &'r str, &'r [u8]),
-}
-
-/// Sends all pairs, then all idempotent writes, until the receiver ends.
-pub(super) fn send_rows(
-    read: &ReadTransaction,
-    sender: &mut RowSender<'_>,
-) -> Result<(), redb::Error> {
-    each_row(read, |row| match row {
-        Row::Pair(key, value) => sender.row(key, value).is_ok(),
-        Row::Idempotent(index, key, record) => sender.idempotent(index, key, record).is_ok(),
-    })
 }
 
 /// Passes all pairs to `take`, then all idempotent writes, until `take` returns false.

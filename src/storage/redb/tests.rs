@@ -4,6 +4,7 @@ use super::*;
 use crate::format::entry::Request;
 use crate::format::redb::header::Header;
 use crate::statefile::writer;
+use crate::storage::StateMachine as _;
 
 /// The offset of the flags in the file's header.
 const FLAGS: usize = 9;

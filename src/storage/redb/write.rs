@@ -3,6 +3,7 @@
 use redb::{AccessGuard, ReadableTable as _, Table, TableHandle as _, WriteTransaction};
 
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV, META};
+use crate::format::checksum::RowSum;
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
@@ -10,6 +11,7 @@ use crate::format::raft_metadata::RecordError;
 use crate::statefile::redb_expiry;
 use crate::storage::apply::{self, Effect};
 use crate::storage::compaction::ChangedRecords;
+use crate::storage::running_checksum::{self, StoredRows};
 
 /// Applies entries and sets metadata records, in the transaction `write`.
 pub(super) fn apply_rows(
@@ -17,18 +19,21 @@ pub(super) fn apply_rows(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> Result<Vec<Effect>, redb::Error> {
-    let outcomes = apply::apply(&mut RedbRows::of(write)?, entries)?;
-    let mut meta = write.open_table(META)?;
-    for (name, bytes) in records {
-        meta.insert(*name, bytes.as_slice())?;
-    }
-    Ok(outcomes)
+    running_checksum::commit(&mut RedbRows::of(write)?, entries, records)
+}
+
+pub(super) fn correct_checksum(
+    write: &WriteTransaction,
+    lacking: RowSum,
+) -> Result<(), redb::Error> {
+    running_checksum::correct(&mut RedbRows::of(write)?, lacking)
 }
 
 /// The tables of one transaction.
 struct RedbRows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
+    metadata: Table<'a, &'static str, &'static [u8]>,
     /// `None` while the table does not exist.
     expiries: Option<Table<'a, &'static str, Expiry>>,
     /// `None` until first used. Opening these tables creates them if they do not exist.
@@ -48,6 +53,7 @@ impl<'a> RedbRows<'a> {
         Ok(Self {
             write,
             pairs: write.open_table(KV)?,
+            metadata: write.open_table(META)?,
             expiries: has_expiries
                 .then(|| write.open_table(redb_expiry::TABLE))
                 .transpose()?,
@@ -142,6 +148,27 @@ impl apply::Rows for RedbRows<'_> {
             tables.index_by_key.remove(removed.value().0)?;
         }
         Ok(())
+    }
+}
+
+impl StoredRows for RedbRows<'_> {
+    fn metadata(&mut self, name: &str) -> Result<Option<Vec<u8>>, redb::Error> {
+        Ok(self.metadata.get(name)?.map(|it| it.value().to_vec()))
+    }
+
+    fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), redb::Error> {
+        self.metadata.insert(name, record)?;
+        Ok(())
+    }
+
+    fn sum_of_record(&mut self, index: u64) -> Result<RowSum, redb::Error> {
+        let row = self.open_idempotency_tables()?.records.get(index)?;
+        let sum = row.map(|row| RowSum::idempotent(index, row.value().0, row.value().1));
+        Ok(sum.unwrap_or_default())
+    }
+
+    fn damaged(error: RecordError) -> redb::Error {
+        damaged(error)
     }
 }
 

@@ -14,13 +14,14 @@ use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
+use super::SharedDatabase;
 use super::write::apply_rows;
-use super::{SharedDatabase, read_applied};
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, expiry, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::os::system_resources::memory;
+use crate::statefile::reader::SourceError;
 use crate::statefile::writer;
 use crate::storage::compaction::{Follower, ReadLog};
 use crate::storage::{Applied, StorageError, disk_reserve, snapshot_file};
@@ -37,19 +38,24 @@ impl SharedDatabase {
         }
         let pages = self.wal_monitor.pages();
         disk_reserve::require_room(to, pages.all.saturating_sub(pages.unused))?;
-        let _copying = Copying::begin(&self.copying);
         let copied = (|| {
+            let _copying = Copying::begin(&self.copying);
             let mut copy = sqlite::connect(to, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             writer::sqlite::prepare(&copy)?;
             self.watch_copy(&mut copy, to)?;
             copy_tables(&copy, &self.path)?;
-            let applied = read_applied(&copy)?;
-            copy.close().map_err(|(_, error)| error)?;
-            Ok(applied)
+            copy.close().map_err(|(_, error)| error)
         })();
-        match copied {
+        let copied = copied.map_err(|source| self.failed("copy", source));
+        // SQLite copies rows and index without decoding them, so the copy has the source's damage.
+        let checked = copied.and_then(|()| snapshot_file::check(to, &self.stop));
+        match checked {
+            Ok((_, metadata)) => Ok(Applied::from(&metadata)),
             Err(_) if self.stop.load(Ordering::Relaxed) => Err(StorageError::Closed),
-            copied => Ok(copied.map_err(|source| self.failed("copy", source))??),
+            Err(error) => Err(match error.damage() {
+                Some(complaint) => SourceError::wrong_rows(&self.path, complaint).into(),
+                None => error,
+            }),
         }
     }
 

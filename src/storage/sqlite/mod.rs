@@ -10,19 +10,19 @@
 //!   the database, and the writer's descriptor outlives the connections.
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
-//! - The entry that [`persist`](StateMachine::persist) returns is durable: it is in the write-ahead
+//! - The entry that [`persist`](super::StateMachine::persist) returns is durable: it is in the write-ahead
 //!   log, which is then synced, or a checkpoint has moved it into the database, which SQLite syncs
 //!   before it resets the write-ahead log.
 
 mod checkpoint;
 mod copy;
 mod detect_overwrite;
-mod digest;
 mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
 mod snapshot;
 mod wal_monitor;
+mod whole_view;
 pub(super) mod write;
 
 use std::fs::File;
@@ -39,14 +39,14 @@ use rusqlite::{Connection, ffi};
 use self::checkpoint::Checkpointer;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
-use self::write::SqliteWriter;
+use self::write::{SqliteWriter, Statements, apply_rows};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
-    StorageError,
+    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError, engine, running_checksum,
 };
+use crate::format::checksum::{Checksum, RowSum};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{LogId, RecordError};
@@ -134,6 +134,31 @@ impl SqliteEngine {
 impl SharedDatabase {
     fn failed(&self, operation: &'static str, source: rusqlite::Error) -> StorageError {
         StorageError::sqlite(operation, &self.path, source)
+    }
+
+    /// Does `work` in one transaction. `then` updates `applied` after the commit, before another
+    /// transaction can begin.
+    fn write<T>(
+        &self,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+        then: impl FnOnce(&mut Applied),
+    ) -> Result<T, StorageError> {
+        assert_may_wait();
+        let writer = self.writer.lock();
+        let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
+        let last_applied = self.applied.read().last_applied;
+        let result =
+            open_writer
+                .transaction(last_applied, work)
+                .map_err(|source| match is_busy(&source) {
+                    true => StorageError::Locked {
+                        path: self.path.clone(),
+                        holder: lock_holders::writer(&self.path),
+                    },
+                    false => self.failed("write", source),
+                })??;
+        then(&mut self.applied.write());
+        Ok(result)
     }
 
     /// The error for a write-ahead log that cannot be reset because a reader pins it. The reader is
@@ -237,10 +262,8 @@ impl SharedDatabase {
     }
 }
 
-impl StateMachine for SqliteEngine {
-    fn backend(&self) -> &'static str {
-        "sqlite"
-    }
+impl engine::StorageEngine for SqliteEngine {
+    const NAME: &'static str = "sqlite";
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database
@@ -262,24 +285,92 @@ impl StateMachine for SqliteEngine {
             return Ok(Vec::new());
         };
         let records = metadata_change.records()?;
-        assert_may_wait();
-        let writer = database.writer.lock();
-        let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
-        let last_applied = database.applied.read().last_applied;
-        let outcomes = open_writer
-            .apply(last_applied, entries, &records)
-            .map_err(|source| match is_busy(&source) {
-                true => StorageError::Locked {
-                    path: database.path.clone(),
-                    holder: lock_holders::writer(&database.path),
-                },
-                false => database.failed("write", source),
-            })??;
-        let mut applied = database.applied.write();
-        metadata_change.update(&mut applied);
-        Ok(outcomes)
+        database.write(
+            |connection| apply_rows(connection, entries, &records),
+            |applied| metadata_change.update(applied),
+        )
     }
 
+    fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        self.database.write_snapshot(to)
+    }
+
+    fn with_view<T>(
+        &self,
+        work: impl FnOnce(&dyn engine::WholeView) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        self.database.with_view(work)
+    }
+
+    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        self.database.install(from)
+    }
+
+    fn file(&self) -> Option<&dyn engine::EngineFile> {
+        Some(self)
+    }
+
+    fn closing(&self) -> &Arc<AtomicBool> {
+        &self.database.stop
+    }
+
+    fn close(&self) -> Result<(), StorageError> {
+        let thread = self.checkpoint_thread.lock().take();
+        self.database.close_and_join(thread)
+    }
+}
+
+impl engine::EngineFile for SqliteEngine {
+    fn path(&self) -> &Path {
+        &self.database.path
+    }
+
+    fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        let database = &self.database;
+        let last = database.applied.read().last_applied;
+        let [log, ..] = names::sqlite_companions(&database.path);
+        match durable::open(&log) {
+            Ok(file) => database.sync(&file, &log),
+            // Closed, or exchanged for a snapshot: all data is in the database.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(source) => return Err(StorageError::File { path: log, source }),
+        }
+        Ok(last)
+    }
+
+    fn checksum(&self) -> Result<Checksum, StorageError> {
+        Ok(Metadata::new(self.database.pool.read(sqlite::metadata)?)?.checksum())
+    }
+
+    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError> {
+        let correct =
+            |it: &Connection| running_checksum::correct(&mut Statements::prepare(it)?, lacking);
+        self.database.write(correct, |_| ())
+    }
+
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
+        self.database.compact(to, log)
+    }
+
+    fn sizes(&self) -> Sizes {
+        self.database.sizes()
+    }
+
+    fn reclaimable(&self) -> Option<u64> {
+        Some(self.database.wal_monitor.pages().unused)
+    }
+
+    fn page_gauge(&self) -> PageGauge {
+        let wal_monitor = Arc::clone(&self.database.wal_monitor);
+        Box::new(move || wal_monitor.pages())
+    }
+
+    fn wal(&self) -> Option<&dyn engine::EngineWal> {
+        Some(self)
+    }
+}
+
+impl engine::EngineWal for SqliteEngine {
     fn finish_apply(&self) {
         assert_may_wait();
         if let Some(writer) = self.database.writer.lock().as_ref() {
@@ -311,63 +402,12 @@ impl StateMachine for SqliteEngine {
         LONGEST_PAUSE.mul_f64(over as f64 / throttle_from.max(1) as f64)
     }
 
-    fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        let database = &self.database;
-        let last = database.applied.read().last_applied;
-        let [log, ..] = names::sqlite_companions(&database.path);
-        match durable::open(&log) {
-            Ok(file) => database.sync(&file, &log),
-            // Closed, or exchanged for a snapshot: all data is in the database.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(source) => return Err(StorageError::File { path: log, source }),
-        }
-        Ok(last)
-    }
-
-    fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        self.database.write_snapshot(to)
-    }
-
-    fn digest(
-        &self,
-        stop: &AtomicBool,
-        on_view_taken: &mut dyn FnMut(),
-    ) -> Result<StateDigests, StorageError> {
-        self.database.digest(stop, on_view_taken)
-    }
-
-    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        self.database.install(from)
-    }
-
-    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        self.database.checkpoint().map(Some)
+    fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
+        self.database.checkpoint()
     }
 
     fn checkpoint_if_due(&self) -> Result<(), StorageError> {
         self.database.checkpoint_if_due()
-    }
-
-    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
-        self.database.compact(to, log).map(|()| true)
-    }
-
-    fn sizes(&self) -> Sizes {
-        self.database.sizes()
-    }
-
-    fn reclaimable(&self) -> Option<u64> {
-        Some(self.database.wal_monitor.pages().unused)
-    }
-
-    fn page_gauge(&self) -> PageGauge {
-        let wal_monitor = Arc::clone(&self.database.wal_monitor);
-        Box::new(move || wal_monitor.pages())
-    }
-
-    fn close(&self) -> Result<(), StorageError> {
-        let thread = self.checkpoint_thread.lock().take();
-        self.database.close_and_join(thread)
     }
 }
 

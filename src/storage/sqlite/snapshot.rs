@@ -105,7 +105,11 @@ impl SharedDatabase {
     /// Replaces the migration records in the copy at `from` with this node's, and syncs the copy.
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
-        let records = self.pool.read(migration_records)?;
+        let records = match self.pool.read(migration_records) {
+            // The snapshot may be the cure for this damage.
+            Err(error) if error.damage().is_some() => Vec::new(),
+            records => records?,
+        };
         let written = (|| {
             let mut connection = snapshot_file::open_exclusive(from)?;
             // No rollback journal on disk is needed: after a crash, this file is never read again.

@@ -11,7 +11,7 @@ use super::*;
 use crate::format::entry::Outcome;
 use crate::format::entry::{Idempotent, Payload, Plain, Request};
 use crate::statefile::writer::sqlite::create_empty;
-use crate::storage::Range;
+use crate::storage::{Range, StateMachine as _};
 
 mod crashes;
 

@@ -17,16 +17,18 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
 
 use super::detect_overwrite::ExpectedContents;
 use super::wal_monitor::WalMonitor;
+use crate::format::checksum::RowSum;
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::raft_metadata::LogId;
+use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite::expiry::ExpiryTable;
 use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
-use crate::storage::apply::{self, Effect, Rows};
+use crate::storage::apply::{Effect, Rows};
 use crate::storage::compaction::ChangedRecords;
+use crate::storage::running_checksum::{self, StoredRows};
 
 /// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
 /// writes to random keys seldom read the file. It is the largest part of a node's memory budget of
@@ -100,16 +102,15 @@ impl SqliteWriter {
         Ok(writer)
     }
 
-    /// Applies entries and sets metadata records, in one transaction. `last_applied` is the last
+    /// Does `work` in one transaction. `last_applied` is the last
     /// entry that was applied so far. The inner error means that another program has overwritten
     /// the file. After any error, the transaction has changed nothing, and the connection can be
     /// used again.
-    pub(super) fn apply(
+    pub(super) fn transaction<T>(
         &self,
         last_applied: Option<LogId>,
-        entries: &[Entry],
-        records: &ChangedRecords,
-    ) -> rusqlite::Result<Result<Vec<Effect>, StorageError>> {
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<Result<T, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
         let applied = (|| {
@@ -118,11 +119,11 @@ impl SqliteWriter {
             }
             let count = wal_matches_database::record_count_in_transaction(&self.connection)?;
             self.expected.allow(count);
-            let outcomes = apply_rows(&self.connection, entries, records)?;
+            let result = work(&self.connection)?;
             let pages = count_pages(&self.connection)?;
             run("COMMIT")?;
             self.wal_monitor.record_database(pages);
-            Ok(Ok(outcomes))
+            Ok(Ok(result))
         })();
         if !self.connection.is_autocommit() {
             // SQLite rolls back by itself after some errors, but not after all of them. A rollback
@@ -151,15 +152,7 @@ pub(super) fn apply_rows(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> rusqlite::Result<Vec<Effect>> {
-    let outcomes = apply::apply(&mut Statements::prepare(connection)?, entries)?;
-    let mut set = connection.prepare_cached(
-        "INSERT INTO state_machine_meta VALUES (?1, ?2) \
-         ON CONFLICT (key) DO UPDATE SET value = excluded.value",
-    )?;
-    for record in records {
-        set.execute((record.0, &record.1))?;
-    }
-    Ok(outcomes)
+    running_checksum::commit(&mut Statements::prepare(connection)?, entries, records)
 }
 
 /// The number of all pages of the database, and of its unused ones.
@@ -331,10 +324,38 @@ impl Rows for Statements<'_> {
     }
 }
 
+impl StoredRows for Statements<'_> {
+    fn metadata(&mut self, name: &str) -> rusqlite::Result<Option<Vec<u8>>> {
+        let select = "SELECT value FROM state_machine_meta WHERE key = ?1";
+        let mut select = self.connection.prepare_cached(select)?;
+        select.query_row([name], |row| row.get(0)).optional()
+    }
+
+    fn set_metadata(&mut self, name: &str, record: &[u8]) -> rusqlite::Result<()> {
+        let mut set = self.connection.prepare_cached(
+            "INSERT INTO state_machine_meta VALUES (?1, ?2) \
+             ON CONFLICT (key) DO UPDATE SET value = excluded.value",
+        )?;
+        set.execute((name, record)).map(drop)
+    }
+
+    fn sum_of_record(&mut self, index: u64) -> rusqlite::Result<RowSum> {
+        let select = "SELECT key, record FROM aspen_idempotency WHERE log_index = ?1";
+        let mut select = self.connection.prepare_cached(select)?;
+        let sum = select.query_row([sqlite::log_index(index)], |row| {
+            let (key, record) = (row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_blob()?);
+            Ok(RowSum::idempotent(index, key, record))
+        });
+        Ok(sum.optional()?.unwrap_or_default())
+    }
+
+    fn damaged(error: RecordError) -> rusqlite::Error {
+        rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
+    }
+}
+
 fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
     let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
-    let record = record.map_err(|error| {
-        rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
-    })?;
+    let record = record.map_err(Statements::damaged)?;
     Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }

@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod apply_and_read;
+mod checksum;
 mod digest;
+mod faults;
 mod idempotency;
 mod live;
 mod model;
@@ -19,7 +21,7 @@ use tempfile::TempDir;
 use super::memory::Memory;
 use super::redb::RedbEngine;
 use super::sqlite::SqliteEngine;
-use super::{Range, StateDigests, StateMachine, StorageError};
+use super::{Range, Scrub, StateDigests, StateMachine, StorageError};
 use crate::format::entry::{Entry, Idempotent, Payload, Plain, Request};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
@@ -134,6 +136,20 @@ pub(super) fn once(index: u64, key: &str, change: Plain) -> Entry {
 
 pub(super) fn digest(store: &dyn StateMachine) -> StateDigests {
     store.digest(&AtomicBool::new(false), &mut || {}).unwrap()
+}
+
+/// Scrubs, and runs `meanwhile` once the view is taken.
+pub(super) fn scrub(
+    store: &dyn StateMachine,
+    accept: bool,
+    meanwhile: &mut dyn FnMut(),
+) -> Result<StateDigests, StorageError> {
+    store.scrub(Scrub {
+        stop: &AtomicBool::new(false),
+        on_view_taken: meanwhile,
+        steps: &Default::default(),
+        accept,
+    })
 }
 
 /// All pairs, page by page.

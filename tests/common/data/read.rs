@@ -75,9 +75,12 @@ fn query_by_library(database: &Path, sql: &str) -> Vec<Vec<String>> {
     rows.unwrap().map(Result::unwrap).collect()
 }
 
-/// A table of two columns, byte for byte whatever is in it.
+/// The record that a copy gets in addition to the metadata of its source.
+pub const CHECKSUM: &str = "aspen_checksum";
+
+/// A table of two columns, byte for byte whatever is in it, without [`CHECKSUM`].
 pub fn sqlite_table(database: &Path, table: &str) -> Table {
-    let sql = format!("SELECT hex(key), hex(value) FROM {table}");
+    let sql = format!("SELECT hex(key), hex(value) FROM {table} WHERE key != '{CHECKSUM}'");
     let rows = query(database, &sql);
     let count = rows.len();
     let table: Table = rows
@@ -100,7 +103,8 @@ fn unhex(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Rows and metadata of a redb file of the current format. Opening it marks it in use.
+/// Rows and metadata of a redb file of the current format, without [`CHECKSUM`]. Opening it marks it
+/// in use.
 pub fn redb_tables(path: &Path) -> (Table, Table) {
     let database = redb::Database::open(path).unwrap();
     let read = database.begin_read().unwrap();
@@ -116,6 +120,7 @@ pub fn redb_tables(path: &Path) -> (Table, Table) {
         let (key, value) = row.unwrap();
         (key.value().into(), value.value().to_vec())
     });
+    let meta = meta.filter(|(key, _): &(Vec<u8>, _)| key != CHECKSUM.as_bytes());
     (rows.collect(), meta.collect())
 }
 

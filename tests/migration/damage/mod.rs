@@ -111,7 +111,7 @@ fn attempt_by(convert: fn(&Path, &Path, &[&str]) -> Run, bytes: &[u8]) -> Result
 
 fn metadata(target: &Path) -> BTreeMap<String, Vec<u8>> {
     let connection = rusqlite::Connection::open(target).unwrap();
-    let select = "SELECT key, value FROM state_machine_meta";
+    let select = "SELECT key, value FROM state_machine_meta WHERE key != 'aspen_checksum'";
     let mut select = connection.prepare(select).unwrap();
     let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)));
     rows.unwrap().map(Result::unwrap).collect()

@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
+use crate::format::checksum::RowSum;
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
 use crate::fs::sqlite_vfs::with_large_reads;
 use crate::os::system_resources::memory;
@@ -32,28 +33,47 @@ use crate::statefile::reader::StopScan;
 const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
+/// The sum of the pairs of a sound file, or the first defect.
+pub(crate) type SumOrDefect = Result<RowSum, String>;
+
 impl SqliteReader {
-    /// Returns the first defect of the file, if any. A row that is not text is an error. Once
-    /// `stopped` is true, the result is meaningless.
+    /// Checks the structure. A row that is not text is an error. Once `stopped` is true, the result
+    /// is meaningless.
     pub(crate) fn check_integrity(
         &self,
         stopped: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Option<String>, SqliteError> {
+    ) -> Result<SumOrDefect, SqliteError> {
         if !memory::can_hold(self.bytes()?) {
             return self.check_sequentially(stopped);
         }
-        let complaint = self.run_check("integrity_check(1)")?;
-        if complaint.is_none() {
-            self.scan_table(&mut |_, _, _| StopScan::when(stopped()))?;
+        if let Some(complaint) = self.run_check("integrity_check(1)")? {
+            return Ok(Err(complaint));
         }
-        Ok(complaint)
+        let mut pairs = RowSum::default();
+        self.scan_table(&mut |_, key, value| {
+            pairs += RowSum::pair(key, value);
+            StopScan::when(stopped())
+        })?;
+        Ok(Ok(pairs))
+    }
+
+    /// Like `check_sequentially`, within this reader's transaction: for a database that is in use.
+    /// Asks `stopped` twice for each pair.
+    pub(crate) fn check_in_use(
+        &self,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<SumOrDefect, SqliteError> {
+        match self.check_structure()? {
+            Some(complaint) => Ok(Err(complaint)),
+            None => Ok(with_large_reads(|| self.index_matches_table(stopped))?.0),
+        }
     }
 
     /// Like `check_integrity`, but with sequential reads, for a file that is larger than memory.
     pub(in crate::statefile::reader) fn check_sequentially(
         &self,
         stopped: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Option<String>, SqliteError> {
+    ) -> Result<SumOrDefect, SqliteError> {
         let is_damaged = AtomicBool::new(false);
         // A scan of a damaged tree may be nearly endless.
         let is_over = || stopped() || is_damaged.load(Ordering::Relaxed);
@@ -71,11 +91,11 @@ impl SqliteReader {
             (complaint, compared)
         });
         if let Some(complaint) = complaint? {
-            return Ok(Some(complaint));
+            return Ok(Err(complaint));
         }
-        let (agree, rows) = compared?;
+        let (result, rows) = compared?;
         self.rows.set(Some(rows));
-        Ok((!agree).then(|| format!("table {KV} and its index disagree")))
+        Ok(result)
     }
 
     /// Checks the pages of all trees, and the small tables completely.
@@ -108,11 +128,16 @@ impl SqliteReader {
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also
     /// returns the number of rows.
-    fn index_matches_table(&self, stopped: &dyn Fn() -> bool) -> Result<(bool, u64), SqliteError> {
+    fn index_matches_table(
+        &self,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<(SumOrDefect, u64), SqliteError> {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);
-        self.scan_table(&mut |row, key, _| {
+        let mut pairs = RowSum::default();
+        self.scan_table(&mut |row, key, value| {
             rows += 1;
+            pairs += RowSum::pair(key, value);
             difference = difference.wrapping_add(hasher.hash_one((row, key)));
             StopScan::when(stopped())
         })?;
@@ -126,6 +151,8 @@ impl SqliteReader {
             difference = difference.wrapping_sub(hasher.hash_one((row, key)));
             StopScan::when(!matches!(is_found, Ok(true)) || stopped())
         })?;
-        Ok((self.context(is_found)? && difference == 0, rows))
+        let agree = (self.context(is_found)? && difference == 0).then_some(pairs);
+        let disagree = || format!("table {KV} and its index disagree");
+        Ok((agree.ok_or_else(disagree), rows))
     }
 }

@@ -1,0 +1,183 @@
+//! Makes a [`StateMachine`] of every [`StorageEngine`]. Digest and scrub, with their checks, are written
+//! here once for all of them.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use super::compaction::ReadLog;
+use super::digest::{Digesting, Scrub};
+use super::disk_reserve::{PageGauge, Pages};
+use super::engine::{EngineFile, EngineWal, StorageEngine, WholeView};
+use super::{
+    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
+    StorageError,
+};
+use crate::format::checksum::{Coverage, RowSum};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiries;
+use crate::format::raft_metadata::LogId;
+use crate::os::throttle;
+use crate::statefile::reader::Metadata;
+
+/// So many small rows take less than a millisecond.
+const STEPS_PER_REST: u64 = 64;
+
+fn wal(engine: &impl StorageEngine) -> Option<&dyn EngineWal> {
+    engine.file()?.wal()
+}
+
+/// The digests of `view`, and the sum of its pairs and idempotent writes.
+fn read_whole(
+    view: &dyn WholeView,
+    metadata: &Metadata,
+    step: &dyn Fn() -> bool,
+) -> Result<(StateDigests, RowSum), StorageError> {
+    let mut digesting = Digesting::new(step);
+    view.scan(&mut digesting)?;
+    Ok(digesting.finish(metadata))
+}
+
+impl<E: StorageEngine> StateMachine for E {
+    fn backend(&self) -> &'static str {
+        E::NAME
+    }
+
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
+        StorageEngine::read(self, query)
+    }
+
+    fn expiries(&self) -> Result<Expiries, StorageError> {
+        StorageEngine::expiries(self)
+    }
+
+    fn applied(&self) -> Applied {
+        StorageEngine::applied(self)
+    }
+
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
+        StorageEngine::apply_entries(self, entries)
+    }
+
+    fn finish_apply(&self) {
+        wal(self).into_iter().for_each(EngineWal::finish_apply);
+    }
+
+    fn require_own_content(&self) -> Result<(), StorageError> {
+        wal(self).map_or(Ok(()), EngineWal::require_own_content)
+    }
+
+    fn pause(&self) -> Duration {
+        wal(self).map_or(Duration::ZERO, EngineWal::pause)
+    }
+
+    fn persist(&self) -> Result<Option<LogId>, StorageError> {
+        self.file().map_or(Ok(None), EngineFile::persist)
+    }
+
+    fn relies_on_log(&self) -> bool {
+        self.file().is_none()
+    }
+
+    fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        StorageEngine::write_snapshot(self, to)
+    }
+
+    fn digest(
+        &self,
+        stop: &AtomicBool,
+        on_view_taken: &mut dyn FnMut(),
+    ) -> Result<StateDigests, StorageError> {
+        let stopped = || stop.load(Ordering::Relaxed) || self.closing().load(Ordering::Relaxed);
+        self.with_view(|view| {
+            on_view_taken();
+            let metadata = view.metadata()?;
+            let read = read_whole(view, &metadata, &stopped);
+            // An interrupted read proves nothing.
+            let (digests, rows) = (!stopped()).then_some(read).ok_or(StorageError::Closed)??;
+            if let Some(file) = self.file() {
+                metadata.require_checksum(file.path(), rows)?;
+            }
+            Ok(digests)
+        })
+    }
+
+    fn has_checksum(&self) -> Result<bool, StorageError> {
+        let checksum = self.file().map(EngineFile::checksum).transpose()?;
+        Ok(checksum.is_none_or(|it| it.coverage == Coverage::Whole))
+    }
+
+    fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
+        let (stop, [done, total]) = (scrub.stop, scrub.steps);
+        let stopped = || stop.load(Ordering::Relaxed) || self.closing().load(Ordering::Relaxed);
+        let step = || {
+            // A long write-ahead log slows writes until the view ends, so rests would not help them.
+            if done
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(STEPS_PER_REST)
+                && StateMachine::pause(self).is_zero()
+            {
+                throttle::rest();
+            }
+            stopped()
+        };
+        self.with_view(|view| {
+            (scrub.on_view_taken)();
+            let metadata = view.metadata()?;
+            let read = view.steps().and_then(|steps| {
+                total.store(steps, Ordering::Relaxed);
+                view.check_structure(&step)?;
+                read_whole(view, &metadata, &step)
+            });
+            let (digests, rows) = (!stopped()).then_some(read).ok_or(StorageError::Closed)??;
+            let Some(file) = self.file() else {
+                return Ok(digests);
+            };
+            if !scrub.accept {
+                metadata.require_checksum(file.path(), rows)?;
+            }
+            let (stored, found) = (metadata.checksum(), metadata.sum_with(rows));
+            if (stored.coverage, stored.sum) != (Coverage::Whole, found) {
+                file.correct_checksum(found - stored.sum)?;
+                file.persist()?;
+            }
+            Ok(digests)
+        })
+    }
+
+    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        StorageEngine::install_snapshot(self, from)
+    }
+
+    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
+        wal(self).map(EngineWal::checkpoint).transpose()
+    }
+
+    fn checkpoint_if_due(&self) -> Result<(), StorageError> {
+        wal(self).map_or(Ok(()), EngineWal::checkpoint_if_due)
+    }
+
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<bool, StorageError> {
+        let compacted = self.file().map(|file| file.compact(to, log));
+        Ok(compacted.transpose()?.is_some())
+    }
+
+    fn sizes(&self) -> Sizes {
+        self.file().map(EngineFile::sizes).unwrap_or_default()
+    }
+
+    fn reclaimable(&self) -> Option<u64> {
+        self.file()?.reclaimable()
+    }
+
+    fn page_gauge(&self) -> PageGauge {
+        match self.file() {
+            Some(file) => file.page_gauge(),
+            None => Box::new(Pages::default),
+        }
+    }
+
+    fn close(&self) -> Result<(), StorageError> {
+        StorageEngine::close(self)
+    }
+}

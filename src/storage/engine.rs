@@ -1,0 +1,74 @@
+//! What an engine has to do. Every method is required; `adapter` makes a
+//! [`StateMachine`](super::StateMachine) of it, and has the contracts of the methods of the same
+//! name.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use super::compaction::ReadLog;
+use super::digest::Digesting;
+use super::disk_reserve::PageGauge;
+use super::{Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError};
+use crate::format::checksum::{Checksum, RowSum};
+use crate::format::entry::Entry;
+use crate::format::expiry::Expiries;
+use crate::format::raft_metadata::LogId;
+use crate::statefile::reader::Metadata;
+
+pub(super) trait StorageEngine: Send + Sync {
+    const NAME: &'static str;
+    fn applied(&self) -> Applied;
+    fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError>;
+    fn expiries(&self) -> Result<Expiries, StorageError>;
+    fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
+    /// Runs `work` on the data as it is now. The file is not replaced meanwhile.
+    fn with_view<T>(
+        &self,
+        work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError>;
+    fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
+    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
+    /// `None` if the data is in memory.
+    fn file(&self) -> Option<&dyn EngineFile>;
+    /// True once the engine is being closed.
+    fn closing(&self) -> &Arc<AtomicBool>;
+    fn close(&self) -> Result<(), StorageError>;
+}
+
+/// The file of an engine.
+pub(super) trait EngineFile {
+    fn path(&self) -> &Path;
+    fn persist(&self) -> Result<Option<LogId>, StorageError>;
+    fn checksum(&self) -> Result<Checksum, StorageError>;
+    /// See [`correct`](super::running_checksum::correct).
+    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError>;
+    fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError>;
+    fn sizes(&self) -> Sizes;
+    fn reclaimable(&self) -> Option<u64>;
+    fn page_gauge(&self) -> PageGauge;
+    fn wal(&self) -> Option<&dyn EngineWal>;
+}
+
+/// The write-ahead log of an engine.
+pub(super) trait EngineWal {
+    fn finish_apply(&self);
+    fn require_own_content(&self) -> Result<(), StorageError>;
+    fn pause(&self) -> Duration;
+    fn checkpoint(&self) -> Result<Checkpoint, StorageError>;
+    fn checkpoint_if_due(&self) -> Result<(), StorageError>;
+}
+
+/// All data at one moment.
+pub(super) trait WholeView {
+    /// With the ttls.
+    fn metadata(&self) -> Result<Metadata, StorageError>;
+    /// How often [`check_structure`](Self::check_structure) and [`scan`](Self::scan) together pass
+    /// a pair.
+    fn steps(&self) -> Result<u64, StorageError>;
+    /// Checks what a scan does not read. Calls `step` for each pair, and ends if that returns true.
+    fn check_structure(&self, step: &dyn Fn() -> bool) -> Result<(), StorageError>;
+    /// Passes all pairs in key order, then all idempotent writes.
+    fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError>;
+}

@@ -1,0 +1,100 @@
+//! One view of all data, for a digest or a copy. Its pages are checked before redb reads a row: a
+//! copy would give a wrong row a new checksum.
+
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redb::ReadableTableMetadata as _;
+
+use super::check_and_open::contained;
+use super::pinned::PinnedCommit;
+use super::scan::{Row, each_row, metadata_records};
+use super::{KV, RedbEngine};
+use crate::statefile::copy_rows::RowSender;
+use crate::statefile::reader::Metadata;
+use crate::statefile::redb_expiry;
+use crate::storage::StorageError;
+use crate::storage::digest::Digesting;
+use crate::storage::engine::WholeView;
+
+pub(super) struct RedbView<'a> {
+    engine: &'a RedbEngine,
+    pub(super) commit: PinnedCommit,
+}
+
+impl RedbEngine {
+    /// The caller keeps the file from being replaced.
+    pub(super) fn view(&self) -> Result<RedbView<'_>, StorageError> {
+        let commit = self.with("read", |database| {
+            let _no_commit = self.writing.lock();
+            let file = self.file.lock().file().try_clone()?;
+            let length = file.metadata()?.len();
+            let pages = move |at, page: &mut [u8]| file.read_exact_at(page, at);
+            PinnedCommit::new(database, Arc::new(pages), length)
+        })?;
+        Ok(RedbView {
+            engine: self,
+            commit,
+        })
+    }
+}
+
+impl RedbView<'_> {
+    pub(super) fn read<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, redb::Error>,
+    ) -> Result<T, StorageError> {
+        contained(work).map_err(|source| self.engine.failed("read", source))
+    }
+
+    /// Sends all pairs, then all idempotent writes, until the receiver ends.
+    pub(super) fn send_rows(
+        &self,
+        metadata: &Metadata,
+        sender: &mut RowSender<'_>,
+    ) -> Result<(), StorageError> {
+        self.read(|| {
+            self.commit
+                .verify(&|| self.engine.stop.load(Ordering::Relaxed))
+        })?;
+        self.read(|| {
+            each_row(&self.commit.read, |row| match row {
+                Row::Pair(key, value) => sender.row(key, value).is_ok(),
+                Row::Idempotent(index, key, record) => {
+                    sender.idempotent(index, key, record).is_ok()
+                }
+            })
+        })?;
+        match sender.sum() {
+            Some(rows) => Ok(metadata.require_checksum(&self.engine.path, rows)?),
+            None => Ok(()),
+        }
+    }
+}
+
+impl WholeView for RedbView<'_> {
+    fn metadata(&self) -> Result<Metadata, StorageError> {
+        let mut metadata = Metadata::new(self.read(|| metadata_records(&self.commit.read))?)?;
+        metadata.expiries = self.read(|| redb_expiry::read_all(&self.commit.read))?;
+        Ok(metadata)
+    }
+
+    fn steps(&self) -> Result<u64, StorageError> {
+        self.read(|| Ok(self.commit.read.open_table(KV)?.len()?.saturating_mul(2)))
+    }
+
+    /// Every scan does that.
+    fn check_structure(&self, _: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError> {
+        self.read(|| self.commit.verify(digesting.step))?;
+        let take = |row: Row<'_>| match row {
+            Row::Pair(key, value) => digesting.pair(key, value).is_ok(),
+            Row::Idempotent(index, key, record) => digesting.idempotent(index, key, record).is_ok(),
+        };
+        self.read(|| each_row(&self.commit.read, take))
+    }
+}
