@@ -20,6 +20,8 @@ tests:
       - {series: 'aspen_raft_applied_index{job="aspen", instance="a:8080"}', values: '0+6000x500'}
       - {series: 'aspen_raft_member_reachable{job="aspen", instance="a:8080", member="2"}', values: '1x500'}
       - {series: 'aspen_members_differ{job="aspen", instance="a:8080"}', values: '0x500'}
+      - {series: 'aspen_storage_damaged{job="aspen", instance="a:8080"}', values: '0x500'}
+      - {series: 'aspen_last_scrub_timestamp_seconds{job="aspen", instance="a:8080"}', values: '0+60x500'}
       - {series: 'aspen_storage_locked{job="aspen", instance="a:8080"}', values: '0x500'}
       - {series: 'aspen_disk_stalled{job="aspen", instance="a:8080"}', values: '0x500'}
       - {series: 'aspen_disk_full{job="aspen", instance="a:8080"}', values: '0x500'}
@@ -85,6 +87,8 @@ tests:
       - {series: 'aspen_raft_applied_index{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_raft_member_reachable{job="aspen", instance="a:8080", member="2"}', values: '0x500'}
       - {series: 'aspen_members_differ{job="aspen", instance="a:8080"}', values: '1x500'}
+      - {series: 'aspen_storage_damaged{job="aspen", instance="a:8080"}', values: '1x500'}
+      - {series: 'aspen_last_scrub_timestamp_seconds{job="aspen", instance="a:8080"}', values: '-300000x500'}
       - {series: 'aspen_storage_locked{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_disk_stalled{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_disk_full{job="aspen", instance="a:8080"}', values: '1x500'}
@@ -121,6 +125,8 @@ tests:
           - {labels: '{alertname="AspenMemberBehind"}', value: 1}
           - {labels: '{alertname="AspenApplyBehind"}', value: 1}
           - {labels: '{alertname="AspenMembersDiffer"}', value: 1}
+          - {labels: '{alertname="AspenStorageDamaged"}', value: 1}
+          - {labels: '{alertname="AspenScrubOld"}', value: 1}
           - {labels: '{alertname="AspenStorageLocked"}', value: 1}
           - {labels: '{alertname="AspenDiskStalled"}', value: 1}
           - {labels: '{alertname="AspenDiskFull"}', value: 1}

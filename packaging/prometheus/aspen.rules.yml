@@ -113,6 +113,23 @@ groups:
           summary: "The cluster of Aspen on {{ $labels.instance }} holds different data on different nodes"
           description: "/health names them. Keep the data of all; docs/troubleshooting.md, \"When members differ\", says how to find the node that is wrong and to replace it."
 
+      - alert: AspenStorageDamaged
+        expr: aspen_storage_damaged{job="aspen"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The data of Aspen on {{ $labels.instance }} is damaged"
+          description: "A member repairs itself; /health says whether it can. Check the disk. docs/damage.md has the ways out for a node without a sound member."
+
+      - alert: AspenScrubOld
+        expr: time() - aspen_last_scrub_timestamp_seconds{job="aspen"} > 3 * 86400
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The data of Aspen on {{ $labels.instance }} was last checked {{ $value | humanizeDuration }} ago"
+          description: "Damage could go unnoticed. Run aspenctl scrub, and check raft.compare_seconds."
+
       - alert: AspenStorageLocked
         expr: aspen_storage_locked{job="aspen"} == 1
         for: 1m

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::ConfigError;
 use crate::format::sqlite::OpenError;
+use crate::format::wire::api::damage::DAMAGED;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
@@ -191,6 +192,11 @@ impl CtlError {
         matches!(self, Self::Refused { code, .. } if code == wanted)
     }
 
+    /// Whether the request has met damage that the node cannot repair.
+    pub(super) fn is_damage(&self) -> bool {
+        matches!(self, Self::Refused { status: 500, message, .. } if message.starts_with(DAMAGED))
+    }
+
     /// The message for one node that failed while others answer. It omits "no node answers".
     pub(super) fn node_message(&self) -> String {
         match self {
@@ -209,6 +215,7 @@ impl CtlError {
                 return UNAVAILABLE;
             }
             Self::Refused { .. } if self.has_code("upgrade_needed") => return UNAVAILABLE,
+            _ if self.is_damage() => Exit::Data,
             Self::Certificate(error) => error.exit(),
             Self::Refused { status, .. } => match status {
                 401 | 403 => Exit::Permission,

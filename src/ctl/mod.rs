@@ -141,6 +141,12 @@ enum CtlCommand {
     ///
     /// Each node copies its live data into a new file, and needs free space for that copy.
     Compact,
+    /// Check all data of every endpoint while the nodes serve; exit 65 if one is damaged
+    Scrub {
+        /// Take the rows as they are, on a node that has no sound member
+        #[arg(long)]
+        accept: bool,
+    },
     /// Make a Raft snapshot now, on every endpoint
     Snapshot,
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
@@ -165,6 +171,8 @@ enum CtlCommand {
     ///
     /// It shows the progress on a terminal, and waits as long as it takes, or for --timeout.
     WaitMigration(wait_migration::WaitOptions),
+    /// Export all that is readable of a damaged state machine, offline; exit 1 if keys are lost
+    Salvage(commands::salvage::SalvageOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
         /// The file; - is standard input
@@ -282,8 +290,10 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
     let client = || Client::new(&connection);
-    if let CtlCommand::Verify { .. } | CtlCommand::Restore(_) | CtlCommand::NewCluster(_) =
-        arguments.command
+    if let CtlCommand::Verify { .. }
+    | CtlCommand::Salvage(_)
+    | CtlCommand::Restore(_)
+    | CtlCommand::NewCluster(_) = arguments.command
         && arguments.connection.is_given()
     {
         let why = "this command works on files and asks no node: leave out --endpoint, --token-file and --cacert";
@@ -309,6 +319,8 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Leader { id } => cluster::leader(&client()?, *id, json),
         CtlCommand::Checkpoint => maintenance::run(&client()?, "/admin/checkpoint", json),
         CtlCommand::Compact => maintenance::compact(&client()?, json),
+        CtlCommand::Scrub { accept } => maintenance::scrub(&client()?, *accept, json),
+        CtlCommand::Salvage(options) => commands::salvage::salvage(options, json),
         CtlCommand::Snapshot => maintenance::run(&client()?, "/admin/snapshot", json),
         CtlCommand::Digest => compare_members::digest(&client()?, json),
         CtlCommand::Backup(options) => backup::backup(&client()?, options, json),

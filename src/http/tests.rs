@@ -79,6 +79,7 @@ pub(super) fn status() -> RaftStatus {
         stalled: None,
         difference: None,
         behind: None,
+        integrity: Default::default(),
         peer_errors: Vec::new(),
         recovery: None,
         failed: None,

@@ -45,6 +45,14 @@ impl Throttle {
         OF_THREAD.set(Some(self));
     }
 
+    /// Like [`adopt`](Self::adopt), only during `work`: for a thread of a pool.
+    pub(crate) fn during<T>(self, work: impl FnOnce() -> T) -> T {
+        let before = OF_THREAD.replace(Some(self));
+        let result = work();
+        OF_THREAD.set(before);
+        result
+    }
+
     fn rest_after(&self, elapsed: Duration) -> Duration {
         let in_period = u64::from(elapsed.subsec_micros()) % PERIOD_MICROS;
         let percent = u64::from(self.percent.load(Ordering::Relaxed));

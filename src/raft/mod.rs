@@ -18,7 +18,8 @@
 //!   alone in its cluster continues to lead in its old term.
 //! - The log is purged only up to what the state machine has made durable.
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
-//!   full disk is the exception: the node waits for space.
+//!   full disk is an exception: the node waits for space. So is a damaged state machine: see
+//!   `disk::damage`.
 
 mod client;
 mod context;

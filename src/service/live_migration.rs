@@ -13,10 +13,12 @@ use super::{Lifecycle, migration_options};
 use crate::format::wire::api::answers::LiveMigration;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
+use crate::fs::names::DataDir;
 use crate::http::AppState;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, MigrationOptions, Prepared, live};
 use crate::os::blocking_pool::blocking;
+use crate::os::exit::Exit;
 use crate::os::{panics, threads};
 use crate::raft::Node;
 use crate::storage::{CatchUp, LiveEngine, StateMachine, StorageError};
@@ -171,4 +173,19 @@ fn with_warning(error: &NodeError) -> String {
         _ => "",
     };
     format!("{warning}{}", Chain(error))
+}
+
+/// The message of an error that ends the node. After an unfinished live migration, the usual cure
+/// for a damaged file would lose the writes since.
+pub(super) fn with_cure(error: &NodeError, dir: &DataDir) -> String {
+    let text = Chain(error).to_string();
+    let is_source = error.exit() == Exit::Data && text.contains(&*dir.redb().to_string_lossy());
+    match is_source && durable::exists(&dir.live_migration_unfinished()) {
+        true => text.replace(
+            "restore it from a backup",
+            "only the Raft log has the writes since the live migration began, so keep that, and \
+             follow \"If the source is damaged\" in live-migration.md",
+        ),
+        false => text,
+    }
 }

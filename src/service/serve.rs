@@ -83,7 +83,12 @@ impl Lifecycle {
                     self.begin_stop("POST /admin/shutdown");
                     return Ok(());
                 }
-                reason = &mut failed => return Err(cause_of_failure(reason, state_machine).await),
+                reason = &mut failed => {
+                    return Err(match node.damage_of_log() {
+                        Some(damage) => NodeError::Raft(damage.into()),
+                        None => cause_of_failure(reason, state_machine).await,
+                    });
+                }
                 ended = &mut *server => {
                     return Err(match ended {
                         Ok(Err(error)) => NodeError::Serve(error),
@@ -128,6 +133,9 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let migration = app_state.live_migration();
     let migration = migration.map_or(String::new(), |it| format!("; {it}"));
     let status = node.status();
+    if let Some(damage) = status.integrity.damage {
+        return format!("Degraded: {damage}");
+    }
     match (status.barred, status.membership) {
         (Some(why), _) => format!("Barred from its cluster: {why}"),
         (None, "removed") => "Not a member of its cluster".to_owned(),

@@ -29,6 +29,7 @@ use tokio::sync::oneshot;
 
 use super::error::NodeError;
 use super::http_socket::{self, HttpSocket};
+use super::live_migration;
 use super::log_replay::{self, ReplayProgress};
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
@@ -169,7 +170,7 @@ impl Lifecycle {
     }
 
     fn report_failure(&self, error: &NodeError, dir: &DataDir) {
-        let (text, log) = (Chain(error).to_string(), &self.settings().log);
+        let (text, log) = (live_migration::with_cure(error, dir), &self.settings().log);
         let is_printed = error.has_lines_to_copy() && telemetry::folds_lines(log);
         let message = match is_printed && log.file.is_none() {
             true => "The start is refused",

@@ -56,7 +56,9 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
 
     cluster.stop(tampered);
     let database = cluster.data(tampered).join("state-machine.db");
-    let change = "UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-7'";
+    // With its checksum, the node would find the change by itself.
+    let change = "UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-7'; \
+                  DELETE FROM state_machine_meta WHERE key = 'aspen_checksum'";
     let changed = Command::new("sqlite3").arg(&database).arg(change).status();
     assert!(changed.unwrap().success());
     cluster.start(tampered);

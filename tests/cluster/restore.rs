@@ -248,7 +248,10 @@ fn a_legacy_state_machine_can_be_restored_like_a_backup() {
         verified.1.contains("Migrated by   aspenctl "),
         "{verified:?}"
     );
-    // It is not a backup, so it has no summary of its data to compare with.
+    assert!(verified.1.contains("the file is intact"), "{verified:?}");
+    let remove = "DELETE FROM state_machine_meta WHERE key = 'aspen_checksum'";
+    common::read::query(&made, remove);
+    let verified = code_and_text(&ctl(&["verify", made.to_str().unwrap()]).output().unwrap());
     let verdict = "Structure and indexes are valid. The file has no checksums";
     assert!(verified.1.contains(verdict), "{verified:?}");
     assert!(!verified.1.contains("the file is intact"), "{verified:?}");

@@ -293,9 +293,9 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "raft.compare_seconds",
         SettingKind::Integer(COMPARE_SECONDS),
-        "Seconds between comparisons of the members' data, which read all of it. 0 means never.",
+        "Seconds between scrubs and comparisons of the members, which read all data. 0 means never.",
     )
-    .more("See [When members differ](troubleshooting.md#when-members-differ).")
+    .more("See [Damaged data](damage.md) and [When members differ](troubleshooting.md#when-members-differ).")
     .with_default("86400"),
     Key::new(
         "migration.mode",

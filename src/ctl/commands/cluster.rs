@@ -212,6 +212,7 @@ fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<S
         &status.disk_full,
         &status.disk_stalled,
         &status.storage_locked,
+        &status.integrity.damage.as_ref().map(ToString::to_string),
         &status.members_differ,
         &status.failed,
     ];

@@ -329,7 +329,17 @@ pub(super) fn for_each_page(
         if let Some(after) = &after {
             page += &format!("&after={}", encoded(after));
         }
-        let page: Page<'_> = client.ask(HttpRequest::get(&page))?;
+        let page: Page<'_> =
+            client
+                .ask(HttpRequest::get(&page))
+                .map_err(|error| match error.is_damage() {
+                    true => CtlError::Data(format!(
+                        "{error}. The damage is within the {KEYS_PER_REQUEST} keys after {:?}; \
+                     `aspenctl salvage` saves all that is readable",
+                        after.as_deref().unwrap_or(prefix)
+                    )),
+                    false => error,
+                })?;
         count += page.pairs.len() as u64;
         take(page.pairs)?;
         match page.next {

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use indicatif::HumanBytes;
+use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::ctl::connection::client::{Client, HttpRequest};
@@ -13,9 +14,10 @@ use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::{Compacted, Status};
+use crate::format::wire::api::damage::Scrubbed;
 use crate::os::threads;
 
-/// How often a node is asked how far its compaction is.
+/// How often a node is asked how far its compaction or its scrub is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Posts to `target` on every endpoint, and prints the fields of the answers.
@@ -62,24 +64,89 @@ pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
 }
 
 fn compact_with_progress(client: &Client, endpoint: &str) -> Result<Compacted, CtlError> {
-    let bar = progress::bytes(None);
+    let show = |bar: &ProgressBar, Status { storage, .. }| {
+        let unused = storage.reclaimable_bytes.unwrap_or(0);
+        bar.set_length(storage.database_bytes.saturating_sub(unused));
+        bar.set_position(bar.position().max(storage.compaction_bytes.unwrap_or(0)));
+    };
+    post_with_progress(
+        client,
+        endpoint,
+        "/admin/compact",
+        &progress::bytes(None),
+        show,
+    )
+}
+
+/// Scrubs every endpoint. Fails if one of them is damaged.
+pub(crate) fn scrub(client: &Client, accept: bool, json: bool) -> Result<bool, CtlError> {
+    if accept && client.endpoints().len() > 1 {
+        let why =
+            "--accept is for one node, whose rows the others then take; name it with --endpoint";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
+    let target = if accept {
+        "/admin/scrub?accept"
+    } else {
+        "/admin/scrub"
+    };
+    let mut damaged = Vec::new();
+    on_every_endpoint(client.answering()?, json, |endpoint| {
+        let id = status_of(client, endpoint)?.node_id;
+        let bar = progress::percent().with_message(format!("node {id}"));
+        let show = |bar: &ProgressBar, status: Status| {
+            let percent = status.integrity.scrub_percent.map_or(0, u64::from);
+            bar.set_position(bar.position().max(percent));
+        };
+        let done: Scrubbed = post_with_progress(client, endpoint, target, &bar, show)?;
+        damaged.extend(done.damage.as_ref().map(|_| id));
+        let result = match &done.damage {
+            Some(cause) => format!("damaged: {cause}"),
+            None if accept => format!("{} keys accepted", done.keys),
+            None => format!(
+                "{} keys checked in {} ms, no damage",
+                done.keys, done.milliseconds
+            ),
+        };
+        if !json {
+            output::line(&format!("node {id}: {result}"))?;
+        }
+        Ok(done)
+    })?;
+    let why = match accept {
+        _ if damaged.is_empty() => return Ok(true),
+        true => {
+            "only rows can be accepted, not damaged pages; restore a backup, or see `aspenctl salvage`"
+        }
+        false => "`aspenctl status` says whether it is repaired, or what to do",
+    };
+    Err(CtlError::Data(format!(
+        "damage was found on {}; {why}",
+        output::nodes(&damaged)
+    )))
+}
+
+/// Posts to `target`, and has `show` put the node's status on `bar` until the answer comes.
+fn post_with_progress<T: DeserializeOwned>(
+    client: &Client,
+    endpoint: &str,
+    target: &str,
+    bar: &ProgressBar,
+    show: impl Fn(&ProgressBar, Status) + Send,
+) -> Result<T, CtlError> {
     let (running, ended) = channel::<()>();
     let done = std::thread::scope(|scope| {
-        let bar = &bar;
         // Without this thread, the bar only stands still.
         let _ = threads::start_in(scope, "progress", move || {
             let waits = || ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout);
             while !bar.is_hidden() && waits() {
-                let status = client.ask_briefly(endpoint, HttpRequest::get("/status"));
-                if let Ok(Status { storage, .. }) = status {
-                    let unused = storage.reclaimable_bytes.unwrap_or(0);
-                    bar.set_length(storage.database_bytes.saturating_sub(unused));
-                    bar.set_position(bar.position().max(storage.compaction_bytes.unwrap_or(0)));
+                if let Ok(status) = client.ask_briefly(endpoint, HttpRequest::get("/status")) {
+                    show(bar, status);
                 }
             }
         });
         let _running = running;
-        client.ask_long(endpoint, HttpRequest::post("/admin/compact", None))
+        client.ask_long(endpoint, HttpRequest::post(target, None))
     });
     bar.finish_and_clear();
     done

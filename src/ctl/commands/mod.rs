@@ -1,5 +1,5 @@
-//! The commands, one file for each kind. `verify_backup` and `restore` work on files that no node
-//! is using; the others ask a running cluster. It uses `connection` and `files`.
+//! The commands, one file for each kind. `verify_backup`, `salvage` and `restore` work on files that
+//! no node is using; the others ask a running cluster. It uses `connection` and `files`.
 
 pub(crate) mod backup;
 pub(crate) mod cluster;
@@ -10,6 +10,7 @@ pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod restore;
 pub(crate) mod rolling_restart;
+pub(crate) mod salvage;
 pub(crate) mod verify_backup;
 pub(super) mod wait_migration;
 pub(crate) mod watch;

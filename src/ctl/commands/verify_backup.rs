@@ -10,6 +10,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{InputStream, Spool};
 use crate::ctl::{output, progress};
+use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowsDigest};
 use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
@@ -43,6 +44,9 @@ pub(crate) struct VerifiedBackup {
     /// The summary of the data as it was just read. `aspenctl backup` saves it in a new backup.
     #[serde(skip)]
     pub(super) contents: Contents,
+    /// Whether the rows were compared with a running checksum.
+    #[serde(skip)]
+    pub(super) has_checksum: bool,
 }
 
 /// Resolves the symbolic links of a path from the command line. Fails if the file is compressed, or
@@ -91,7 +95,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
-    let pairs = digest_of_pairs(&source).or_else(|error| {
+    let (pairs, sum) = digest_of_pairs(&source).or_else(|error| {
         source.fall_back_to_engine(error)?;
         digest_of_pairs(&source)
     })?;
@@ -108,6 +112,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
             "{path} is damaged: it reports {rows} keys, but {found} were read"
         )));
     }
+    let has_checksum = source.require_checksum(sum)?;
     let contents = metadata.contents(pairs, idempotency_digest);
     metadata.require_intact_backup(path, &contents)?;
     let identity = source.identity();
@@ -129,6 +134,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
         cluster_id,
         members: members.map_or(Vec::new(), |nodes| nodes.into_keys().collect()),
         contents,
+        has_checksum,
         backed_up_at: metadata.backup.map(|backup_info| backup_info.made_at),
         migrated_by: record.and_then(|record| {
             let (program, at) = (
@@ -140,15 +146,17 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     })
 }
 
-fn digest_of_pairs(source: &Source) -> Result<RowsDigest, SourceError> {
+fn digest_of_pairs(source: &Source) -> Result<(RowsDigest, RowSum), SourceError> {
+    let mut sum = RowSum::default();
     let (mut pairs, bar) = (Digester::default(), progress::keys());
     source.scan(&mut |key, value| {
         pairs.row(key.as_bytes(), value.as_bytes());
+        sum += RowSum::pair(key, value);
         bar.inc(1);
         Ok(())
     })?;
     bar.finish_and_clear();
-    Ok(pairs.finish())
+    Ok((pairs.finish(), sum))
 }
 
 /// Examines `path` and prints the result. Never returns false: a damaged file is an error.
@@ -169,7 +177,10 @@ pub(crate) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
         format!("term={}, index={}", id.term, id.index)
     });
     let members: Vec<_> = verified.members.iter().map(u64::to_string).collect();
-    let verdict = match verified.format == "sqlite" && verified.backed_up_at.is_none() {
+    let verdict = match verified.format == "sqlite"
+        && verified.backed_up_at.is_none()
+        && !verified.has_checksum
+    {
         true => "Structure and indexes are valid. The file has no checksums to verify its values.",
         false => "Every checksum and index was verified: the file is intact.",
     };

@@ -13,6 +13,7 @@ use utoipa::ToSchema;
 
 use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
+use crate::format::wire::api::damage::DAMAGED;
 use crate::raft::{CommandError, RequestError, WatchError};
 use crate::telemetry::counters::Count;
 
@@ -99,7 +100,7 @@ codes! {
     StorageLocked = SERVICE_UNAVAILABLE "storage_locked" "Another process holds a lock on the leader's database; nothing was done, and reads go on.";
     DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer; nothing was done.";
     CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "A reader of an old state, or a writer, keeps the write-ahead log from being emptied; the message names it.";
-    NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, or is barred; nothing was done. Ask another node.";
+    NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, is barred, or is repairing its data; nothing was done. Ask another node.";
     NotYet = SERVICE_UNAVAILABLE "not_yet" "The change is not complete, or cannot begin yet; repeat the request.";
     Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has reached its limit of requests or of memory; nothing was done.";
     Timeout = GATEWAY_TIMEOUT "timeout" "The read did not finish in time.";
@@ -201,7 +202,13 @@ impl From<RequestError> for ApiError {
             RequestError::Storage(ref why) if error.waits_for_switch() => {
                 return Self::unavailable(why.to_string());
             }
-            RequestError::Storage(_) => Code::Storage,
+            RequestError::Storage(ref why) => match why.damage() {
+                Some(cause) => {
+                    let message = format!("{DAMAGED} ({cause}); `aspenctl status` says what to do");
+                    return Self::new(Code::Storage, message);
+                }
+                None => Code::Storage,
+            },
             RequestError::UpgradeNeeded(_) => Code::UpgradeNeeded,
         };
         Self::new(code, error.to_string())

@@ -333,6 +333,12 @@ pub fn verbose(query: Option<&str>) -> Result<bool, ApiError> {
     flag("verbose", verbose.as_deref())
 }
 
+/// The flag `accept` of a scrub.
+pub(crate) fn accept(query: Option<&str>) -> Result<bool, ApiError> {
+    let [accept] = parameters(query, ["accept"])?;
+    flag("accept", accept.as_deref())
+}
+
 /// The flags `verbose` and `restart` of `/readyz`, in this order.
 ///
 /// # Errors

@@ -5,8 +5,8 @@
 //! - Healthy: no problem on this node blocks requests, or is about to block them.
 //! - Migrating: the node migrates its data, and does not serve yet.
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
-//!   write-ahead log is large, members hold different data, or the node is behind its cluster. The
-//!   problem may resolve by itself.
+//!   write-ahead log is large, the state machine is damaged, members hold different data, or the
+//!   node is behind its cluster. The problem may resolve by itself.
 //! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
 //!   starting or stopping.
 //!
@@ -274,7 +274,9 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     let degraded_if = |has_problem: bool| if has_problem { Degraded } else { Healthy };
     let disk = degraded_if(disk_problem.is_some());
     let lock = degraded_if(status.locked.is_some());
-    let data = degraded_if(status.difference.is_some());
+    let damage = status.integrity.damage.as_ref().map(ToString::to_string);
+    let data_problem = damage.or_else(|| status.difference.clone());
+    let data = degraded_if(data_problem.is_some());
     let replication = degraded_if(status.behind.is_some());
     let wal_standing = wal.map_or(Healthy, |(wal, _)| wal);
     let removed = || "this node was removed from its cluster; stop it, or add it again".to_owned();
@@ -302,7 +304,7 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
         }),
         lock: Some(lock.check(status.locked.clone())),
         disk: Some(disk.check(disk_problem)),
-        data: Some(data.check(status.difference.clone())),
+        data: Some(data.check(data_problem)),
         replication: Some(replication.check(status.behind.clone())),
     };
     (worst, checks)

@@ -54,6 +54,7 @@ pub(super) fn router(app: AppState) -> Router {
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))
         .routes(route(routes!(admin::compact::compact), false))
+        .routes(route(routes!(admin::scrub::scrub), false))
         .routes(route(routes!(admin::snapshot), false))
         .routes(route(routes!(admin::transfer_leadership::transfer), false))
         .routes(route(

@@ -241,7 +241,9 @@ failures! {
     /// Errors of a watch.
     WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage;
     /// Errors of a compaction.
-    CompactErrors = Refused NotYet CheckpointBusy DiskFull Storage;
+    CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull Storage;
+    /// Errors of a scrub.
+    ScrubErrors = BadRequest Refused DiskFull Storage;
     /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed
         DiskFull StorageLocked DiskStalled Storage;

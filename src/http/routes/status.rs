@@ -77,6 +77,7 @@ fn body(
         disk_stalled: status.stalled,
         behind: status.behind,
         members_differ: status.difference,
+        integrity: status.integrity,
         failed: status.failed,
         migration: migration.cloned().map(self::migration),
         live_migration: None,
@@ -153,6 +154,7 @@ mod tests {
             },
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
             "behind": null, "failed": null,
+            "integrity": {"damage": null, "last_scrub": null, "scrub_percent": null},
             "migration": null, "recovery": null, "events": [],
             "requests": {"seconds": 0, "total": 0, "failed": 0},
         });

@@ -157,8 +157,14 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
                     let _ = answer.send(Ok(KeyAt { index, value, ttl }));
                 }
             }
-            // A damaged page of a live migration fails only the keys that it holds.
-            Err(StorageError::Source(_)) if asked > 1 => most = 1,
+            // A damaged page fails only the keys that it holds.
+            Err(error)
+                if (store.condition.damage.note(&error)
+                    || matches!(error, StorageError::Source(_)))
+                    && asked > 1 =>
+            {
+                most = 1
+            }
             Err(error) => {
                 keys.drain(..asked);
                 let error = report_storage_failure(error);

@@ -125,13 +125,14 @@ impl LeaderClient {
             }
             Some(())
         };
-        // Stop waiting after the timeout, if the database stays locked, or if this node no longer
-        // leads and its disk hangs. Writes that have no result yet are unconfirmed.
+        // Stop waiting after the timeout, if the database stays locked or is damaged, or if this node
+        // no longer leads and its disk hangs. Writes that have no result yet are unconfirmed.
         tokio::select! {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
             _ = self.context.gate.condition.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
+            () = self.context.gate.condition.damage.until_behind() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);
         results

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::{Instant, timeout_at};
 
+use super::damage::DamageState;
 use super::health::{HealthChannel, LOCK_TIME, Lock};
 use super::work_counter::WorkCounter;
 use crate::raft::run_state::RunState;
@@ -22,6 +23,7 @@ pub(crate) struct ApplyCondition {
     /// Retries an operation until the disk has space for it.
     space: EnospcRetry,
     pub(crate) health: HealthChannel,
+    pub(crate) damage: DamageState,
     /// Counts the batches of entries that are applied.
     pub(crate) applying: WorkCounter,
     /// Counts the read transactions that `read_batcher` runs.
@@ -34,6 +36,7 @@ impl ApplyCondition {
         Self {
             space: EnospcRetry::default(),
             health,
+            damage: DamageState::default(),
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
             run: RunState::default(),
@@ -127,6 +130,18 @@ impl ApplyCondition {
             self.health.update(|health| health.lock = None);
         }
         result.map_err(io::Error::other)
+    }
+
+    /// Like [`retry_while_blocked`](Self::retry_while_blocked), for work on the node's own state
+    /// machine. Damage does not end the node: it is noted, and the result is `None`.
+    pub(crate) fn unless_damaged<T>(
+        &self,
+        mut work: impl FnMut() -> Result<T, StorageError>,
+    ) -> io::Result<Option<T>> {
+        self.retry_while_blocked(|| match work() {
+            Err(error) if self.damage.note(&error) => Ok(None),
+            done => done.map(Some),
+        })
     }
 
     /// Ends all retries, because the node stops.

@@ -2,6 +2,7 @@
 //! when applying waits. It uses no other room.
 
 pub(crate) mod apply_blocked;
+pub(super) mod damage;
 pub(crate) mod health;
 pub(crate) mod usage;
 pub(crate) mod vote_durability;

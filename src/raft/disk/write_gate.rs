@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
+use crate::format::wire::api::damage::Repair;
 use crate::format::wire::write_result::WriteResult;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
@@ -69,6 +70,14 @@ impl WriteGate {
 
     /// Why no write at all may enter the log now, if so.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
+        match self.condition.damage.now() {
+            // It is about to hand over, and must not decide a condition by its rows.
+            Some(it) if it.repair != Repair::NoSoundMember => return Some(WriteResult::NotLeader),
+            Some(it) if it.blocks_writes => {
+                return Some(WriteResult::Stalled(self.with_node_id(it)));
+            }
+            _ => {}
+        }
         let health = self.health();
         if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {
             return Some(WriteResult::Locked(self.with_node_id(lock)));
@@ -122,7 +131,8 @@ impl WriteGate {
     pub(crate) fn can_lead(&self) -> bool {
         let health = self.health();
         let is_responsive = !health.delayed && health.stall.is_none() && health.lock.is_none();
-        is_responsive && health.exhausted.is_none() && self.space.is_ample()
+        let is_sound = self.condition.damage.now().is_none();
+        is_sound && is_responsive && health.exhausted.is_none() && self.space.is_ample()
     }
 
     /// Whether this node's disk can store the entries that a leader sends.

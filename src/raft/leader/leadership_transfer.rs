@@ -258,9 +258,11 @@ pub(crate) async fn try_transfer(context: &Context) -> bool {
         *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election_timeout).is_none()
     });
     let writable = writable_nodes(context, available).await;
+    // A node with a damaged state machine still stores entries.
+    let follows = context.gate.condition.damage.now().is_some() && context.gate.can_follow();
     let is_majority = |voters: &BTreeSet<u64>| {
         let writable = writable.iter().filter(|(id, _)| voters.contains(id));
-        writable.count() > voters.len() / 2
+        writable.count() + usize::from(follows && voters.contains(&metrics.id)) > voters.len() / 2
     };
     if !membership.get_joint_config().iter().all(is_majority) {
         return false;

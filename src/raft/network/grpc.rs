@@ -33,6 +33,8 @@ pub(crate) const CALL: &str = "/aspen.Peer/Call";
 pub(crate) const APPEND: &str = "/aspen.Peer/Append";
 /// The stream of a snapshot.
 pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
+/// The stream of a copy that a damaged member asks for.
+pub(crate) const COPY: &str = "/aspen.Peer/Copy";
 
 /// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]

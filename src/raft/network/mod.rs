@@ -41,6 +41,7 @@ mod peer_error;
 mod reachability;
 mod refusal_log;
 pub(super) mod snapshot;
+pub(super) mod sound_copy;
 pub(crate) mod tcp_transport;
 pub(super) mod tls;
 

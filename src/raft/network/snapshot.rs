@@ -6,8 +6,9 @@
 //!    already committed the snapshot's last entry.
 //! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
 //!    every few megabytes, so that the last sync is short.
-//! 4. When all bytes have arrived, the digest is checked and the file synced. The last entry and
-//!    the membership in the file are compared with the offer. Then the file is installed.
+//! 4. When all bytes have arrived, the digest is checked and the file synced. All its rows are
+//!    checked, because a failure of the installation would end the node. The last entry and the
+//!    membership in the file are compared with the offer. Then the file is installed.
 //!
 //! Invariants:
 //!
@@ -36,6 +37,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
+pub(super) use self::send::read_chunk;
 pub(crate) use self::send::send;
 #[cfg(test)]
 pub(crate) use self::send::send_as;
@@ -143,7 +145,7 @@ impl Receiver {
     }
 }
 
-fn internal_error(error: impl std::error::Error + 'static) -> Status {
+pub(super) fn internal_error(error: impl std::error::Error + 'static) -> Status {
     Status::internal(Chain(&error).to_string())
 }
 
@@ -214,7 +216,7 @@ async fn receive_and_install(
     send_answer(answers, SnapshotAnswer::Done(installed?)).await
 }
 
-async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
+pub(super) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
     let message = timeout(STALL_TIME, messages.message()).await;
     let message =
         message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
@@ -320,7 +322,12 @@ async fn install(
         let path = path.clone();
         blocking(move || {
             durable::fsync(&file, &path).map_err(internal_error)?;
-            storage::inspect_snapshot(&path).map_err(internal_error)
+            storage::verify_snapshot(&path).map_err(|error| match error.damage() {
+                Some(why) => Status::data_loss(format!(
+                    "it is damaged ({why}); run `aspenctl scrub` on node {from}"
+                )),
+                None => internal_error(error),
+            })
         })
     };
     let in_file = checked.await.map_err(internal_error)??;

@@ -3,18 +3,20 @@
 use std::path::Path;
 use std::time::Instant;
 
-use super::{Node, request_error};
+use super::Node;
 use crate::format::sqlite::OpenError;
 use crate::format::wire::api::answers::Compacted;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
-use crate::raft::{CommandError, RequestError};
+use crate::raft::{CommandError, Consistency, RequestError};
 use crate::storage::{self, StorageError};
 use crate::telemetry::{events, milliseconds};
 
 impl Node {
     /// Replaces the state machine's file with one that holds the live data only, while serving.
     pub(crate) async fn compact(&self) -> Result<Compacted, CommandError> {
+        // A repair would hold the turn.
+        self.require_servable(Consistency::Stale)?;
         let Some(turn) = self.0.snapshot_files.begin_compaction().await else {
             let why = "a compaction is under way; /status shows its progress";
             return Err(CommandError::NotYet(why.to_owned()));
@@ -28,12 +30,13 @@ impl Node {
                 CommandError::Refused(format!("a compaction would lose {found}; {cure}")),
             ),
             Err(error @ StorageError::Behind(_)) => Err(CommandError::NotYet(error.to_string())),
-            Err(error) => Err(request_error(error).into()),
+            Err(error) => Err(self.storage_failed(error).into()),
         }
     }
 }
 
 fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
+    node.0.context.gate.condition.damage.require_sound()?;
     let machine = &node.0.state_machine;
     // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
     // of the write-ahead log, and fails before any work is done if another program reads.

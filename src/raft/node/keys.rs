@@ -36,7 +36,8 @@ impl Node {
         key: String,
         consistency: Consistency,
     ) -> Result<KeyAt, RequestError> {
-        self.0.reads.get(key, consistency).await
+        let read = self.0.reads.get(key, consistency);
+        self.if_servable(consistency, read).await
     }
 
     /// A page of pairs.
@@ -56,14 +57,17 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<QueryResult, RequestError> {
-        if let Some(confirmation) = self.0.client.confirmation(consistency) {
-            self.0
-                .client
-                .confirm(confirmation, LEADER_WAIT_LIMIT)
-                .await?;
-        }
-        self.run_on(&SCANS, move |machine| machine.read(Query::Page(&range)))
-            .await
+        let read = async {
+            if let Some(confirmation) = self.0.client.confirmation(consistency) {
+                self.0
+                    .client
+                    .confirm(confirmation, LEADER_WAIT_LIMIT)
+                    .await?;
+            }
+            self.run_on(&SCANS, move |machine| machine.read(Query::Page(&range)))
+                .await
+        };
+        self.if_servable(consistency, read).await
     }
 
     /// How many keys have a ttl.

@@ -3,6 +3,7 @@
 
 mod admin_commands;
 mod compact;
+mod integrity;
 mod keys;
 mod live_migration;
 mod set_voters;
@@ -37,6 +38,7 @@ use super::options::{NodeOptions, Presence};
 use super::server::{self, Service};
 use super::start::consensus::{self, OpenedLog, Startup, open_log};
 use super::start_error::StartError;
+use super::store::digest_at_index::WholeRead;
 use super::store::log_storage::LogStore;
 use super::store::outgoing_snapshots::SnapshotFiles;
 use super::store::state_machine::RaftAdapter;
@@ -44,10 +46,11 @@ use super::tasks::disk_stall::{self, StallMonitor};
 use super::tasks::own_lag::OwnLag;
 use super::tasks::periodic_comparison::{self, ComparisonState};
 use super::tasks::{
-    accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
+    accidental_cluster, expire_keys, log_compaction, membership_watcher, repair,
+    report_cluster_changes, scrub,
 };
 use super::types::to_log_id;
-use super::{BackupFile, RecoveryRecord, RequestError, SnapshotDone};
+use super::{BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
 use crate::config::settings::Protection;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
@@ -75,7 +78,7 @@ struct RunningNode {
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
-    maintenance_tasks: [AbortHandle; 5],
+    maintenance_tasks: [AbortHandle; 7],
     lag: OwnLag,
     service: Arc<Service>,
     peer_server: AbortHandle,
@@ -132,10 +135,12 @@ impl Node {
         let gate = write_gate(dir, &log, &state_machine, &options).await?;
         let store = LogStore::new(log, options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
-        let comparison = ComparisonState::new(&state_machine);
+        let comparison = ComparisonState::new(integrity::load(&gate, &opened).await?);
         let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
-        let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
+        let offered = Arc::clone(&adapter.offered);
+        let files = SnapshotFiles::new(&state_machine, &gate.condition, dir.copy_path());
+        let snapshot_files = Arc::new(files);
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             why = gate.until_exhausted() => return Err(StartError::Full(why)),
@@ -164,17 +169,22 @@ impl Node {
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
-        let service = peer_service(dir, &client, &comparison, vote_lease, &votes);
+        let files = &snapshot_files;
+        let service = peer_service(dir, &client, &comparison, files, vote_lease, &votes);
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
-        let membership_watcher = membership_watcher::start(&client, &state_machine);
-        let compaction = log_compaction::start(&context, options.log_keep, &snapshot_files);
         let change_reporter = report_cluster_changes::start(&context);
-        let comparing = periodic_comparison::start(&context, &comparison, options.compare);
         let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
-        let expiring = expire_keys::start(&client);
         let lag = OwnLag::default();
-        let measuring = lag.watch(&context.raft);
+        let maintenance_tasks = [
+            membership_watcher::start(&client, &state_machine),
+            log_compaction::start(&context, options.log_keep, files),
+            periodic_comparison::start(&context, &comparison, options.compare),
+            expire_keys::start(&client),
+            lag.watch(&context.raft),
+            scrub::start(comparison.digests(), options.compare),
+            repair::start(&context, files, offered),
+        ];
         Ok(Self(Arc::new(RunningNode {
             options,
             context,
@@ -183,13 +193,7 @@ impl Node {
             reads,
             snapshot_files,
             recovery,
-            maintenance_tasks: [
-                compaction,
-                comparing,
-                membership_watcher,
-                measuring,
-                expiring,
-            ],
+            maintenance_tasks,
             lag,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
@@ -240,6 +244,7 @@ impl Node {
         if let Some(why) = self.0.client.why_not_member() {
             return Err(RequestError::NoMember(why));
         }
+        self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
         let copy = copy.map_err(request_error)?;
         Ok(BackupFile {
@@ -264,7 +269,8 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
-        let computed = self.0.service.comparison.digests().compute_at(index).await;
+        let digests = self.0.service.comparison.digests();
+        let computed = digests.compute_at(index, |_| WholeRead::Digest).await;
         Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
     }
 
@@ -273,6 +279,7 @@ impl Node {
     /// # Errors
     /// When the disk has stalled or is slow, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
+        self.require_servable(Consistency::Linearizable)?;
         let gate = &self.0.context.gate;
         if let Some(why) = gate.health().unresponsive() {
             return Err(RequestError::Stalled(gate.with_node_id(why)));
@@ -356,7 +363,7 @@ impl Node {
         lane.run(move || work(machine.as_ref()))
             .await
             .map_err(|_| RequestError::Stopping)?
-            .map_err(request_error)
+            .map_err(|error| self.storage_failed(error))
     }
 }
 
@@ -402,6 +409,8 @@ fn raft_adapter(
         floor: store.floor.clone(),
         history: Arc::default(),
         timers: Arc::default(),
+        offered: Arc::default(),
+        unanswered: Vec::new(),
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
         copy: dir.copy_path(),
@@ -413,6 +422,7 @@ fn peer_service(
     dir: &DataDir,
     client: &LeaderClient,
     comparison: &ComparisonState,
+    snapshot_files: &Arc<SnapshotFiles>,
     vote_lease: VoteLease,
     votes: &Votes,
 ) -> Arc<Service> {
@@ -428,6 +438,7 @@ fn peer_service(
         peers,
         leader: client.clone(),
         receiver: Arc::new(receiver),
+        snapshot_files: Arc::clone(snapshot_files),
         vote_lease,
         votes: votes.clone(),
         stopping: watch::Sender::new(false),

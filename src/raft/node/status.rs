@@ -5,6 +5,7 @@ use openraft::{Instant as _, ServerState};
 
 use super::Node;
 use crate::format::raft_metadata::LogId;
+use crate::format::wire::api::damage::Integrity;
 use crate::raft::Member;
 use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
@@ -81,6 +82,7 @@ pub struct RaftStatus {
     pub difference: Option<String>,
     /// How far this node is behind its cluster, if entries wait for seconds to be applied.
     pub(crate) behind: Option<String>,
+    pub(crate) integrity: Integrity,
     /// One error for each member to which the last connection attempt failed.
     pub peer_errors: Vec<String>,
     /// How this node's cluster was founded, if it was founded on the data of another cluster.
@@ -189,6 +191,7 @@ impl Node {
             stalled: health.unresponsive().map(|why| gate.with_node_id(why)),
             peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
+            integrity: node.service.comparison.digests().scrubber.status(),
             behind: node.lag.behind(),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),

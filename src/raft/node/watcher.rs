@@ -42,6 +42,7 @@ impl Node {
     /// # Errors
     /// See [`WatchError`].
     pub async fn watch(&self, filter: KeyFilter, after: Option<u64>) -> Result<Watch, WatchError> {
+        self.require_servable(Consistency::Linearizable)?;
         let history = Arc::clone(&self.0.context.history);
         if after.is_none_or(|after| after > history.span().1) {
             self.0

@@ -28,10 +28,11 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
-use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
+use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::{self, Receiver};
-use crate::raft::network::{LocalNode, Peers, append};
+use crate::raft::network::{LocalNode, Peers, append, sound_copy};
+use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
@@ -46,6 +47,7 @@ pub(crate) struct Service {
     pub(crate) peers: Peers,
     pub(crate) leader: LeaderClient,
     pub(crate) receiver: Arc<Receiver>,
+    pub(crate) snapshot_files: Arc<SnapshotFiles>,
     pub(crate) vote_lease: VoteLease,
     pub(crate) votes: Votes,
     pub(crate) comparison: ComparisonState,
@@ -89,6 +91,13 @@ impl StreamingService<Bytes> for Rpc {
                     append::receive(&service.raft, service.local(), gate, from, messages)
                 }
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
+                COPY if !service.local().cluster.is_member(from) => {
+                    return Err(Status::failed_precondition("only a member gets a copy"));
+                }
+                COPY => {
+                    let gate = &service.leader.context.gate;
+                    sound_copy::answer(gate, &service.snapshot_files, messages).await?
+                }
                 _ => return Err(Status::unimplemented("no such request")),
             };
             // An append or a snapshot may change this node's vote. Hold each answer back until that

@@ -224,12 +224,16 @@ pub(crate) struct LogAndState<'a> {
     pub(crate) restore: &'a dyn Fn() -> String,
 }
 
+type Differs<'a, E> = &'a dyn Fn(&str, Option<&str>) -> Result<bool, E>;
+
 /// Reads a log and its state machine, whether they are open or not.
 pub(super) struct ContentReader<'a, E> {
     /// The entry at an index, if the log has it.
     pub(super) entry: &'a dyn Fn(u64) -> Result<Option<Entry>, E>,
-    /// The value of a key.
-    pub(super) value: &'a dyn Fn(&str) -> Result<Option<String>, E>,
+    /// Whether a key has another value than this one, and damage does not explain that.
+    pub(super) differs: Differs<'a, E>,
+    /// An operator has accepted the rows at this index, whatever the entries up to it wrote.
+    pub(super) accepted: Option<u64>,
     /// Whether the state machine holds a key.
     pub(super) has_keys: bool,
 }

@@ -1,9 +1,10 @@
 //! Starts consensus on a log and a state machine, and forms or finds the cluster.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
@@ -15,6 +16,7 @@ use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::os::blocking_pool::blocking;
+use crate::raft::disk::damage::{ACCEPTED, accepted_index};
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::network::factory::Network;
@@ -49,6 +51,8 @@ pub(crate) struct OpenedLog {
     pub(crate) cluster: Option<String>,
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
     pub(crate) recovery: Option<RecoveryRecord>,
+    /// The damage of the state machine that the checks have met.
+    pub(crate) damage: Option<String>,
 }
 
 /// Opens the log and checks it against configuration and state machine.
@@ -88,10 +92,11 @@ pub(crate) fn open_log(
         records::record_orphaned(&log, &why)?;
     }
     checks::check_owner(recorded.as_ref(), &applied.membership.membership, id, path)?;
-    let has_keys = has_keys(machine);
+    let (has_keys, damage) = (has_keys(machine), OnceCell::new());
     let contents = ContentReader::<StartError> {
         entry: &|index| Ok(log.read(index..index + 1, u64::MAX)?.pop()),
-        value: &|key| Ok(machine.get(&[key.to_owned()])?.pop().flatten()),
+        differs: &|key, value| Ok(differs(machine, key, value, &damage)?),
+        accepted: accepted_index(log.meta(ACCEPTED)?.as_deref()),
         has_keys,
     };
     let at_applied = applied.last_applied.map(|id| (contents.entry)(id.index));
@@ -116,6 +121,32 @@ pub(crate) fn open_log(
         recorded,
         alone,
         cluster: applied.cluster,
+        damage: damage.get().cloned(),
+    })
+}
+
+/// Whether `key` has another value than `expected` in a sound state machine. If it has, all rows are
+/// read: a damaged node must start, to be repaired. The first cause goes into `damage`.
+fn differs(
+    machine: &dyn StateMachine,
+    key: &str,
+    expected: Option<&str>,
+    damage: &OnceCell<String>,
+) -> Result<bool, StorageError> {
+    if damage.get().is_some() {
+        return Ok(false);
+    }
+    let compared = machine.get(&[key.to_owned()]).and_then(|mut values| {
+        let differs = values.pop().flatten().as_deref() != expected;
+        if differs && !machine.is_migrating() {
+            machine.digest(&AtomicBool::new(false), &mut || {})?;
+        }
+        Ok(differs)
+    });
+    compared.or_else(|error| {
+        let cause = error.damage().ok_or(error)?;
+        damage.get_or_init(|| cause);
+        Ok(false)
     })
 }
 
@@ -257,7 +288,11 @@ impl Startup {
         // still notice a full disk.
         let mut starting = tokio::spawn(self.run());
         tokio::select! {
-            started = &mut starting => started.map_err(StartError::raft)?,
+            started = &mut starting => {
+                // openraft passes an error of the log on as text.
+                let or_damage = |error| gate.log.damage().map_or(error, StartError::from);
+                started.map_err(StartError::raft)?.map_err(or_damage)
+            }
             // No client is served yet, so the node has no reason to wait for space.
             why = gate.until_exhausted() => {
                 gate.condition.stop();

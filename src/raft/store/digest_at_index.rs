@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::scrubber::Scrubber;
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::OPERATORS;
-use crate::storage::{StateDigests, StateMachine, StorageError};
+use crate::storage::{StateDigests, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
@@ -77,19 +78,47 @@ impl Barrier {
     }
 }
 
+/// How the data is read.
+pub(crate) enum WholeRead {
+    Digest,
+    /// A scrub, which yields the same digests. With `accept`, it takes the rows as they are.
+    Scrub {
+        turn: OwnedMutexGuard<()>,
+        accept: bool,
+    },
+}
+
 /// Computes digests; a cheap handle.
 #[derive(Clone)]
 pub(crate) struct Digests {
-    machine: Arc<dyn StateMachine>,
+    pub(crate) scrubber: Arc<Scrubber>,
     barrier: Arc<Barrier>,
 }
 
 impl Digests {
-    pub(crate) fn new(machine: &Arc<dyn StateMachine>) -> Self {
+    pub(crate) fn new(scrubber: Scrubber) -> Self {
         Self {
-            machine: Arc::clone(machine),
+            scrubber: Arc::new(scrubber),
             barrier: Arc::default(),
         }
+    }
+
+    /// Scrubs the current data, after a scrub that is under way. Stops when the future is dropped.
+    pub(crate) async fn scrub(&self, accept: bool) -> Result<StateDigests, StorageError> {
+        let turn = Arc::clone(&self.scrubber.turn).lock_owned().await;
+        Ok(self
+            .compute(None, WholeRead::Scrub { turn, accept })
+            .await?
+            .0)
+    }
+
+    /// A scrub, unless one is under way: a comparison cannot wait for that.
+    pub(crate) fn scrub_if_idle(&self) -> WholeRead {
+        let turn = Arc::clone(&self.scrubber.turn).try_lock_owned();
+        turn.map_or(WholeRead::Digest, |turn| WholeRead::Scrub {
+            turn,
+            accept: false,
+        })
     }
 
     /// The barrier that entries must pass before they are applied.
@@ -99,12 +128,12 @@ impl Digests {
 
     /// The last entry that this node has applied.
     pub(crate) fn last_applied(&self) -> Option<LogId> {
-        self.machine.applied().last_applied
+        self.scrubber.machine.applied().last_applied
     }
 
     /// The digests of the current data. Reading stops when the future is dropped.
     pub(crate) async fn compute_now(&self) -> Result<StateDigests, StorageError> {
-        Ok(self.compute(None).await?.0)
+        Ok(self.compute(None, WholeRead::Digest).await?.0)
     }
 
     /// The digests of the data at the entry `index`, and how long reading took; `None` if this node
@@ -112,6 +141,7 @@ impl Digests {
     pub(crate) async fn compute_at(
         &self,
         index: u64,
+        how: impl FnOnce(&Self) -> WholeRead,
     ) -> Result<Option<(StateDigests, Duration)>, StorageError> {
         let raised = self.barrier.raise(index);
         let began = Instant::now();
@@ -130,7 +160,7 @@ impl Digests {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let (digests, took) = self.compute(Some(raised)).await?;
+        let (digests, took) = self.compute(Some(raised), how(self)).await?;
         let at = digests.last_applied.map_or(0, |id| id.index);
         Ok((at == index).then_some((digests, took)))
     }
@@ -139,14 +169,23 @@ impl Digests {
     async fn compute(
         &self,
         mut raised: Option<BarrierGuard>,
+        how: WholeRead,
     ) -> Result<(StateDigests, Duration), StorageError> {
         let cancelled = Arc::new(AtomicBool::new(false));
-        let (stop, machine) = (Arc::clone(&cancelled), Arc::clone(&self.machine));
+        let (stop, scrubber) = (Arc::clone(&cancelled), Arc::clone(&self.scrubber));
         let _cancel = CancelOnDrop(cancelled);
         let computing = OPERATORS.run(move || {
             let began = Instant::now();
-            let digests = machine.digest(&stop, &mut || drop(raised.take()))?;
-            Ok((digests, began.elapsed()))
+            let on_view_taken = &mut || drop(raised.take());
+            let digests = match how {
+                WholeRead::Digest => scrubber.machine.digest(&stop, on_view_taken),
+                WholeRead::Scrub {
+                    turn: _turn,
+                    accept,
+                } => scrubber.run(&stop, on_view_taken, accept),
+            };
+            let digests = digests.inspect_err(|error| _ = scrubber.condition.damage.note(error));
+            Ok((digests?, began.elapsed()))
         });
         computing.await.unwrap_or(Err(StorageError::Closed))
     }

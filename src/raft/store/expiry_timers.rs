@@ -52,7 +52,7 @@ impl Timers {
 
 impl ExpiryTimers {
     /// Replaces all timers. `now` must be later than the commit of these keys.
-    pub(super) fn restart(&self, expiries: Expiries, now: Instant) {
+    pub(crate) fn restart(&self, expiries: Expiries, now: Instant) {
         let mut timers = Timers::default();
         for (key, expiry) in expiries {
             timers.set(&key, Some(expiry), now);

@@ -10,6 +10,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use crate::format::sqlite;
 use crate::fs::durable;
 use crate::os::blocking_pool::{DropInBackground, OPERATORS};
+use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::storage::{Applied, StateMachine, StorageError};
 
 /// A copy in an unlinked file: the file is gone when this value is dropped.
@@ -25,6 +26,7 @@ pub(crate) struct SnapshotFile {
 /// Makes copies one at a time, because all copies use the same path while they are made.
 pub(crate) struct SnapshotFiles {
     state_machine: Arc<dyn StateMachine>,
+    condition: Arc<ApplyCondition>,
     path: Arc<Mutex<PathBuf>>,
     /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
     transfers: Arc<()>,
@@ -34,11 +36,11 @@ pub(crate) struct SnapshotFiles {
     pub(crate) purging: Arc<Mutex<()>>,
 }
 
-/// The right to compact: no other copy is made meanwhile, and the Raft log is not purged.
+/// The right to replace the state machine with a copy: no other copy is made meanwhile, and the Raft log is not purged.
 pub(crate) struct CompactionTurn {
     path: OwnedMutexGuard<PathBuf>,
     _purging: OwnedMutexGuard<()>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl CompactionTurn {
@@ -49,8 +51,13 @@ impl CompactionTurn {
 }
 
 impl SnapshotFiles {
-    pub(crate) fn new(state_machine: &Arc<dyn StateMachine>, path: PathBuf) -> Self {
+    pub(crate) fn new(
+        state_machine: &Arc<dyn StateMachine>,
+        condition: &Arc<ApplyCondition>,
+        path: PathBuf,
+    ) -> Self {
         Self {
+            condition: Arc::clone(condition),
             state_machine: Arc::clone(state_machine),
             path: Arc::new(Mutex::new(path)),
             transfers: Arc::default(),
@@ -61,11 +68,21 @@ impl SnapshotFiles {
 
     /// Waits for other copies and for a purge. `None` if a compaction is under way.
     pub(crate) async fn begin_compaction(&self) -> Option<CompactionTurn> {
-        Some(CompactionTurn {
-            _permit: Arc::clone(&self.compactions).try_acquire_owned().ok()?,
+        let permit = Arc::clone(&self.compactions).try_acquire_owned().ok()?;
+        Some(self.turn(Some(permit)).await)
+    }
+
+    /// Waits for other copies, for a compaction and for a purge.
+    pub(crate) async fn begin_repair(&self) -> CompactionTurn {
+        self.turn(None).await
+    }
+
+    async fn turn(&self, permit: Option<OwnedSemaphorePermit>) -> CompactionTurn {
+        CompactionTurn {
+            _permit: permit,
             path: Arc::clone(&self.path).lock_owned().await,
             _purging: Arc::clone(&self.purging).lock_owned().await,
-        })
+        }
     }
 
     pub(crate) fn is_compacting(&self) -> bool {
@@ -101,11 +118,14 @@ impl SnapshotFiles {
         if self.state_machine.is_migrating() {
             return Err(StorageError::Migrating);
         }
+        let damage = &self.condition.damage;
+        damage.require_sound()?;
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);
         // The thread keeps the path locked, even if the caller no longer waits for the result.
         let making = OPERATORS.run(move || copy(machine.as_ref(), &path, mark));
-        making.await.unwrap_or(Err(StorageError::Closed))
+        let made = making.await.unwrap_or(Err(StorageError::Closed));
+        made.inspect_err(|error| _ = damage.note(error))
     }
 }
 

@@ -12,6 +12,9 @@
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
 //! lock; see `apply_blocked`. Reads go on meanwhile.
+//!
+//! If damage keeps an entry from being applied, it and all later ones are skipped, so that the node
+//! still votes and stores entries. A repair then applies them from the log.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::alias::{LogIdOf, StoredMembershipOf};
-use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 use super::changes;
@@ -33,6 +36,7 @@ use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
 use super::watch_history::{CHANGE_OVERHEAD_BYTES, WatchHistory};
 use crate::format::entry::{Entry, Outcome, Payload};
+use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::records;
@@ -67,6 +71,10 @@ pub(crate) enum SnapshotData {
 
 pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>;
 
+/// The last entry that openraft has given to the state machine, applied or skipped. Whoever changes
+/// the state machine holds the lock.
+pub(crate) type Offered = Arc<Mutex<Option<LogId>>>;
+
 /// The state machine as openraft sees it.
 pub(crate) struct RaftAdapter {
     pub(crate) state_machine: Arc<dyn StateMachine>,
@@ -77,6 +85,9 @@ pub(crate) struct RaftAdapter {
     pub(crate) floor: PurgeFloor,
     pub(crate) history: Arc<WatchHistory>,
     pub(crate) timers: Arc<ExpiryTimers>,
+    pub(crate) offered: Offered,
+    /// Those of skipped entries. openraft takes one that is dropped for its own end.
+    pub(crate) unanswered: Vec<ApplyResponder<Types>>,
     /// Applies entries.
     pub(crate) worker: Worker,
     /// Pauses applying while `digest_at_index` opens a view of the data at a given entry.
@@ -122,7 +133,8 @@ impl RaftAdapter {
         self.history.restart(applied.map_or(0, |last| last.index));
         let (timers, now) = (Arc::clone(&self.timers), tokio::time::Instant::now());
         self.blocking(move |machine, condition| {
-            timers.restart(condition.retry_while_blocked(|| machine.expiries())?, now);
+            let expiries = condition.unless_damaged(|| machine.expiries())?;
+            timers.restart(expiries.unwrap_or_default(), now);
             Ok(())
         })
         .await
@@ -132,11 +144,12 @@ impl RaftAdapter {
     /// that, but could need 512 MiB of memory: it reads 64 entries at once, each of up to 8 MiB.
     pub(crate) async fn replay(&mut self) -> io::Result<()> {
         self.restart_history_and_timers().await?;
+        *self.offered.lock().await = self.state_machine.applied().last_applied;
         let end = self.log.committed().map_or(0, |last| last.index + 1);
         loop {
             let applied = self.state_machine.applied();
             let next = applied.last_applied.map_or(0, |last| last.index + 1);
-            if next >= end {
+            if next >= end || self.condition.damage.is_behind() {
                 return Ok(());
             }
             let batch_end = end.min(next + MAX_BATCH_ENTRIES as u64);
@@ -159,6 +172,10 @@ impl RaftAdapter {
             .map(|(entry, responder)| (to_entry(entry), responder))
             .unzip();
         let outcomes = self.apply_entries(entries).await?;
+        let Some(outcomes) = outcomes else {
+            self.unanswered.extend(responders.into_iter().flatten());
+            return Ok(());
+        };
         for (outcome, responder) in outcomes.into_iter().zip(responders) {
             if let Some(responder) = responder {
                 responder.send(outcome);
@@ -167,12 +184,18 @@ impl RaftAdapter {
         Ok(())
     }
 
-    async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Outcome>> {
+    /// `None` if the entries are skipped.
+    async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Option<Vec<Outcome>>> {
         if let Some(first) = entries.first() {
             self.barrier.pass(first.log_id.index).await;
         }
         if let Some(last) = entries.last() {
             self.wait_until_durable(last.log_id.index).await?;
+        }
+        let mut offered = self.offered.lock().await;
+        *offered = entries.last().map(|last| last.log_id).or(*offered);
+        if self.condition.damage.is_behind() {
+            return Ok(None);
         }
         let pause = self.state_machine.pause();
         if !pause.is_zero() {
@@ -185,16 +208,21 @@ impl RaftAdapter {
         let applying = self.worker.run(
             move || {
                 (
-                    condition.retry_while_blocked(|| machine.apply_entries(&entries)),
+                    condition.unless_damaged(|| machine.apply_entries(&entries)),
                     entries,
                 )
             },
             move || machine_to_finish.finish_apply(),
         );
         let (effects, entries) = applying.await.map_err(io::Error::other)?;
-        let effects = effects?;
+        let Some(effects) = effects? else {
+            self.condition.damage.set_behind(true);
+            return Ok(None);
+        };
         self.publish(entries, &effects);
-        Ok(effects.into_iter().map(|effect| effect.outcome).collect())
+        Ok(Some(
+            effects.into_iter().map(|effect| effect.outcome).collect(),
+        ))
     }
 
     /// Tells timers and watchers what applied entries have changed.
@@ -287,6 +315,8 @@ impl RaftStateMachine<Types> for RaftAdapter {
     ) -> io::Result<()> {
         let (copy, log, floor) = (self.copy.clone(), self.log.clone(), self.floor.clone());
         let position = meta.last_log_id.as_ref().map(to_log_id);
+        let mut offered = self.offered.lock().await;
+        *offered = position;
         self.blocking(move |machine, condition| {
             let file = match data {
                 SnapshotData::Received(file) => file,
@@ -303,6 +333,10 @@ impl RaftStateMachine<Types> for RaftAdapter {
             }
             let installed = condition.retry_while_blocked(|| machine.install_snapshot(&file))?;
             floor.raise(installed.last_applied);
+            condition.damage.set_behind(false);
+            condition
+                .damage
+                .clear("the leader's snapshot has replaced it");
             Ok(())
         })
         .await?;

@@ -77,7 +77,7 @@ fn bytes_of(change: &KeyChange) -> usize {
 
 impl WatchHistory {
     /// Begins anew after the entry at `index`, because the changes up to it are unknown.
-    pub(super) fn restart(&self, index: u64) {
+    pub(crate) fn restart(&self, index: u64) {
         let empty = RecentChanges {
             floor: index,
             last: index,

@@ -6,7 +6,7 @@
 //! nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by another
 //! process.
 //!
-//! - A leader that has stalled, or whose disk is nearly full, starts a hand-over if two
+//! - A leader that has stalled, is damaged, or whose disk is nearly full, starts a hand-over if two
 //!   conditions hold: another voter could lead, and a majority of the voters can store writes
 //!   without the leader. The leader first asks the voters about their disks. So leadership does not
 //!   move back and forth when all disks are slow or full.
@@ -195,7 +195,9 @@ impl Monitor {
             context.raft.runtime_config().elect(may_campaign);
             if now >= next_transfer
                 && is_leader(&context.raft)
-                && (is_stalled || context.gate.health().full().is_some())
+                && (is_stalled
+                    || context.gate.health().full().is_some()
+                    || condition.damage.now().is_some())
             {
                 let pause = match try_transfer(context).await {
                     true => transfer_time(context.election_timeout),

@@ -60,7 +60,12 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
             };
             let _purging = snapshots.purging.lock().await;
             let keep = keep.min(gate.space.most_for_log());
-            purge_if_large(&raft, &gate.log, &floor, keep).await;
+            // No snapshot would reach these entries, and the repair needs `purging`.
+            tokio::select! {
+                biased;
+                () = gate.condition.damage.until_behind() => {}
+                () = purge_if_large(&raft, &gate.log, &floor, keep) => {}
+            }
         }
     });
     task.abort_handle()

@@ -5,6 +5,8 @@
 //! [digests](crate::raft::store::digest_at_index) at one entry, at most once per interval, and sends them the
 //! result.
 //!
+//! That read is the member's scrub, too.
+//!
 //! In each attempt (at most [`ATTEMPTS`]), every member starts to read all of its data, on a
 //! separate thread. A new attempt cancels the reads of the previous one. To limit this load, the
 //! leader then pauses at least [`PAUSE_FACTOR`] times as long as its own last complete read took,
@@ -27,7 +29,7 @@ use crate::raft::context::Context;
 use crate::raft::leader::leadership_transfer::is_leader;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::types::addresses;
-use crate::storage::{StateMachine, StorageError};
+use crate::storage::StorageError;
 use crate::telemetry::{Chain, counters, events};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
@@ -35,7 +37,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// The longest delay between a start and the first comparison. A node does not remember comparisons
 /// from before its start. If it waited for a whole interval, a cluster whose nodes restart more
 /// often than that would never be compared.
-const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
+pub(super) const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
 /// How often a node that does not lead checks whether it has become the leader.
 const LEADERSHIP_POLL: Duration = Duration::from_secs(60);
 /// The leader estimates which entry it will apply `LOOKAHEAD` from now, and asks for the digests at
@@ -252,9 +254,9 @@ impl Drop for DigestTask {
 }
 
 impl ComparisonState {
-    pub(crate) fn new(machine: &Arc<dyn StateMachine>) -> Self {
+    pub(crate) fn new(digests: Digests) -> Self {
         Self(Arc::new(SharedComparisonState {
-            digests: Digests::new(machine),
+            digests,
             digest_task: Mutex::default(),
             digest_duration: Mutex::default(),
             last_result: Mutex::default(),
@@ -298,7 +300,7 @@ impl ComparisonState {
         let data = Arc::new(OnceLock::new());
         let (digests, slot) = (self.0.digests.clone(), Arc::clone(&data));
         let task = tokio::spawn(async move {
-            let result = match digests.compute_at(at).await {
+            let result = match digests.compute_at(at, Digests::scrub_if_idle).await {
                 Ok(Some((contents, digest_duration))) => {
                     let mut both = [contents.pairs, contents.idempotency];
                     both[1].hash ^= contents.expiry.unwrap_or_default().hash;
@@ -310,6 +312,7 @@ impl ComparisonState {
                 Ok(None) | Err(StorageError::Closed | StorageError::Migrating) => {
                     (DigestReply::NotThere, Duration::ZERO)
                 }
+                Err(error) if error.damage().is_some() => (DigestReply::NotThere, Duration::ZERO),
                 Err(error) => {
                     tracing::error!(
                         target: "aspen::raft::periodic_comparison",

@@ -38,6 +38,8 @@ impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
             floor: log.floor.clone(),
             history: Arc::default(),
             timers: Arc::default(),
+            offered: Arc::default(),
+            unanswered: Vec::new(),
             barrier: Arc::default(),
             state_machine,
             condition: Arc::new(ApplyCondition::new(HealthChannel::new(

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use common::client::ask;
 use common::finished;
 use common::fixture::scratch;
 use common::node::{get, node_on};
@@ -26,6 +27,11 @@ fn scatter(dir: &Path, more: &str) {
          {more}"
     );
     database.execute_batch(&statements).unwrap();
+    drop(database);
+    let mut node = node_on(dir).start();
+    let accepted = ask(node.ready(), "POST", "/admin/scrub?accept", None);
+    assert!(accepted.status == 200 && accepted.json()["damage"].is_null());
+    node.stop().with(0);
 }
 
 /// Takes a digest on a node with this much `memory`. Returns the checksum, the number of bytes that

@@ -2,6 +2,7 @@
 
 mod acknowledged;
 mod compaction;
+mod damage;
 mod failed_syncs;
 mod foreign_locks;
 mod full_disk;

@@ -212,8 +212,10 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     let mut cluster = Cluster::slow_to_elect(&["sqlite", "memory"]).started();
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
-    let kept = ask_with_retry(cluster.address(leader), "POST", "/admin/backup", None);
-    assert_eq!(kept.status, 200);
+    for target in ["/admin/backup", "/admin/scrub"] {
+        let done = ask_with_retry(cluster.address(leader), "POST", target, None);
+        assert_eq!(done.status, 200);
+    }
     let scrape = || ask(cluster.address(leader), "GET", "/metrics", None);
     let scrape = until(scrape, |answer| {
         answer.body.contains("aspen_raft_member_lag_entries{")

@@ -176,6 +176,9 @@ pub(crate) struct Status {
     /// Null if no difference between members was found; else a message that names the members.
     #[schema(required)]
     pub(crate) members_differ: Option<String>,
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) integrity: super::damage::Integrity,
     /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,

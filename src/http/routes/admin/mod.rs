@@ -3,6 +3,7 @@
 pub(super) mod compact;
 pub(crate) mod members;
 pub(crate) mod migration;
+pub(super) mod scrub;
 pub(super) mod transfer_leadership;
 
 use axum::extract::State;

@@ -10,6 +10,7 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use crate::format::wire::api::damage::Integrity;
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
 use crate::raft::Node;
@@ -261,4 +262,28 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
     let differ = ConstGauge::new(u64::from(status.difference.is_some()));
     let help = "Whether members hold different data, as far as they were compared";
     aspen.register("members_differ", help, differ);
+    integrity(aspen, &status.integrity);
+}
+
+fn integrity(aspen: &mut Registry, integrity: &Integrity) {
+    let damaged = ConstGauge::new(u64::from(integrity.damage.is_some()));
+    aspen.register(
+        "storage_damaged",
+        "Whether the state machine is known to be damaged",
+        damaged,
+    );
+    if let Some(last) = &integrity.last_scrub {
+        let help = "When the last scrub ended, in seconds since 1970";
+        let ended = ConstGauge::new(last.ended_at);
+        aspen.register_with_unit("last_scrub_timestamp", help, Unit::Seconds, ended);
+        let took = ConstGauge::new(last.milliseconds as f64 / 1000.0);
+        aspen.register_with_unit(
+            "last_scrub_duration",
+            "How long it took",
+            Unit::Seconds,
+            took,
+        );
+        let failed = ConstGauge::new(u64::from(last.damage.is_some()));
+        aspen.register("last_scrub_found_damage", "Whether it found damage", failed);
+    }
 }

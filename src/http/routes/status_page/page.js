@@ -511,6 +511,8 @@ async function refresh() {
   if (advice) messages.push([advice(status), "warn"]);
   if (status.disk_full) messages.push(["Writes are refused: " + status.disk_full, "bad"]);
   if (status.disk_stalled) messages.push(["Writes on this node wait: " + status.disk_stalled, "bad"]);
+  const damage = status.integrity.damage;
+  if (damage) messages.push(["This node's data is damaged: " + damage.cause + ". " + (damage.repair === "repairing" ? "It repairs itself from a sound member." : "`aspenctl status` says what to do."), "bad"]);
   if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
   if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
   const { total, failed } = status.requests;

@@ -266,7 +266,7 @@ fn length_and_digest(file: &File) -> std::io::Result<(u64, u128)> {
 }
 
 /// The next bytes of `file` from offset `at`; empty at its end.
-fn read_chunk(file: &File, at: u64) -> std::io::Result<Bytes> {
+pub(crate) fn read_chunk(file: &File, at: u64) -> std::io::Result<Bytes> {
     let mut chunk = BytesMut::zeroed(CHUNK_BYTES);
     let length = file.read_at(&mut chunk, at)?;
     chunk.truncate(length);

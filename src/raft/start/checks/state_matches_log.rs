@@ -29,7 +29,8 @@ pub(super) fn check<E: From<StartError>>(
     let mut seen = BTreeSet::new();
     for index in (applied.index.saturating_sub(ENTRIES)..=applied.index).rev() {
         let entry = (contents.entry)(index)?;
-        let Some(entry) = entry.filter(|_| seen.len() < KEYS) else {
+        let Some(entry) = entry.filter(|_| seen.len() < KEYS && contents.accepted < Some(index))
+        else {
             break;
         };
         let Payload::Normal(request) = &entry.payload else {
@@ -43,7 +44,7 @@ pub(super) fn check<E: From<StartError>>(
             let FinalValue::Known(value) = final_value else {
                 continue;
             };
-            if (contents.value)(key)?.as_deref() != value {
+            if (contents.differs)(key, value)? {
                 return Err(StartError::Inconsistent(format!(
                     "the state machine has applied up to {applied}, but does not hold what entry \
                      {} of the log {} wrote: they come from two copies of this node that ran \

@@ -15,6 +15,7 @@ use crate::migration::MigrationError;
 use crate::migration::decide::plan::Decision;
 use crate::migration::legacy::stored_log::{Disorder, StoredLog, after};
 use crate::migration::start_plan::StartPlan;
+use crate::raft::disk::damage::{ACCEPTED, DAMAGE, accepted_index};
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::options::NodeOptions;
 use crate::raft::start_error::StartError;
@@ -163,14 +164,15 @@ impl<'a> StoredData<'a> {
             Some(entry) => Ok(Some(Entry::clone(entry))),
             None => log.entry(index).map_err(StoredError::from),
         };
+        let record = |name| log.records.get(name).map(Vec::as_slice);
         let contents = ContentReader {
             entry: &entry,
-            value: &|key| {
-                Ok(self
-                    .state
-                    .as_ref()
-                    .map_or(Ok(None), |state| state.get(key))?)
+            differs: &|key, value| match &self.state {
+                Some(_) if record(DAMAGE).is_some_and(|cause| !cause.is_empty()) => Ok(false),
+                Some(state) => Ok(state.get(key)?.as_deref() != value),
+                None => Ok(value.is_some()),
             },
+            accepted: accepted_index(record(ACCEPTED)),
             // It matters only if nothing was applied.
             has_keys: applied.last_applied.is_some()
                 || self.state.as_ref().map_or(Ok(0), Source::rows)? > 0,

@@ -1,0 +1,63 @@
+//! Exports what is readable of a damaged state machine, offline.
+
+use std::io::{self, BufWriter, Write as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Args;
+use serde_json::json;
+
+use super::verify_backup::resolve_path;
+use crate::config::visible_path;
+use crate::ctl::error::CtlError;
+use crate::ctl::files::output_file;
+use crate::ctl::{output, progress};
+use crate::format::wire::api::answers::KeyValue;
+use crate::statefile::reader::{Source, StopScan};
+
+/// Options of `aspenctl salvage`.
+#[derive(Args, Debug)]
+pub(crate) struct SalvageOptions {
+    /// The state machine of a stopped node, or a backup
+    #[arg(value_parser = visible_path())]
+    source: PathBuf,
+    /// The file to make, for `aspenctl import`
+    #[arg(value_parser = visible_path())]
+    file: PathBuf,
+}
+
+/// Returns false, which means exit code 1, if keys are lost.
+pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
+    let source = Source::open(&resolve_path(&options.source)?, Arc::default())?;
+    let expiries = source.expiries().unwrap_or_else(|_| {
+        output::stderr_line("aspenctl: the ttls cannot be read, so all keys are saved without one");
+        Default::default()
+    });
+    let (path, bar) = (&options.file, progress::keys());
+    let lost = output_file::complete(path, output_file::create(path)?, |file, temporary| {
+        let (mut out, mut written) = (BufWriter::new(file), Ok(()));
+        let lost = source.salvage(&mut |key, value| {
+            let ttl = expiries.get(key).map(|(_, ttl)| *ttl);
+            let (key, value) = (key.into(), value.into());
+            let line = serde_json::to_writer(&mut out, &KeyValue { key, value, ttl });
+            written = line
+                .map_err(io::Error::from)
+                .and_then(|()| out.write_all(b"\n"));
+            bar.inc(1);
+            StopScan::when(written.is_err())
+        })?;
+        let flushed = written.and_then(|()| out.flush());
+        flushed.map_err(CtlError::file("write to", temporary))?;
+        Ok(lost)
+    })?;
+    let saved = bar.position();
+    bar.finish_and_clear();
+    if json {
+        output::json(&json!({ "exported": saved, "lost": lost }))?;
+    } else {
+        output::line(&format!("{saved} keys saved in {}", path.display()))?;
+        lost.iter()
+            .try_for_each(|keys| output::line(&format!("lost: {keys}")))?;
+    }
+    Ok(lost.is_empty())
+}

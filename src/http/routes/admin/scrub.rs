@@ -1,0 +1,22 @@
+//! `POST /admin/scrub`: checks all data of this node.
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+
+use crate::format::wire::api::damage::Scrubbed;
+use crate::http::AppState;
+use crate::http::messages::error::ApiError;
+use crate::http::messages::{build_answer, input};
+use crate::http::routes::openapi::ScrubErrors;
+
+/// Reads this node's whole state machine while the node serves, and checks its structure and its
+/// checksum. `/status` shows the progress. The scrub ends if the client disconnects.
+#[utoipa::path(post, path = "/admin/scrub", tag = "storage",
+    params(("accept" = Option<bool>, Query, description = "Gives the rows a new checksum as they are. Only on a node without a sound member")),
+    responses((status = 200, description = "The scrub has ended; `damage` is its result", body = Scrubbed), ScrubErrors))]
+pub(crate) async fn scrub(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let accept = input::accept(uri.query())?;
+    let done = app.node()?.scrub(accept).await?;
+    Ok(build_answer::json(StatusCode::OK, &done))
+}

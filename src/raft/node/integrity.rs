@@ -1,0 +1,89 @@
+//! What a node serves while it is damaged, and an operator's scrub.
+
+use std::sync::Arc;
+
+use super::{Node, blocking_step, request_error};
+use crate::format::wire::api::damage::{Repair, Scrubbed};
+use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::start::consensus::OpenedLog;
+use crate::raft::start_error::StartError;
+use crate::raft::store::digest_at_index::Digests;
+use crate::raft::store::scrubber::Scrubber;
+use crate::raft::{CommandError, Consistency, RequestError};
+use crate::storage::StorageError;
+use crate::storage::log::LogError;
+
+/// Reads what earlier starts have recorded about damage and scrubs.
+pub(super) async fn load(gate: &Arc<WriteGate>, opened: &OpenedLog) -> Result<Digests, StartError> {
+    let (gate, is_alone, found) = (Arc::clone(gate), opened.alone, opened.damage.clone());
+    blocking_step(move || {
+        gate.condition.damage.load(&gate.log, is_alone)?;
+        if let Some(cause) = found {
+            gate.condition.damage.found(cause);
+        }
+        let scrubber = Scrubber::load(&gate.state_machine, &gate.condition, &gate.log)?;
+        Ok(Digests::new(scrubber))
+    })
+    .await
+}
+
+impl Node {
+    /// Fails if this node must not answer from its own copy.
+    pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
+        let gate = &self.0.context.gate;
+        let Some(damage) = gate.condition.damage.now() else {
+            return Ok(());
+        };
+        // Another member may have confirmed the writes that this one has skipped.
+        let is_current = !damage.blocks_writes || gate.condition.damage.is_alone();
+        let suffices = is_current || matches!(consistency, Consistency::Stale);
+        match damage.repair == Repair::NoSoundMember && suffices {
+            true => Ok(()),
+            false => Err(RequestError::NoMember(gate.with_node_id(damage))),
+        }
+    }
+
+    /// Runs a `read` of keys. It may find the damage itself, so the node is asked afterwards, too.
+    pub(super) async fn if_servable<T>(
+        &self,
+        consistency: Consistency,
+        read: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        self.require_servable(consistency)?;
+        let result = read.await;
+        self.require_servable(consistency).and(result)
+    }
+
+    pub(super) fn storage_failed(&self, error: StorageError) -> RequestError {
+        self.0.context.gate.condition.damage.note(&error);
+        request_error(error)
+    }
+
+    /// The damage that a read of the Raft log has met, if any.
+    pub(crate) fn damage_of_log(&self) -> Option<LogError> {
+        self.0.context.gate.log.damage()
+    }
+
+    /// Scrubs the state machine now. Damage is a result, not an error. With `accept`, the rows get
+    /// a new checksum as they are.
+    pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
+        let damage = &self.0.context.gate.condition.damage;
+        let has_no_cure = damage
+            .now()
+            .is_some_and(|it| it.repair == Repair::NoSoundMember);
+        if accept && !has_no_cure && !damage.is_alone() {
+            let why = "another member may have the right rows, and a damaged node takes them by \
+                       itself. Scrub all members; rows can be accepted only if none is sound";
+            return Err(CommandError::Refused(why.to_owned()));
+        }
+        let digests = self.0.service.comparison.digests();
+        match digests.scrub(accept).await {
+            Err(error) if error.damage().is_none() => Err(request_error(error).into()),
+            _ => Ok(digests
+                .scrubber
+                .status()
+                .last_scrub
+                .ok_or(RequestError::Stopping)?),
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! A damaged member repairs itself from a sound one, and the damage reaches no other.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use common::client::{ask, eventually, healthy, put, until, value};
+use common::cluster::Cluster;
+use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
+use common::load::{under_load, writers};
+use common::node::get;
+
+const REPAIRED: &str = "has replaced it";
+
+fn filled(cluster: Cluster) -> Cluster {
+    let cluster = cluster.started();
+    fill(cluster.address(1));
+    cluster
+}
+
+fn state_machine(cluster: &Cluster, id: u64) -> PathBuf {
+    let [sqlite, redb] =
+        ["state-machine.db", "state-machine.redb"].map(|it| cluster.data(id).join(it));
+    if sqlite.exists() { sqlite } else { redb }
+}
+
+/// Stops the node once it has all entries, and damages it.
+fn damage(cluster: &mut Cluster, id: u64, how: fn(&Path)) {
+    assert!(value(cluster.address(id), "z299").is_some());
+    cluster.stop(id);
+    how(&state_machine(cluster, id));
+}
+
+fn scrub(cluster: &Cluster, id: u64) -> Value {
+    ask(cluster.address(id), "POST", "/admin/scrub", None).json()["damage"].clone()
+}
+
+fn lead(cluster: &Cluster, id: u64) {
+    let mut command = std::process::Command::new(common::paths::ctl_program());
+    let endpoint = format!("http://{}", cluster.address(id));
+    command.args(["--endpoint", &endpoint, "leader", &id.to_string()]);
+    eventually("the lead", || command.output().unwrap().status.success());
+}
+
+fn wait_for(cluster: &Cluster, id: u64, repair: &str) {
+    eventually(repair, || {
+        cluster.status(id)["integrity"]["damage"]["repair"] == repair
+    });
+}
+
+fn assert_all_sound(cluster: &Cluster) {
+    let mut digests = Vec::new();
+    for id in cluster.ids() {
+        let address = cluster.address(id);
+        healthy(address);
+        assert_eq!(value(address, KEY).as_deref(), Some(RIGHT), "node {id}");
+        assert_eq!(scrub(cluster, id), Value::Null);
+        digests.push(get(address, "/admin/digest").json()["checksum"].clone());
+    }
+    assert!(digests.iter().all(|it| *it == digests[0]), "{digests:?}");
+}
+
+#[test]
+fn two_damaged_members_with_the_leader_among_them_repair_themselves_under_writes() {
+    let mut cluster = filled(Cluster::new(&["sqlite", "redb", "sqlite"]));
+    for id in [1, 2] {
+        damage(&mut cluster, id, flip_bit);
+        cluster.start(id);
+    }
+    lead(&cluster, 1);
+    let mut writers = writers(3, 100);
+    under_load(&mut writers, cluster.address(3), || {
+        for id in [1, 2] {
+            assert!(scrub(&cluster, id).is_string());
+        }
+        for id in [1, 2] {
+            eventually("a repair", || cluster.logged(id, REPAIRED) == 1);
+        }
+    });
+    writers[0].write_once_more(cluster.address(3));
+    for id in 1..=3 {
+        writers
+            .iter_mut()
+            .for_each(|it| it.check(cluster.address(id)));
+    }
+    assert_all_sound(&cluster);
+}
+
+#[test]
+fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair() {
+    for backend in ["sqlite", "redb"] {
+        let mut cluster = filled(Cluster::new(&["sqlite", "memory", backend]));
+        // The start compares the last writes, and would find the damage first.
+        (0..70).for_each(|_| _ = put(cluster.address(1), "later", ""));
+        damage(&mut cluster, 3, zero_page);
+        put(cluster.address(1), KEY, RIGHT);
+        put(cluster.address(1), "later", "kept");
+        let address = cluster.start(3);
+        eventually("a repair", || cluster.logged(3, REPAIRED) == 1);
+        assert_eq!(value(address, "later").as_deref(), Some("kept"));
+        assert_all_sound(&cluster);
+    }
+}
+
+/// Regression: the wrong value travelled in the snapshot, until the sound node was outvoted.
+#[test]
+fn a_damaged_leader_sends_no_snapshot() {
+    let mut cluster = Cluster::new(&["sqlite"; 4]);
+    cluster
+        .environment
+        .push(("ASPEN_RAFT__LOG_KEEP", "1MiB".to_owned()));
+    let mut cluster = filled(cluster);
+    damage(&mut cluster, 1, flip_bit);
+    cluster.start(1);
+    lead(&cluster, 1);
+    let behind = put(cluster.address(4), "before", "");
+    cluster.stop(4);
+    eventually("a purge", || {
+        put(cluster.address(1), "large", &"v".repeat(400_000));
+        cluster.status(1)["last_purged"].as_u64() > Some(behind + 2)
+    });
+    lead(&cluster, 1);
+    assert_eq!(value(cluster.start(4), KEY).as_deref(), Some(RIGHT));
+    // Another member may have been elected meanwhile, and have sent the snapshot.
+    scrub(&cluster, 1);
+    assert_all_sound(&cluster);
+}
+
+#[test]
+#[cfg(debug_assertions)] // release builds have no crash points
+fn a_kill_at_any_step_of_a_repair_loses_neither_the_damage_nor_the_vote() {
+    let mut cluster = filled(Cluster::slow_to_elect(&["sqlite"; 3]));
+    let id = cluster.followers()[0];
+    for step in [
+        "create COPY",
+        "fsync COPY",
+        "rename over state-machine.db",
+        "fsync state-machine.db-wal",
+    ] {
+        let copy = aspen::DataDir::new("").copy_path();
+        let step = step.replace("COPY", copy.file_name().unwrap().to_str().unwrap());
+        let term = cluster.status(id)["term"].as_u64();
+        damage(&mut cluster, id, flip_bit);
+        let others = cluster.others(id);
+        others.iter().for_each(|other| drop(cluster.stop(*other)));
+        cluster.start(id);
+        assert!(scrub(&cluster, id).is_string());
+        cluster.stop(id);
+        // Without a peer, only its own records can tell it the term and the damage.
+        let address = cluster.start(id);
+        assert!(cluster.status(id)["term"].as_u64() >= term);
+        assert_eq!(
+            get(address, "/api/kv/a000?consistency=stale").error_code(),
+            "not_member"
+        );
+        cluster.stop(id);
+        others.iter().for_each(|other| _ = cluster.start(*other));
+        put(cluster.address(others[0]), "meanwhile", &step);
+        let killed = cluster
+            .launch(id, &cluster.members())
+            .env("ASPEN_TEST_CRASH_AT", &step);
+        killed.start().end().killed();
+        assert_eq!(value(cluster.start(id), "meanwhile"), Some(step));
+        assert_all_sound(&cluster);
+    }
+}
+
+#[test]
+fn a_repair_waits_for_disk_space() {
+    if !common::disk::is_root("a repair on a full disk") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"; 3], 128 << 20);
+    fill(cluster.address(1));
+    damage(&mut cluster, 3, flip_bit);
+    cluster.start(3);
+    cluster.disk(3).fill();
+    assert!(scrub(&cluster, 3).is_string());
+    eventually("an obstacle", || {
+        cluster.status(3)["integrity"]["damage"]["obstacle"].is_string()
+    });
+    cluster.disk(3).free_up();
+    assert_all_sound(&cluster);
+}
+
+#[test]
+fn without_a_sound_member_all_serve_and_take_the_rows_that_are_accepted_on_one() {
+    let mut cluster = filled(Cluster::new(&["sqlite"; 2]));
+    let accept = |cluster: &Cluster| ask(cluster.address(1), "POST", "/admin/scrub?accept", None);
+    assert_eq!(accept(&cluster).error_code(), "refused");
+    for id in [1, 2] {
+        damage(&mut cluster, id, flip_bit);
+        cluster.start(id);
+    }
+    // Node 2 finds its damage when it is asked for a copy.
+    assert!(scrub(&cluster, 1).is_string());
+    for id in [1, 2] {
+        wait_for(&cluster, id, "no_sound_member");
+    }
+    put(cluster.address(2), "zz", "served");
+    assert_eq!(accept(&cluster).json()["damage"], json!(null));
+    healthy(cluster.address(2));
+    assert_eq!(
+        value(cluster.address(2), KEY).as_deref(),
+        Some("BALANCE-9000")
+    );
+}
+
+#[test]
+fn a_member_gives_up_if_the_damage_keeps_coming_back() {
+    let cluster = filled(Cluster::new(&["sqlite"; 2]));
+    for round in 0..4 {
+        healthy(cluster.address(2));
+        assert!(value(cluster.address(2), KEY).is_some());
+        // Its majority needs it, and it must hand over all the same.
+        lead(&cluster, 2);
+        let edit = rusqlite::Connection::open(state_machine(&cluster, 2)).unwrap();
+        edit.execute("DELETE FROM state_machine_kv WHERE key = 'a000'", [])
+            .unwrap();
+        edit.close().unwrap();
+        assert!(scrub(&cluster, 2).is_string(), "{round}");
+    }
+    wait_for(&cluster, 2, "gave_up");
+    until(
+        || get(cluster.address(2), "/readyz"),
+        |ready| ready.status == 503,
+    );
+    put(cluster.address(1), "others", "serve");
+}

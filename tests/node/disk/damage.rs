@@ -1,0 +1,215 @@
+//! A single node finds its damage, copies none of it, serves what it can, and names its ways out.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::json;
+
+use common::client::{ask, eventually, healthy, put, until, value};
+use common::damage::{KEY, KEYS, RIGHT, fill, flip_bit, zero_page};
+use common::fixture::{Scratch, scratch};
+use common::node::{Launch, get, node_on};
+use common::paths::ctl_program;
+use common::{Run, convert, finished, listing};
+
+const ENGINES: [(&str, &str); 2] = [
+    ("sqlite", "state-machine.db"),
+    ("redb", "state-machine.redb"),
+];
+
+fn launch(dir: &Path, backend: &str) -> Launch {
+    node_on(&dir.join("data")).env("ASPEN_STORAGE_BACKEND", backend)
+}
+
+fn offline(dir: &Path, arguments: &[&str]) -> Run {
+    let mut command = Command::new(ctl_program());
+    finished(&command.current_dir(dir).args(arguments).output().unwrap())
+}
+
+fn ctl(dir: &Path, address: SocketAddr, arguments: &[&str]) -> Run {
+    offline(
+        dir,
+        &[&["--endpoint", &format!("http://{address}")], arguments].concat(),
+    )
+}
+
+/// A stopped node with data, and a backup of it in `backups`.
+fn filled(backend: &str) -> Scratch {
+    let dir = scratch();
+    std::fs::create_dir(dir.join("backups")).unwrap();
+    let mut node = launch(&dir, backend).start();
+    let address = node.ready();
+    fill(address);
+    assert_eq!(ctl(&dir, address, &["scrub"]).code, 0);
+    assert_eq!(ctl(&dir, address, &["backup", "backups"]).code, 0);
+    node.stop().with(0);
+    dir
+}
+
+fn assert_degraded(dir: &Path, address: SocketAddr) {
+    let health = get(address, "/health");
+    assert_eq!(
+        (health.status, &health.json()["status"]),
+        (503, &json!("degraded"))
+    );
+    assert!(health.body.contains("aspenctl salvage"), "{health:?}");
+    assert!(
+        get(address, "/metrics")
+            .body
+            .contains("\naspen_storage_damaged 1\n")
+    );
+    let status = ctl(dir, address, &["status"]);
+    assert!(
+        status.code == 1 && status.out.contains("is damaged"),
+        "{status:?}"
+    );
+}
+
+/// Regression: the backup was "verified", and a compaction gave the wrong value new checksums.
+#[test]
+fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
+    for (backend, file) in ENGINES {
+        let dir = filled(backend);
+        let (file, backups) = (dir.join("data").join(file), listing(&dir.join("backups")));
+        flip_bit(&file);
+        assert_eq!(offline(&dir, &["verify", file.to_str().unwrap()]).code, 65);
+        let other = dir.join(if backend == "redb" {
+            "other.db"
+        } else {
+            "other.redb"
+        });
+        assert_eq!(convert(&file, &other, &[]).code, 65);
+        let mut node = launch(&dir, backend).start();
+        let address = node.ready();
+        for command in [
+            &["backup", "backups", "--keep", "1"][..],
+            &["compact"],
+            &["digest"],
+            &["scrub"],
+        ] {
+            let run = ctl(&dir, address, command);
+            assert!(
+                run.code == 65 && run.err.contains("damage"),
+                "{command:?}: {run:?}"
+            );
+            assert_degraded(&dir, address);
+        }
+        assert_eq!(listing(&dir.join("backups")), backups);
+        node.stop().with(0);
+        let mut node = launch(&dir, backend).start();
+        let address = node.ready();
+        assert_degraded(&dir, address);
+        put(address, "zz", "still served");
+        assert!(value(address, "z299").is_some());
+    }
+}
+
+#[test]
+fn the_regular_scrub_finds_an_edit_and_the_operator_accepts_it() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    let mut node = launch(&dir, "sqlite")
+        .env("ASPEN_RAFT__COMPARE_SECONDS", "1")
+        .start();
+    let address = node.ready();
+    until(|| get(address, "/health"), |health| health.status == 503);
+    assert!(node.wait_for_notification("STATUS=Degraded: the state machine is damaged"));
+    assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 0);
+    healthy(address);
+    node.stop().with(0);
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    assert_eq!(get(address, "/health").status, 200);
+    assert_eq!(value(address, KEY).as_deref(), Some("BALANCE-9000"));
+    assert_eq!(ctl(&dir, address, &["scrub"]).code, 0);
+}
+
+#[test]
+fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_good() {
+    let dir = filled("sqlite");
+    let edit = "UPDATE state_machine_kv SET value = 'edited' WHERE key = 'z299'";
+    common::read::query(&dir.join("data/state-machine.db"), edit);
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    assert_degraded(&dir, address);
+    assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 0);
+    node.stop().with(0);
+    assert_eq!(launch(&dir, "sqlite").dry_run().code, 0);
+    let mut node = launch(&dir, "sqlite").start();
+    assert_eq!(value(node.ready(), "z299").as_deref(), Some("edited"));
+}
+
+#[test]
+fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
+    for (backend, file) in ENGINES {
+        let dir = filled(backend);
+        let file = dir.join("data").join(file);
+        zero_page(&file);
+        let mut node = launch(&dir, backend).start();
+        let address = node.ready();
+        assert_eq!(ctl(&dir, address, &["get", KEY]).code, 65);
+        assert_degraded(&dir, address);
+        let export = ctl(&dir, address, &["export", "all.jsonl"]);
+        assert!(
+            export.code == 65 && export.err.contains("salvage"),
+            "{export:?}"
+        );
+        assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 65);
+        let write = |key| {
+            ask(
+                address,
+                "PUT",
+                &format!("/api/kv/{key}"),
+                Some(&json!({"value": ""})),
+            )
+        };
+        assert_eq!(
+            [write("zz").status, write(KEY).status, write("zz").status],
+            [200, 504, 503]
+        );
+        assert!(value(address, "z299").is_some());
+        node.stop().with(0);
+        // The entry that cannot be applied is still in the log. redb has not closed the file.
+        let mut node = launch(&dir, backend).start();
+        if backend == "redb" {
+            node.end().with(65);
+        } else {
+            assert!(value(node.ready(), "z299").is_some());
+            node.stop().with(0);
+        }
+        let salvage = offline(&dir, &["salvage", file.to_str().unwrap(), "rest.jsonl"]);
+        assert!(
+            salvage.code == 1 && salvage.out.contains("lost: the keys from \"a"),
+            "{salvage:?}"
+        );
+        let saved = std::fs::read_to_string(dir.join("rest.jsonl")).unwrap();
+        assert!((KEYS - 60..KEYS).contains(&saved.lines().count()));
+    }
+}
+
+#[test]
+fn a_file_that_the_previous_release_has_written_to_is_sound_and_gets_a_new_checksum() {
+    let Some(previous) = common::previous_release::previous_release() else {
+        return;
+    };
+    for (backend, file) in ENGINES {
+        let dir = filled(backend);
+        let old = common::node::bare_node_of(&previous).env("ASPEN_DATA_DIR", dir.join("data"));
+        let old = old.env("ASPEN_HTTP_ADDR", "127.0.0.1:0");
+        let mut old = old.env("ASPEN_STORAGE_BACKEND", backend).start();
+        put(old.ready(), "zz", "by the previous release");
+        old.stop().with(0);
+        let mut node = launch(&dir, backend).start();
+        let address = node.ready();
+        eventually("a scrub", || {
+            get(address, "/status").json()["integrity"]["last_scrub"]["keys"] == KEYS + 1
+        });
+        assert_eq!(get(address, "/health").status, 200);
+        assert_eq!(value(address, KEY).as_deref(), Some(RIGHT));
+        node.stop().with(0);
+        let file = dir.join("data").join(file);
+        flip_bit(&file);
+        assert_eq!(offline(&dir, &["verify", file.to_str().unwrap()]).code, 65);
+    }
+}
