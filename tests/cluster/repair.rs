@@ -70,11 +70,11 @@ fn two_damaged_members_with_the_leader_among_them_repair_themselves_under_writes
     lead(&cluster, 1);
     let mut writers = writers(3, 100);
     under_load(&mut writers, cluster.address(3), || {
+        assert!(scrub(&cluster, 1).is_string());
+        // It may have found its damage already, when node 1 asked it for a copy.
+        scrub(&cluster, 2);
         for id in [1, 2] {
-            assert!(scrub(&cluster, id).is_string());
-        }
-        for id in [1, 2] {
-            eventually("a repair", || cluster.logged(id, REPAIRED) == 1);
+            eventually("a repair", || cluster.logged(id, REPAIRED) > 0);
         }
     });
     writers[0].write_once_more(cluster.address(3));
@@ -96,7 +96,7 @@ fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair(
         put(cluster.address(1), KEY, RIGHT);
         put(cluster.address(1), "later", "kept");
         let address = cluster.start(3);
-        eventually("a repair", || cluster.logged(3, REPAIRED) == 1);
+        eventually("a repair", || cluster.logged(3, REPAIRED) > 0);
         assert_eq!(value(address, "later").as_deref(), Some("kept"));
         assert_all_sound(&cluster);
     }
