@@ -296,7 +296,12 @@ impl Source {
             pairs += RowSum::idempotent(index, key, record);
             Ok(())
         })?;
-        metadata.require_checksum(&self.path, pairs).map(|()| true)
+        let compared = metadata.require_checksum(&self.path, pairs);
+        if compared.is_err() {
+            // Rows of two moments do not add up, either.
+            self.require_unchanged()?;
+        }
+        compared.map(|()| true)
     }
 
     fn check_redb(&mut self, role: FileRole) -> Result<(), SourceError> {

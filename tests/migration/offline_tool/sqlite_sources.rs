@@ -93,7 +93,8 @@ fn a_source_that_changes_during_the_conversion_is_refused() {
     assert_eq!(run.code, 75, "{}", run.err);
     assert!(run.err.contains("was written to by another process"));
     assert_eq!(listing(&work), ["data"]);
-    assert_eq!(self::run(&mut tool(&work, SQLITE, "back.redb")).code, 0);
+    // The edit does not match the file's checksum.
+    assert_eq!(self::run(&mut tool(&work, SQLITE, "back.redb")).code, 65);
 }
 
 #[test]
