@@ -171,7 +171,7 @@ enum CtlCommand {
     ///
     /// It shows the progress on a terminal, and waits as long as it takes, or for --timeout.
     WaitMigration(wait_migration::WaitOptions),
-    /// Export all that is readable of a damaged state machine, offline; exit 1 if keys are lost
+    /// Export all that is readable of a damaged state machine, offline; exit 1 if data is lost
     Salvage(commands::salvage::SalvageOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {

@@ -118,7 +118,7 @@ pub(crate) fn scrub(client: &Client, accept: bool, json: bool) -> Result<bool, C
         true => {
             "only rows can be accepted, not damaged pages; restore a backup, or see `aspenctl salvage`"
         }
-        false => "`aspenctl status` says whether it is repaired, or what to do",
+        false => "check its disk. `aspenctl status` says what to do, unless it has repaired itself",
     };
     Err(CtlError::Data(format!(
         "damage was found on {}; {why}",

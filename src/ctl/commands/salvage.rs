@@ -12,6 +12,7 @@ use crate::config::visible_path;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
+use crate::format::checksum::RowSum;
 use crate::format::wire::api::answers::KeyValue;
 use crate::statefile::reader::{Source, StopScan};
 
@@ -26,7 +27,7 @@ pub(crate) struct SalvageOptions {
     file: PathBuf,
 }
 
-/// Returns false, which means exit code 1, if keys are lost.
+/// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
 pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
     let source = Source::open(&resolve_path(&options.source)?, Arc::default())?;
     let expiries = source.expiries().unwrap_or_else(|_| {
@@ -34,9 +35,11 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
         Default::default()
     });
     let (path, bar) = (&options.file, progress::keys());
+    let mut sum = RowSum::default();
     let lost = output_file::complete(path, output_file::create(path)?, |file, temporary| {
         let (mut out, mut written) = (BufWriter::new(file), Ok(()));
         let lost = source.salvage(&mut |key, value| {
+            sum += RowSum::pair(key, value);
             let ttl = expiries.get(key).map(|(_, ttl)| *ttl);
             let (key, value) = (key.into(), value.into());
             let line = serde_json::to_writer(&mut out, &KeyValue { key, value, ttl });
@@ -59,5 +62,13 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
         lost.iter()
             .try_for_each(|keys| output::line(&format!("lost: {keys}")))?;
     }
-    Ok(lost.is_empty())
+    // With keys missing, the checksum says nothing about the others.
+    let is_wrong = lost.is_empty() && source.require_checksum(sum).is_err();
+    if is_wrong {
+        output::stderr_line(
+            "aspenctl: the rows do not match their checksum, so some of the saved data may be \
+             wrong; compare it with a backup",
+        );
+    }
+    Ok(lost.is_empty() && !is_wrong)
 }

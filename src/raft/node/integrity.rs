@@ -72,8 +72,8 @@ impl Node {
             .now()
             .is_some_and(|it| it.repair == Repair::NoSoundMember);
         if accept && !has_no_cure && !damage.is_alone() {
-            let why = "another member may have the right rows, and a damaged node takes them by \
-                       itself. Scrub all members; rows can be accepted only if none is sound";
+            let why = "rows can be accepted only if all members have found damage, and that is not \
+                       so. A damaged member takes the rows of a sound one by itself";
             return Err(CommandError::Refused(why.to_owned()));
         }
         let digests = self.0.service.comparison.digests();

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Engine, RowSink, Source, SourceError};
+use super::{Engine, FileRole, RowSink, Source, SourceError};
 use crate::format::redb::tables;
 
 /// A range of keys that cannot be read. It lies between its bounds; `None` is no bound.
@@ -30,6 +30,7 @@ impl Source {
         let ranges = match &self.engine {
             Engine::Sqlite(reader) => reader.salvage(sink)?,
             Engine::Redb(reader) => {
+                self.require_role(FileRole::StateMachine)?;
                 let salvaged = reader.salvage(tables::KV, sink);
                 salvaged.map_err(|error| self.damaged(error))?
             }

@@ -74,6 +74,8 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         let (file, backups) = (dir.join("data").join(file), listing(&dir.join("backups")));
         flip_bit(&file);
         assert_eq!(offline(&dir, &["verify", file.to_str().unwrap()]).code, 65);
+        let salvage = offline(&dir, &["salvage", file.to_str().unwrap(), "all.jsonl"]);
+        assert_eq!(salvage.code, 1, "{salvage:?}");
         let other = dir.join(if backend == "redb" {
             "other.db"
         } else {

@@ -46,8 +46,8 @@ impl fmt::Display for Damage {
             Repair::NoSoundMember => write!(
                 f,
                 "No member has a sound copy, so this node serves what it can read{}. Restore a \
-                 backup (aspenctl restore), save all that is readable (aspenctl salvage), or accept \
-                 the rows as they are (aspenctl scrub --accept)",
+                 backup (aspenctl restore), save all that is readable (aspenctl salvage), or, if all \
+                 rows can be read, accept them as they are (aspenctl scrub --accept)",
                 if self.blocks_writes {
                     ", and takes no writes"
                 } else {
