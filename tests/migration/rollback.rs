@@ -139,9 +139,10 @@ fn a_conversion_back_to_redb_keeps_the_writes_made_after_the_migration() {
         copy.data().join("state-machine.db"),
         copy.data().join("state-machine.redb"),
     );
-    let write = "INSERT INTO state_machine_kv VALUES ('since', 'the migration');
-                 DELETE FROM state_machine_meta WHERE key = 'aspen_checksum'";
+    let write = "INSERT INTO state_machine_kv VALUES ('since', 'the migration')";
     read::query(&source, write);
+    let unchecked = "DELETE FROM state_machine_meta WHERE key = 'aspen_checksum'";
+    read::query(&source, unchecked);
     // What the node says when only the configuration was changed.
     change_backend(&copy, "\"sqlite\"", "\"redb\"");
     let before = contents(&copy.data());
