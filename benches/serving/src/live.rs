@@ -3,7 +3,6 @@
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,11 +12,11 @@ use crate::client::{Client, Failure, aspen};
 use crate::common::cgroup::Group;
 use crate::common::{Result, drop_caches, read_through, sync_disks};
 use crate::data::Shape;
+use crate::legacy::{self, FILES};
 use crate::load::{Latencies, Load, Request, Windows, measure};
 use crate::server::{Peer, Server, Wrapping};
-use crate::{Bench, root, table};
+use crate::{Bench, table};
 
-const FILES: [&str; 2] = ["state-machine.redb", "raft-log.redb"];
 const CONNECTIONS: u64 = 64;
 /// How long the node is measured without a migration, and how long it takes puts before a kill.
 const LOAD_TIME: Duration = Duration::from_secs(5);
@@ -53,29 +52,16 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(std::fs::remove_dir_all(bench.dir.join("live"))?)
 }
 
-/// The directory of a single legacy node, with a snapshot and not closed. Later runs reuse it.
+/// With a snapshot, and not closed.
 fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
-    let name = format!("legacy-node-{keys}");
-    if bench.dir.join(&name).join("facts.json").exists() {
-        return Ok(bench.dir.join(name));
-    }
-    let (dir, logged) = (bench.empty_dir(&name)?, keys.min(MANY_KEYS));
-    let streams = if keys > MANY_KEYS {
-        " --streams 100"
-    } else {
-        ""
-    };
-    let words = format!(
-        "run --quiet --manifest-path tests/fixtures/generator/Cargo.toml --target-dir \
-         target/generator -- bench --rows {keys} --key-prefix key- --key-bytes 11 --value-bytes \
-         1010 --alone-with-log {logged}{streams} --out"
+    let mut flags = format!(
+        "--value-bytes 1010 --alone-with-log {}",
+        keys.min(MANY_KEYS)
     );
-    let mut generator = Command::new(env!("CARGO"));
-    generator.current_dir(root()).stdout(Stdio::null());
-    match generator.args(words.split(' ')).arg(&dir).status()? {
-        status if status.success() => Ok(dir),
-        status => Err(format!("the generator failed: {status}").into()),
+    if keys > MANY_KEYS {
+        flags.push_str(" --streams 100");
     }
+    legacy::generate(bench, "legacy-node", keys, &flags)
 }
 
 struct Case<'a> {
@@ -116,6 +102,7 @@ impl Case<'_> {
             "| quiet: longest time without an answer | {} | |",
             table::time(gap)
         );
+        memory_row("quiet", &server)?;
         server.stop()?;
 
         let (server, _) = self.start(&self.fresh_dir()?, "live").await?;
@@ -159,14 +146,8 @@ impl Case<'_> {
         Ok(())
     }
 
-    /// Hard links are enough, because a migration never writes to its sources.
     fn fresh_dir(&self) -> Result<PathBuf> {
-        let dir = self.bench.empty_dir("live")?;
-        std::fs::create_dir(dir.join("data"))?;
-        for name in FILES {
-            std::fs::hard_link(self.legacy.join(name), dir.join("data").join(name))?;
-        }
-        Ok(dir)
+        legacy::install(self.bench, &self.legacy, "live")
     }
 
     /// Without the flag in redb's header that asks for recovery.

@@ -6,6 +6,8 @@
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
+//!     --scenario previous          puts and a migration, beside the previous release
+//!     --scenario scrub             the time and memory of a scrub, and puts beside it
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        of the comparison, default 3
 //!     --peers P,P       of sqlite, redb and etcd
@@ -33,9 +35,13 @@ mod disturb;
 mod encryption;
 mod import;
 mod join;
+mod legacy;
 mod little_memory;
 mod live;
 mod load;
+mod pairs;
+mod previous;
+mod scrub;
 mod server;
 mod setting;
 mod stalls;
@@ -68,6 +74,8 @@ enum Scenario {
     Live,
     Stalls,
     Watch,
+    Previous,
+    Scrub,
 }
 
 /// How fast a node serves, beside etcd.
@@ -207,6 +215,8 @@ fn run() -> Result<()> {
             Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
+            Scenario::Previous => runtime.block_on(previous::run(&bench))?,
+            Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }
@@ -218,20 +228,25 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Builds the node as it is released, so that no older one is measured.
-fn build() -> Result<PathBuf> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-    let target = target.unwrap_or_else(|| root().join("target"));
+/// A command that runs cargo.
+fn builder(program: impl AsRef<std::ffi::OsStr>) -> Command {
     // `cargo run` describes this package in variables that ring's build script watches. If they
     // were passed on, this build and one from a shell would each compile the node again.
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let name = name.to_string_lossy();
         !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
     });
-    let status = Command::new(cargo)
-        .env_clear()
-        .envs(inherited)
+    let mut command = Command::new(program);
+    command.env_clear().envs(inherited);
+    command
+}
+
+/// Builds the node as it is released, so that no older one is measured.
+fn build() -> Result<PathBuf> {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
+    let target = target.unwrap_or_else(|| root().join("target"));
+    let status = builder(cargo)
         .args(["build", "--release", "--locked", "--bin", "aspen-node"])
         .args(["--bin", "aspenctl"])
         .arg("--target-dir")

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill, measure};
-use crate::server::{Peer, Server, Wrapping};
+use crate::server::{Peer, Programs, Server, Wrapping};
 use crate::setting::{describe, fdatasync_rate};
 use crate::{Bench, table};
 
@@ -90,7 +90,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         for _ in 0..starts {
             for ((shape, dir), runs) in stores.iter().zip(&mut runs) {
                 end_once(bench, *shape, dir, end).await?;
-                runs.0.push(start_once(bench, dir)?);
+                runs.0.push(start_once(&bench.programs, dir)?);
             }
         }
         print_row(what, &runs);
@@ -151,7 +151,8 @@ async fn end_once(bench: &Bench, shape: Shape, dir: &Path, end: End) -> Result<(
     Ok(())
 }
 
-fn start_once(bench: &Bench, dir: &Path) -> Result<f64> {
+/// Seconds from exec to `READY=1`.
+pub(crate) fn start_once(programs: &Programs, dir: &Path) -> Result<f64> {
     sync_disks();
     let socket = Socket::bind()?;
     let wrapping = Wrapping {
@@ -159,7 +160,7 @@ fn start_once(bench: &Bench, dir: &Path) -> Result<f64> {
         ..Wrapping::default()
     };
     let began = Instant::now();
-    let server = Server::start_wrapped(&bench.programs, Peer::Sqlite, dir, &wrapping)?;
+    let server = Server::start_wrapped(programs, Peer::Sqlite, dir, &wrapping)?;
     let ready = socket
         .ready(began)
         .map_err(|error| server.with_output(error))?;

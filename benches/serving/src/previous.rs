@@ -1,0 +1,73 @@
+//! Durable puts and the offline migration, beside the previous release.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::common::{Result, read_through, sync_disks};
+use crate::data::Shape;
+use crate::load::{Request, fill, measure};
+use crate::server::{Peer, Programs, Server};
+use crate::{Bench, builder, legacy, pairs, root, start, table};
+
+const LOAD_TIME: Duration = Duration::from_secs(4);
+
+/// Measures and prints the table.
+pub(crate) async fn run(bench: &Bench) -> Result<()> {
+    let sides = [&bench.programs, &build()?];
+    let shape = Shape {
+        keys: bench
+            .keys
+            .unwrap_or(if bench.quick { 20_000 } else { 1_000_000 }),
+        value_bytes: bench.value_bytes.unwrap_or(100),
+    };
+    println!("\n## Beside the previous release\n");
+    println!("| | this | previous | ratio |\n|---|---|---|---|");
+    let dirs = [bench.empty_dir("this")?, bench.empty_dir("previous")?];
+    for (programs, dir) in sides.iter().zip(&dirs) {
+        let server = Server::start(programs, Peer::Sqlite, dir)?;
+        fill(&server, shape).await?;
+        server.stop()?;
+    }
+    let rows = [
+        "puts a second, 64 connections",
+        "puts a second, 1 connection",
+    ];
+    let puts = async |side: usize| {
+        sync_disks();
+        let server = Server::start(sides[side], Peer::Sqlite, &dirs[side])?;
+        let all = [&server];
+        let put = |connections| measure(&all, &all, shape, Request::Put, connections, LOAD_TIME);
+        let rates = [put(64).await?.rate(), put(1).await?.rate()];
+        server.stop().map(|()| rates)
+    };
+    pairs::compare(bench, rows, table::rate, puts).await?;
+
+    // Without a snapshot and a long log, so that the work on the rows is what counts.
+    let flags = format!(
+        "--value-bytes {} --alone-with-log 1000 --plain true",
+        shape.value_bytes
+    );
+    let source = legacy::generate(
+        bench,
+        &format!("plain-{}", shape.value_bytes),
+        shape.keys,
+        &flags,
+    )?;
+    read_through(&source.join(legacy::FILES[0]))?;
+    let migrate = async |side: usize| {
+        let dir = legacy::install(bench, &source, "this")?;
+        Ok([start::start_once(sides[side], &dir)?])
+    };
+    pairs::compare(bench, ["a start that migrates"], table::time, migrate).await?;
+    Ok(dirs.iter().try_for_each(std::fs::remove_dir_all)?)
+}
+
+fn build() -> Result<Programs> {
+    let mut script = builder(root().join("tests/previous-release"));
+    let built = script.arg("bench").stderr(Stdio::inherit()).output()?;
+    if !built.status.success() {
+        return Err(format!("building the previous release failed: {}", built.status).into());
+    }
+    let node = String::from_utf8(built.stdout)?.trim_end().into();
+    Ok(Programs { node, etcd: None })
+}
