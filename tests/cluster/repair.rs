@@ -126,19 +126,64 @@ fn a_damaged_leader_sends_no_snapshot() {
     assert_all_sound(&cluster);
 }
 
+/// The durable operations of a repair, in their order.
+#[cfg(debug_assertions)]
+fn steps() -> [String; 4] {
+    let copy = aspen::DataDir::new("").copy_path();
+    [
+        format!("create {}", copy.file_name().unwrap().display()),
+        format!("fsync {}", copy.file_name().unwrap().display()),
+        "rename over state-machine.db".to_owned(),
+        "fsync state-machine.db-wal".to_owned(),
+    ]
+}
+
+/// The last vote in the Raft log of a stopped node.
+#[cfg(debug_assertions)]
+fn vote(cluster: &Cluster, id: u64) -> Option<(u64, u64)> {
+    let log = aspen::storage::log::Log::open(&cluster.data(id).join("raft-log.redb"), None);
+    log.unwrap().vote().map(|vote| (vote.term, vote.node_id))
+}
+
+#[test]
+#[cfg(debug_assertions)] // release builds cannot be held
+fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote() {
+    if !common::disk::is_root("a repair on a full disk") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"; 3], 128 << 20);
+    fill(cluster.address(1));
+    for step in steps() {
+        println!("at {step}");
+        let hold = common::hold::Hold::at("");
+        cluster.environment = hold.environment()[..1].to_vec();
+        damage(&mut cluster, 3, flip_bit);
+        let voted = vote(&cluster, 3);
+        let address = cluster.start(3);
+        hold.move_to(&step);
+        assert!(scrub(&cluster, 3).is_string());
+        hold.run_to(&step);
+        put(cluster.address(1), "meanwhile", &step);
+        cluster.disk(3).fill();
+        hold.release();
+        eventually("a lack of space", || {
+            get(address, "/health").body.contains("full")
+        });
+        cluster.disk(3).free_up();
+        assert_all_sound(&cluster);
+        assert_eq!(value(address, "meanwhile"), Some(step));
+        cluster.stop(3);
+        assert!(vote(&cluster, 3) >= voted);
+        cluster.start(3);
+    }
+}
+
 #[test]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_kill_at_any_step_of_a_repair_loses_neither_the_damage_nor_the_vote() {
     let mut cluster = filled(Cluster::slow_to_elect(&["sqlite"; 3]));
     let id = cluster.followers()[0];
-    for step in [
-        "create COPY",
-        "fsync COPY",
-        "rename over state-machine.db",
-        "fsync state-machine.db-wal",
-    ] {
-        let copy = aspen::DataDir::new("").copy_path();
-        let step = step.replace("COPY", copy.file_name().unwrap().to_str().unwrap());
+    for step in steps() {
         let term = cluster.status(id)["term"].as_u64();
         damage(&mut cluster, id, flip_bit);
         let others = cluster.others(id);

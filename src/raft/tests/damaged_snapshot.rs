@@ -1,4 +1,4 @@
-//! A snapshot that does not match the digest that its sender announced.
+//! A snapshot that was damaged on its way, or at its sender.
 
 use std::fs::File;
 
@@ -17,8 +17,8 @@ use crate::os::blocking_pool::in_a_test;
 const VALUE: &str = "what the leader holds";
 
 /// A well-formed snapshot with one flipped bit in a value, and the head that a leader with this
-/// vote announced before the flip.
-fn changed(vote: Vote) -> (File, SnapshotHead) {
+/// vote announced: after the flip if that was `at_sender`.
+fn changed(vote: Vote, at_sender: bool) -> (File, SnapshotHead) {
     let home = tempfile::tempdir().unwrap();
     let dir = DataDir::new(home.path());
     let (machine, path) = (fresh(&dir, Backend::Sqlite), dir.copy_path());
@@ -38,7 +38,7 @@ fn changed(vote: Vote) -> (File, SnapshotHead) {
         held
     });
     let mut bytes = std::fs::read(&path).unwrap();
-    let head = SnapshotHead {
+    let mut head = SnapshotHead {
         vote,
         last_applied: held.last_applied,
         membership: held.membership,
@@ -50,17 +50,29 @@ fn changed(vote: Vote) -> (File, SnapshotHead) {
     let mut windows = bytes.windows(VALUE.len());
     let at = windows.position(|window| window == VALUE.as_bytes());
     bytes[at.unwrap()] ^= 1;
+    if at_sender {
+        head.digest = xxh3_128(&bytes);
+    }
     std::fs::write(&path, bytes).unwrap();
     (File::open(&path).unwrap(), head)
 }
 
-/// SQLite has no checksums: it would be a value like any other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_was_changed_on_its_way_is_refused_and_the_node_goes_on() {
+    assert_refused(false).await;
+}
+
+/// A sender of 0.3.0 does not check its copy, so the digest of the transfer is right.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_of_damaged_rows_is_refused_and_its_sender_is_named() {
+    assert_refused(true).await;
+}
+
+async fn assert_refused(at_sender: bool) {
     let cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let id = cluster.id().await;
-    let (refused, to) = loop {
+    let (refused, from, to) = loop {
         let leader = cluster.leader().await;
         let to = *cluster.running.keys().find(|id| **id != leader).unwrap();
         let vote = Vote {
@@ -68,15 +80,19 @@ async fn a_snapshot_that_was_changed_on_its_way_is_refused_and_the_node_goes_on(
             node_id: leader,
             committed: true,
         };
-        let (file, head) = changed(vote);
+        let (file, head) = changed(vote, at_sender);
         let fake_leader = impostor(&cluster, leader, &id, SECRET);
         // Where another one leads by now, it is not even taken.
         if let Err(refused) = send_snapshot_as(&fake_leader, to, &head, file).await {
-            break (refused, to);
+            break (refused, leader, to);
         }
     };
     let message = crate::telemetry::Chain(&refused).to_string();
-    assert!(message.contains("do not give its digest"), "{message}");
+    let why = match at_sender {
+        true => format!("run `aspenctl scrub` on node {from}"),
+        false => "do not give its digest".to_owned(),
+    };
+    assert!(message.contains(&why), "{message}");
     let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();
     assert!(!DataDir::new(dir).received_path().exists());
     set(cluster.node(to), "after", "value").await.unwrap();

@@ -16,6 +16,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
@@ -93,10 +94,18 @@ impl SharedDatabase {
             *self.applied.write() = applied;
             Ok(durable::fsync_parent(&self.path)?)
         });
-        let reopened = match writer.is_some() {
+        let mut reopened = match writer.is_some() {
             true => Ok(()),
             false => self.reopen(&mut checkpointer, &mut writer),
         };
+        // No caller could repeat this step, so it waits for space here.
+        while reopened.as_ref().is_err_and(StorageError::is_full)
+            && !self.stop.load(Ordering::Relaxed)
+        {
+            _retired = None;
+            std::thread::sleep(EXCHANGE_PAUSE);
+            reopened = self.reopen(&mut checkpointer, &mut writer);
+        }
         self.pool.resume();
         // A failed reopen is the graver error: the engine has no writer then.
         reopened.and(exchanged)

@@ -42,7 +42,7 @@ impl Hold {
         variables.fold(launch, |launch, (name, value)| launch.env(name, value))
     }
 
-    fn move_to(&self, step: &str) {
+    pub fn move_to(&self, step: &str) {
         std::fs::write(self.0.join("next"), step).unwrap();
         std::fs::rename(self.0.join("next"), self.file()).unwrap();
     }

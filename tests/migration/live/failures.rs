@@ -126,7 +126,11 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     node.stop().with(0);
     // The delete in the log cannot be decided without this page.
     damage(&dir.join(R), OLD_KEY.as_bytes());
-    launch(&dir, &hold).start().end().with(65);
+    let log = launch(&dir, &hold).start().end().with(65).log;
+    assert!(
+        log.contains("If the source is damaged") && !log.contains("restore it from a backup"),
+        "{log}"
+    );
 
     // The manual's way without a good source: the legacy log gives one.
     std::fs::remove_file(good.join(R)).unwrap();
@@ -142,6 +146,23 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     until_switched(address);
     assert_changed(address);
     assert_eq!(value(address, key).as_deref(), Some(old));
+}
+
+/// Regression: after the switch, the node served the flipped value and was healthy.
+#[test]
+fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {
+    use common::damage::{KEY, RIGHT};
+    let dir = legacy().unpack();
+    let (hold, _node, address) = changed(&dir);
+    put(address, KEY, RIGHT);
+    // More than the log keeps in memory.
+    for _ in 0..40 {
+        put(address, "large", &"x".repeat(1_000_000));
+    }
+    damage(&dir.join("raft-log.redb"), RIGHT.as_bytes());
+    hold.release();
+    assert_fails(address, "raft-log.redb");
+    assert_eq!(value(address, KEY).as_deref(), Some(RIGHT));
 }
 
 #[test]
