@@ -93,3 +93,23 @@ fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
         (2, 2)
     );
 }
+
+#[test]
+fn a_doubt_at_the_end_of_a_long_pipe_keeps_every_row_out() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let row = |n, value: &str| {
+        format!(
+            "{}\n",
+            json!({"key": format!("{n}"), "flags": 0, "value": value})
+        )
+    };
+    let rows: String = (0..30).map(|n| row(n, &"YWJj".repeat(10_000))).collect();
+    let doubtful = rows.clone() + &row(30, "two words");
+    printed(&ctl(&cluster, &[1], &["import", "-"], &doubtful), 65);
+    assert_eq!(printed(&ctl(&cluster, &[1], &["list"], ""), 0), "");
+    printed(&ctl(&cluster, &[1], &["import", "-"], &rows), 0);
+    assert_eq!(
+        printed(&ctl(&cluster, &[1], &["get", "--raw", "29"], ""), 0),
+        "abc".repeat(10_000)
+    );
+}

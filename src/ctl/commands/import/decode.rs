@@ -1,8 +1,4 @@
 //! Turns a row into a key and a value. etcd has both in base64, and Consul the value.
-//!
-//! Only `--format` or the fields of a row decide that it is decoded, never the looks of a value:
-//! what `export` has written must come back as it was. The looks only prevent a wrong decoding, or
-//! cause a warning.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,9 +8,6 @@ use super::rows::{ImportFormat, ImportRow};
 use crate::ctl::error::CtlError;
 use crate::format::limits;
 use crate::format::wire::api::requests::Pair;
-
-/// How much of the file is judged before its first row is decoded.
-const SAMPLE_BYTES: usize = 1 << 20;
 
 /// What becomes of the rows.
 pub(super) enum Decoded {
@@ -28,11 +21,6 @@ pub(super) enum Decoded {
 pub(super) struct RowDecoder<'a> {
     format: Option<ImportFormat>,
     take: &'a mut dyn FnMut(Decoded) -> Result<(), CtlError>,
-    sample: Vec<ImportRow>,
-    sample_bytes: usize,
-    /// Whether somebody has decoded the rows, as with jq's `@base64d`; `None` until the sample is
-    /// judged.
-    is_decoded_already: Option<bool>,
     with_attributes: u64,
 }
 
@@ -44,31 +32,12 @@ impl<'a> RowDecoder<'a> {
         Self {
             format,
             take,
-            sample: Vec::new(),
-            sample_bytes: 0,
-            is_decoded_already: format.map(|_| false),
             with_attributes: 0,
         }
     }
 
-    pub(super) fn add(&mut self, row: ImportRow) -> Result<(), CtlError> {
-        if self.is_decoded_already.is_some() {
-            return self.decode(row);
-        }
-        let value = row.value.as_ref().unwrap_or(&Value::Null);
-        self.sample_bytes += size_of_val(&row) + format!("{}{value}", row.key).len();
-        self.sample.push(row);
-        match self.sample_bytes < SAMPLE_BYTES {
-            true => Ok(()),
-            false => self.judge_sample(),
-        }
-    }
-
-    /// Decodes the remaining rows. `is_partial` is what the file says of itself.
+    /// Says what was left out. `is_partial` is what the file says of itself.
     pub(super) fn finish(mut self, is_partial: bool) -> Result<(), CtlError> {
-        if self.is_decoded_already.is_none() {
-            self.judge_sample()?;
-        }
         if is_partial {
             self.note(
                 "warning: etcd had more keys than this file holds; export them without --limit",
@@ -86,54 +55,8 @@ impl<'a> RowDecoder<'a> {
         (self.take)(Decoded::Note(text.to_owned()))
     }
 
-    fn judge_sample(&mut self) -> Result<(), CtlError> {
-        let sample = std::mem::take(&mut self.sample);
-        let (mut encoded, mut plain) = (0, 0);
-        for row in &sample {
-            let key = (shape(row) == ImportFormat::Etcd).then_some(&row.key);
-            let value = row.value.as_ref();
-            let value = value.filter(|_| shape(row) != ImportFormat::Json);
-            for text in key.into_iter().chain(value).filter_map(Value::as_str) {
-                plain += usize::from(STANDARD.decode(text).is_err());
-                encoded += usize::from(is_encoded_text(text) && is_telling(text));
-            }
-        }
-        self.is_decoded_already = Some(plain > encoded);
-        match sample.first().map(|row| self.format_of(row)) {
-            Some(ImportFormat::Etcd) => self.note("decoding the keys and values of etcd")?,
-            Some(ImportFormat::Consul) => self.note("decoding the values of Consul")?,
-            _ => {}
-        }
-        let literal = sample.iter();
-        let literal = literal.filter(|row| self.format_of(row) == ImportFormat::Json);
-        let keys = literal.clone().map(|row| &row.key);
-        let values = literal.filter_map(|row| row.value.as_ref());
-        let doubt = match (are_encoded_texts(keys), are_encoded_texts(values)) {
-            (true, _) => Some(("keys", "etcd")),
-            (false, true) => Some(("values", "consul")),
-            (false, false) => None,
-        };
-        if let Some((part, format)) = doubt {
-            self.note(&format!(
-                "warning: the {part} look like base64, and are stored as they are; --format {format} \
-                 decodes them, and --format json ends this warning"
-            ))?;
-        }
-        sample.into_iter().try_for_each(|row| self.decode(row))
-    }
-
-    fn format_of(&self, row: &ImportRow) -> ImportFormat {
-        // What etcd or Consul itself has written is in an array.
-        let is_original = row.marked_by.is_some() && row.place.row.is_some();
-        match self.format {
-            Some(format) => format,
-            None if self.is_decoded_already == Some(true) && !is_original => ImportFormat::Json,
-            None => shape(row),
-        }
-    }
-
-    fn decode(&mut self, row: ImportRow) -> Result<(), CtlError> {
-        let (format, place) = (self.format_of(&row), row.place);
+    pub(super) fn add(&mut self, row: ImportRow) -> Result<(), CtlError> {
+        let (format, place) = (self.format.or(row.marked_by).unwrap_or_default(), row.place);
         self.with_attributes += u64::from(row.has_attributes && row.marked_by.is_some());
         // etcd leaves out an empty value, and Consul's API gives null.
         let is_foreign = row.marked_by.is_some() || format != ImportFormat::Json;
@@ -162,11 +85,6 @@ impl<'a> RowDecoder<'a> {
     }
 }
 
-/// The format that the fields of `row` suggest.
-fn shape(row: &ImportRow) -> ImportFormat {
-    row.marked_by.unwrap_or_default()
-}
-
 /// The text of a key or a value, or what is wrong with it.
 fn text_of(field: Value, is_base64: bool) -> Result<String, String> {
     const IF_DECODED: &str = "if the file is decoded already, give --format json";
@@ -191,27 +109,4 @@ fn text_of(field: Value, is_base64: bool) -> Result<String, String> {
     Err(format!(
         "is {kind}, not text; write it as a string, as jq's `tostring` does"
     ))
-}
-
-/// Whether `text` is the base64 of something that people could read.
-fn is_encoded_text(text: &str) -> bool {
-    let decoded = STANDARD.decode(text).ok();
-    let decoded = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
-    let is_odd = |c: char| c.is_control() && !c.is_ascii_whitespace();
-    decoded.is_some_and(|text| !text.is_empty() && !text.contains(is_odd))
-}
-
-/// Short words are often base64 by chance: `city` is that of `r+r`.
-fn is_telling(text: &str) -> bool {
-    text.len() >= 8 || text.ends_with('=')
-}
-
-/// Whether all `fields` are base64, and most of them of text: some values may be binary.
-fn are_encoded_texts<'a>(fields: impl Iterator<Item = &'a Value>) -> bool {
-    let texts = fields.filter_map(Value::as_str);
-    let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
-    let readable = texts.iter().filter(|text| is_encoded_text(text));
-    texts.iter().all(|text| STANDARD.decode(text).is_ok())
-        && 2 * readable.clone().count() >= texts.len()
-        && readable.copied().any(is_telling)
 }

@@ -1,6 +1,7 @@
 //! `aspenctl import`: sets the keys of a file, in memory that does not grow with the file.
 //!
 //! - `rows`: finds the rows in JSON of any layout.
+//! - `survey`: judges what the rows hold, before any is written.
 //! - `decode`: turns a row into a key and a value.
 //! - `unsupported_formats`: names a file that is not JSON.
 //! - `writer`: sorts the pairs, and sends them in batches.
@@ -10,13 +11,15 @@
 
 mod decode;
 mod rows;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod unsupported_formats;
 mod writer;
 
 use std::fs::File;
-use std::io::{self, Cursor, Read};
+use std::io::{self, Cursor, Read, Seek as _};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -24,14 +27,22 @@ use serde_json::json;
 
 use self::decode::{Decoded, RowDecoder};
 use self::rows::{ImportFormat, RowsError};
+use self::survey::RowSurvey;
 use self::writer::SortingWriter;
 use crate::config::visible_path;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
+use crate::ctl::files::spool::Spool;
 use crate::ctl::{output, progress};
 use crate::format::limits::InvalidWrite;
 use crate::typed::standard_stream;
+
+/// How much of a file is read to tell whether it is like an export.
+const SAMPLE_BYTES: usize = 1 << 20;
+
+/// A file, after the part of it that was read already.
+type ImportInput = io::Chain<Cursor<Vec<u8>>, File>;
 
 /// Options of `aspenctl import`.
 #[derive(Args, Debug)]
@@ -55,21 +66,26 @@ pub(crate) fn import(
     json: bool,
 ) -> Result<bool, CtlError> {
     let path = options.file.as_path();
-    let (input, name, length): (Box<dyn Read>, _, _) = match standard_stream::is_input(path) {
-        true => (Box::new(io::stdin()), Path::new("standard input"), None),
-        false => {
-            let file = File::open(path).map_err(CtlError::file("read", path))?;
-            // A pipe has no length.
-            let length = file.metadata().map_or(0, |metadata| metadata.len());
-            (Box::new(file), path, (length > 0).then_some(length))
-        }
+    let (file, name) = match standard_stream::is_input(path) {
+        true => (
+            io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            Path::new("standard input"),
+        ),
+        false => (File::open(path), path),
     };
+    let file = file.map_err(CtlError::file("read", name))?;
+    // A pipe has no length.
+    let length = file.metadata().ok().map(|it| it.len()).filter(|it| *it > 0);
     // Even an empty file is not imported into two clusters.
     client.answering()?;
+    let (input, format) = match options.format {
+        None => surveyed(file, name)?,
+        given => (Cursor::default().chain(file), given),
+    };
     let bar = progress::bytes(length);
     let (mut writer, mut skipped) = (SortingWriter::new(client), 0_u64);
     let mut dropped_ttls = 0;
-    let read = read(bar.wrap_read(input), options.format, &mut |decoded| {
+    let read = read(bar.wrap_read(input), format, &mut |decoded| {
         let text = match decoded {
             Decoded::Pair(pair) if options.keep_ttl && pair.ttl == Some(0) => {
                 skipped += 1;
@@ -121,6 +137,48 @@ pub(crate) fn import(
         Ok(()) if json => output::json(&json!({ "imported": imported })).map(|()| true),
         Ok(()) => output::line(&format!("{imported} keys imported")).map(|()| true),
     }
+}
+
+/// Finds the format of `file`. The rows of etcd and Consul are all read for that, so those of a pipe
+/// rest in a temporary file.
+fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, Option<ImportFormat>), CtlError> {
+    let (failed, mut start) = (|| CtlError::file("read", name), Vec::new());
+    (&file)
+        .take(SAMPLE_BYTES as u64)
+        .read_to_end(&mut start)
+        .map_err(failed())?;
+    let mut found = survey(&start[..]);
+    if start.len() == SAMPLE_BYTES && !found.is_plain() {
+        if file.stream_position().is_err() {
+            let mut spool = Spool::create(&Spool::temporary_place())?;
+            let copied = io::copy(&mut file, &mut spool.file).and_then(|_| spool.file.rewind());
+            let copy = copied.and_then(|()| spool.file.try_clone());
+            file = copy.map_err(CtlError::file("save the input as", &spool.path))?;
+        }
+        let rest = file.stream_position().map_err(failed())?;
+        found = survey(start.chain(&file));
+        file.seek(io::SeekFrom::Start(rest)).map_err(failed())?;
+    }
+    let verdict = found.verdict().map_err(|doubt| {
+        CtlError::Data(format!(
+            "nothing is imported, because {} {doubt}",
+            name.display()
+        ))
+    })?;
+    if let Some(note) = verdict.note {
+        output::stderr_line(&format!("aspenctl: {note}"));
+    }
+    Ok((Cursor::new(start).chain(file), verdict.format))
+}
+
+/// Of the rows up to the first fault. The import meets that fault again, and reports it.
+fn survey(input: impl Read) -> RowSurvey {
+    let mut survey = RowSurvey::default();
+    let _ = rows::read(input, &mut |row| {
+        survey.add(&row);
+        Ok(())
+    });
+    survey
 }
 
 /// Hands the rows of `input` to `take`, in their order.

@@ -14,6 +14,8 @@ use crate::ctl::error::CtlError;
 use crate::typed::encoding::as_utf8;
 
 const EXPECTED: &str = r#"{"key":..,"value":..}"#;
+const WITHOUT_KVS: &str = "etcd has counted or watched keys here, and not listed them; import the \
+                           output of `etcdctl get \"\" --prefix -w json`";
 
 /// Which parts of a row are in base64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -56,6 +58,8 @@ pub(super) struct ImportRow {
     pub(super) marked_by: Option<ImportFormat>,
     /// Whether it has a lease of etcd, or flags or a lock of Consul.
     pub(super) has_attributes: bool,
+    /// Whether it is written `["key", "value"]`.
+    pub(super) is_tuple: bool,
 }
 
 /// Why an import ends early.
@@ -251,7 +255,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         match <[String; 2]>::try_from(strings) {
             Err(strings) if strings.is_empty() => {}
             Ok([key, value]) if self.rows == rows_before => {
-                (row.key, row.value) = (key.into(), Some(value.into()));
+                (row.key, row.value, row.is_tuple) = (key.into(), Some(value.into()), true);
                 self.hand_over(row)?;
             }
             _ => return Err(de::Error::custom("it is an array with strings in it")),
@@ -269,6 +273,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         // The spelling in lower case, and any other.
         let (mut keys, mut values) = ([None, None], [None, None]);
         let (mut is_etcd_answer, mut other_field) = (false, None);
+        let (rows_before, mut tells_of_keys) = (self.rows, false);
         while let Some(name) = fields.next_key::<String>()? {
             let lower_case = name.to_ascii_lowercase();
             let spelling = usize::from(name != lower_case);
@@ -289,6 +294,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 "header" => {
                     is_etcd_answer |= fields.next_value::<Value>()?.get("revision").is_some();
                 }
+                "count" | "events" => tells_of_keys |= is_set(&fields.next_value()?),
                 "more" if is_etcd_answer => {
                     self.is_partial |= fields.next_value::<Value>()? == true
                 }
@@ -315,6 +321,9 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         row.value = values.into_iter().flatten().next();
         match keys.into_iter().flatten().next() {
             Some(key) => self.hand_over(ImportRow { key, ..row })?,
+            None if is_etcd_answer && tells_of_keys && self.rows == rows_before => {
+                return Err(de::Error::custom(WITHOUT_KVS));
+            }
             None if is_etcd_answer => {}
             None => return Err(de::Error::custom(without_key(other_field))),
         }

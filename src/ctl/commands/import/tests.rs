@@ -6,6 +6,14 @@ use crate::typed::encoding::Encoding;
 /// The pairs as `key=value`, and all that is said about `file`.
 fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>, String) {
     let (mut pairs, mut said) = (Vec::new(), Vec::new());
+    let format = match survey(file.as_ref()).verdict() {
+        _ if format.is_some() => format,
+        Err(doubt) => return (pairs, doubt),
+        Ok(verdict) => {
+            said.extend(verdict.note.map(str::to_owned));
+            verdict.format
+        }
+    };
     let read = read(file.as_ref(), format, &mut |decoded| {
         match decoded {
             Decoded::Pair(pair) => pairs.push(format!("{}={}", pair.key, pair.value)),
@@ -118,7 +126,7 @@ fn rows_that_were_decoded_already_and_rows_with_other_fields_stay_as_they_are() 
 }
 
 #[test]
-fn base64_without_the_fields_of_its_origin_gets_a_warning_and_is_decoded_only_on_request() {
+fn base64_without_the_fields_of_its_origin_is_decoded_only_on_request() {
     for (key, name, format) in [
         ("Y2l0eQ==", "--format etcd", ImportFormat::Etcd),
         ("city", "--format consul", ImportFormat::Consul),
@@ -126,7 +134,9 @@ fn base64_without_the_fields_of_its_origin_gets_a_warning_and_is_decoded_only_on
         let file = format!(r#"{{"key":"{key}","value":"S8O2bG4="}}"#);
         let literal = vec![format!("{key}=S8O2bG4=")];
         let (pairs, said) = outcome(&file, None);
-        assert!(pairs == literal && said.contains(name), "{said}");
+        // An export may have such values.
+        assert_eq!(pairs == literal, format == ImportFormat::Consul);
+        assert!(said.contains(name), "{said}");
         assert_eq!(
             outcome(&file, Some(ImportFormat::Json)),
             (literal, String::new())
@@ -151,10 +161,6 @@ fn what_is_not_text_is_named_and_the_other_rows_are_imported() {
             r#"{"key":"a","flags":0,"value":"/w=="}"#,
             r#""a" is not text"#,
         ),
-        (
-            r#"{"key":"a","flags":0,"value":"!"}"#,
-            r#""a" is not base64"#,
-        ),
         (r#"{"key":"/w==","mod_revision":1}"#, "its key is not text"),
     ] {
         let (pairs, said) = outcome(array(&format!("{row}\n{PLAIN}")), None);
@@ -166,10 +172,45 @@ fn what_is_not_text_is_named_and_the_other_rows_are_imported() {
     }
 }
 
+/// Regression: `city` was stored as `r+r`, and `--keys-only` emptied every key.
+#[test]
+fn a_file_that_leaves_a_doubt_gives_no_pair_and_names_the_option_that_settles_it() {
+    let consul = |values: &[&str]| {
+        let row = |value| format!(r#"{{"key":"a","flags":0,"value":"{value}"}}"#);
+        Vec::from_iter(values.iter().map(row)).join("\n")
+    };
+    for (file, named) in [
+        (
+            array(&consul(&["city", "two words"])),
+            "row 2 in line 1 is not base64; give --format json",
+        ),
+        (array(&consul(&["city", "true", "8080"])), "--format consul"),
+        (consul(&["S8O2bG4=", "two words"]), "line 2 is not base64"),
+        (ETCD.replace("Y2l0eQ==", "/a"), "--format etcd"),
+        (
+            r#"{"kvs":[{"key":"YQ==","version":1}],"count":1}"#.into(),
+            "--keys-only",
+        ),
+        (
+            r#"{"header":{"revision":4},"count":3}"#.into(),
+            "not listed",
+        ),
+        (
+            r#"[{"Key":"a","Value":"S8O2bG4="}]"#.into(),
+            "--format consul",
+        ),
+        (r#"["a/1","a/2"]"#.into(), "two keys"),
+    ] {
+        let (pairs, said) = outcome(&file, None);
+        assert!(pairs.is_empty() && said.contains(named), "{file}: {said}");
+    }
+    assert_eq!(outcome(array(&consul(&["YmFy"])), None).0, ["a=bar"]);
+}
+
 #[test]
 fn what_an_import_leaves_out_is_said() {
     let file = r#"{"kvs":[{"key":"YQ==","lease":7},{"key":"Yg==","lease":0}],"more":true}"#;
-    let (pairs, said) = outcome(file, None);
+    let (pairs, said) = outcome(file, Some(ImportFormat::Etcd));
     assert_eq!(pairs, ["a=", "b="]);
     assert!(
         said.contains("1 keys had a lease") && said.contains("--limit"),

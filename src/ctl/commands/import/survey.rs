@@ -1,0 +1,175 @@
+//! Judges a file before its first key is written: whether its rows are in base64, or leave a doubt.
+//!
+//! The fields of a row say where it comes from, but not whether jq has decoded it since. Its texts
+//! must agree with those fields. They alone never cause a decoding: what `export` has written must
+//! come back as it was.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::rows::{ImportFormat, ImportRow, RowPlace};
+
+/// What some keys or values look like. Empty ones are not counted.
+#[derive(Default)]
+struct Looks {
+    count: u64,
+    /// The first one that is not base64.
+    plain: Option<RowPlace>,
+    /// Whether one is unlikely to be anything but base64.
+    has_encoded: bool,
+    /// How many are the base64 of a text, and whether one of these is too long for a coincidence.
+    readable: u64,
+    has_long_readable: bool,
+}
+
+impl Looks {
+    fn add(&mut self, field: Option<&Value>, place: RowPlace) {
+        let Some(text) = field.and_then(Value::as_str).filter(|it| !it.is_empty()) else {
+            return;
+        };
+        self.count += 1;
+        let Ok(bytes) = STANDARD.decode(text) else {
+            self.plain.get_or_insert(place);
+            return;
+        };
+        let is_odd = |c: char| c.is_control() && !c.is_ascii_whitespace();
+        let is_readable = str::from_utf8(&bytes).is_ok_and(|it| !it.contains(is_odd));
+        let (is_padded, is_long) = (text.ends_with('='), text.len() >= 8);
+        self.has_encoded |= is_padded || is_readable && (is_long || !is_word(text));
+        self.readable += u64::from(is_readable);
+        self.has_long_readable |= is_readable && (is_padded || is_long);
+    }
+
+    /// Whether all are base64, and most of them of text: some values may be binary.
+    fn are_encoded_texts(&self) -> bool {
+        self.plain.is_none() && 2 * self.readable >= self.count && self.has_long_readable
+    }
+}
+
+/// Short words and numbers are often base64 by chance: `city` is that of `r+r`.
+fn is_word(text: &str) -> bool {
+    let all = |from, test: fn(&u8) -> bool| text.as_bytes().iter().skip(from).all(test);
+    all(1, u8::is_ascii_lowercase)
+        || !text.contains(char::is_uppercase)
+        || all(0, u8::is_ascii_uppercase)
+}
+
+#[derive(Default)]
+pub(super) struct RowSurvey {
+    rows: u64,
+    /// The system whose fields the first such row has.
+    origin: Option<ImportFormat>,
+    /// The keys and the values that are base64 if their fields tell the truth.
+    marked: [Looks; 2],
+    /// The keys and values of the other rows.
+    unmarked: [Looks; 2],
+    has_value: bool,
+    has_array: bool,
+    has_tuple: bool,
+}
+
+/// How the rows are to be read.
+pub(super) struct ImportVerdict {
+    /// `None`: each row as its fields say.
+    pub(super) format: Option<ImportFormat>,
+    pub(super) note: Option<&'static str>,
+}
+
+impl RowSurvey {
+    pub(super) fn add(&mut self, row: &ImportRow) {
+        self.rows += 1;
+        self.origin = self.origin.or(row.marked_by);
+        self.has_value |= row.value.is_some();
+        self.has_array |= row.place.row.is_some();
+        self.has_tuple |= row.is_tuple;
+        let [keys, values] = match row.marked_by {
+            Some(_) => &mut self.marked,
+            None => &mut self.unmarked,
+        };
+        let may_be_encoded = row.marked_by != Some(ImportFormat::Consul);
+        keys.add(Some(&row.key).filter(|_| may_be_encoded), row.place);
+        values.add(row.value.as_ref(), row.place);
+    }
+
+    /// Whether the rows so far are like those of `export`, so that later ones need not be awaited.
+    pub(super) fn is_plain(&self) -> bool {
+        self.rows > 0 && self.origin.is_none()
+    }
+
+    /// The error is the doubt and its cure, as the rest of a sentence about the file.
+    pub(super) fn verdict(&self) -> Result<ImportVerdict, String> {
+        let (name, note) = match self.origin {
+            Some(ImportFormat::Etcd) => ("etcd", "decoding the keys and values of etcd"),
+            Some(_) => ("consul", "decoding the values of Consul"),
+            None => return self.verdict_on_unmarked(),
+        };
+        let [keys, values] = &self.marked;
+        let has_encoded = keys.has_encoded || values.has_encoded;
+        let doubt = match keys.plain.or(values.plain) {
+            _ if !self.has_value => {
+                return Err(format!(
+                    "has keys but no value, as with etcdctl's --keys-only; export it with its \
+                     values, or give --format {name} to make all these keys empty"
+                ));
+            }
+            // What etcd and Consul write is in an array, so these rows have been through jq.
+            Some(_) if !has_encoded && !self.has_array => {
+                return Ok(ImportVerdict {
+                    format: Some(ImportFormat::Json),
+                    note: None,
+                });
+            }
+            Some(place) => format!("{place} is not base64"),
+            None if has_encoded || keys.count + values.count == 0 => {
+                return Ok(ImportVerdict {
+                    format: None,
+                    note: Some(note),
+                });
+            }
+            None => "its values can be read both as base64 and as plain text".to_owned(),
+        };
+        Err(format!(
+            "has the fields of {name}, but {doubt}; {}",
+            choice(name)
+        ))
+    }
+
+    fn verdict_on_unmarked(&self) -> Result<ImportVerdict, String> {
+        let note = match self.unmarked.each_ref().map(Looks::are_encoded_texts) {
+            _ if self.has_tuple && self.rows == 1 && !self.has_array => {
+                return Err(
+                    "holds two strings, which may be two keys, as from Consul's ?keys; \
+                            give --format json if they are a key and its value"
+                        .to_owned(),
+                );
+            }
+            [true, _] if self.unmarked[1].plain.is_none() => {
+                return Err(format!(
+                    "has keys that look like base64; {}",
+                    choice("etcd")
+                ));
+            }
+            // `export` writes no array.
+            [_, true] if self.has_array => {
+                return Err(format!(
+                    "has values that look like base64; {}",
+                    choice("consul")
+                ));
+            }
+            [_, true] => Some(
+                "warning: the values look like base64, and are stored as they are; --format consul \
+                 decodes them, and --format json ends this warning",
+            ),
+            [true, _] => Some(
+                "warning: the keys look like base64, and are stored as they are; --format json ends this warning",
+            ),
+            _ => None,
+        };
+        Ok(ImportVerdict { format: None, note })
+    }
+}
+
+fn choice(name: &str) -> String {
+    format!("give --format json to store the rows as they are, or --format {name} to decode them")
+}
