@@ -170,3 +170,15 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="AspenBackupServiceFailed", alertstate="firing", instance="a:9100", job="node", name="aspen-backup.service", severity="warning", state="failed"}'
             value: 1
+
+  - name: a watcher that found no slot
+    interval: 1m
+    input_series:
+      - {series: 'aspen_http_errors_total{job="aspen", instance="a:8080", code="too_many_watchers"}', values: '0x10 1x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="AspenWatchersExhausted", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{}', value: 1}]
+      - expr: ALERTS{alertname="AspenWatchersExhausted"}
+        eval_time: 25m
+        exp_samples: []

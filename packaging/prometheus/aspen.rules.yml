@@ -237,6 +237,14 @@ groups:
           summary: "Aspen on {{ $labels.instance }} has nearly as many connections as it may"
           description: "ss -tnp shows who holds them. Clients should keep a few; else raise http.max_connections."
 
+      - alert: AspenWatchersExhausted
+        expr: increase(aspen_http_errors_total{job="aspen", code="too_many_watchers"}[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Aspen on {{ $labels.instance }} has refused watchers"
+          description: "Watchers may hold half of the connections. ss -tnp shows who holds them; if all are needed, raise http.max_connections."
+
       - alert: AspenCertificateExpires
         expr: aspen_tls_certificate_expiry_timestamp_seconds{job="aspen"} - time() < 14 * 86400
         labels:

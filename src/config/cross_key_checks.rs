@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::SettingsConflict;
+use super::clients::{self, ClientTable};
 use super::settings::{ClusterSettings, Settings};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
@@ -18,11 +19,15 @@ const PEER_TLS: [&str; 3] = [
 ];
 
 /// Runs the checks that involve more than one value. `consent` ends the refusal of an open HTTP port.
-pub(super) fn conflicts(settings: &Settings, consent: &str) -> Vec<SettingsConflict> {
-    let mut found = Vec::new();
+pub(super) fn conflicts(
+    settings: &Settings,
+    clients: &ClientTable,
+    consent: &str,
+) -> Vec<SettingsConflict> {
+    let mut found = clients::conflicts(&settings.http, clients);
     found.extend(incomplete_http_tls(settings));
     found.extend(second_secret_without_main(settings));
-    found.extend(unprotected_http_listener(settings, consent));
+    found.extend(unprotected_http_listener(settings, clients, consent));
     found.extend(slow_heartbeat(settings));
     found.extend(incomplete_peer_tls(&settings.cluster));
     found.extend(both_secret_and_certificates(&settings.cluster));
@@ -110,21 +115,26 @@ fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = Setti
     })
 }
 
-fn unprotected_http_listener(settings: &Settings, consent: &str) -> Option<SettingsConflict> {
+fn unprotected_http_listener(
+    settings: &Settings,
+    clients: &ClientTable,
+    consent: &str,
+) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
         return None;
     }
-    let missing = match (http.tls().is_some(), http.token.is_some()) {
+    let has_token = http.token.is_some() || !clients.is_empty();
+    let missing = match (http.tls().is_some(), has_token) {
         (true, true) => return None,
         (true, false) => "http.token",
         (false, true) => "http.tls_certificate and http.tls_key",
         (false, false) => "http.tls_certificate, http.tls_key and http.token",
     };
-    let danger = match http.token {
-        Some(_) => "the token and the data would travel unencrypted",
-        None => "anyone there could read and write everything",
+    let danger = match has_token {
+        true => "the token and the data would travel unencrypted",
+        false => "anyone there could read and write everything",
     };
     // The conflict is not reported if the value of a related key was refused. Without TLS, the
     // conflict exists whatever the token is, so a refused token must not hide it.

@@ -7,6 +7,7 @@ use figment::providers::Serialized;
 use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
+use super::clients::{self, ClientTable};
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
 use super::settings::{MIN_NODE_ID, Settings};
 use super::sources::credentials::credential_prefixes;
@@ -86,10 +87,12 @@ impl Loader<'_> {
         let unreadable = credentials.unreadable_secrets;
         let file = file.map(|(path, _)| path);
         let consent = consent_to_open_port(file.as_deref(), legacy.has_file, &given);
-        let (settings, conflicts) = settings_of(&figment, problems, unreadable, reader, &consent)?;
+        let (settings, clients, conflicts) =
+            settings_of(&figment, problems, unreadable, reader, &consent)?;
         let loaded = Loaded {
             settings,
             file,
+            clients,
             figment,
             given,
             members_origin: environment.members_origin,
@@ -140,11 +143,12 @@ fn settings_of(
     unreadable_secrets: Vec<String>,
     reader: ReadBy,
     consent: &str,
-) -> Result<(Settings, Vec<ConfigProblem>), ConfigError> {
-    let settings = match figment.extract::<Settings>() {
-        Ok(settings) => settings,
+) -> Result<(Settings, ClientTable, Vec<ConfigProblem>), ConfigError> {
+    let clients = figment.focus(clients::TABLE).extract::<ClientTable>();
+    let (settings, clients) = match (figment.extract::<Settings>(), clients) {
+        (Ok(settings), Ok(clients)) => (settings, clients),
         // Every fragment was checked, so this should not happen. Report it instead of panicking.
-        Err(errors) => {
+        (Err(errors), _) | (_, Err(errors)) => {
             problems.extend(errors.into_iter().map(|error| {
                 ConfigProblem {
                     place: error
@@ -165,7 +169,7 @@ fn settings_of(
     unavailable_keys.retain(|key| figment.find_value(key).is_err());
     unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     let conflicts = match reader {
-        ReadBy::Node => cross_key_checks::conflicts(&settings, consent),
+        ReadBy::Node => cross_key_checks::conflicts(&settings, &clients, consent),
         ReadBy::Client => Vec::new(),
     };
     let are_values_valid = problems.is_empty();
@@ -184,7 +188,7 @@ fn settings_of(
         }
     }
     if are_values_valid {
-        Ok((settings, problems))
+        Ok((settings, clients, problems))
     } else {
         Err(ConfigError::Invalid(problems))
     }

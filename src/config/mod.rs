@@ -9,7 +9,7 @@
 //! - `legacy_rules` reconciles the legacy release's settings; `legacy` has those that set no key.
 //! - `cross_key_checks` finds conflicts between values.
 //! - `loader` runs these steps.
-//! - [`settings`] has the types that the rest of the program sees.
+//! - [`settings`] and `clients` have the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file.
 
 use std::ffi::OsString;
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
+pub(crate) mod clients;
 mod cross_key_checks;
 mod keys;
 pub(crate) mod legacy;
@@ -130,6 +131,7 @@ pub struct Loaded {
     pub settings: Settings,
     /// The file that was read. `None` if no file was named and the default file does not exist.
     pub file: Option<PathBuf>,
+    pub(crate) clients: clients::ClientTable,
     figment: Figment,
     /// All values from the file, the credentials, the environment and the command line, lowest
     /// precedence first.

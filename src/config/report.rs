@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 
 use figment::value::Value;
 
-use super::Loaded;
 use super::keys::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
+use super::sources::fragments::effective;
+use super::{Loaded, clients};
 
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
@@ -17,6 +18,9 @@ pub(super) fn shown(key: &Key, value: &Value) -> String {
     }
     if let Some(text) = value.as_str() {
         return toml_edit::Value::from(text).to_string();
+    }
+    if let Some(items) = value.as_array() {
+        return toml_edit::Array::from_iter(items.iter().filter_map(Value::as_str)).to_string();
     }
     match (value.to_bool(), value.to_u128()) {
         (Some(value), _) => value.to_string(),
@@ -88,6 +92,9 @@ impl Loaded {
                     }
                 }
             }
+        }
+        for fragment in effective(&self.given).filter(|it| it.key.path == clients::TABLE) {
+            push(fragment.key, fragment.path.clone());
         }
         rows
     }

@@ -7,6 +7,7 @@ use super::sources::fragments::ConfigSource;
 use super::*;
 
 mod as_typed;
+mod client_tables;
 mod legacy_settings;
 mod problems;
 mod protection;

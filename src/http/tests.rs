@@ -28,6 +28,14 @@ use crate::raft::{LockReport, Member, Node, NodeOptions, RaftStatus, Tcp};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 
+/// The routes, as the listener of a node without tokens calls them.
+fn router(app: AppState) -> Router {
+    let http = r#"{"listen": "127.0.0.1:1", "insecure": false, "max_connections": 1}"#;
+    let (access, _) = ListenerAccess::new(&serde_json::from_str(http).unwrap()).unwrap();
+    let caller = access.auth().admit(None, &Default::default()).unwrap();
+    super::router(app).layer(axum::Extension(caller))
+}
+
 /// The status of a leader that is well.
 pub(super) fn status() -> RaftStatus {
     let member = |id, address: &str, voter, lag| Member {

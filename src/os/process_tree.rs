@@ -18,6 +18,9 @@ use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 pub(crate) struct ProcessTree {
     command: Pid,
     code: Option<u8>,
+    /// The signal that has ended the command, if one has.
+    pub(crate) ended_by: Option<i32>,
+    last_received: Option<i32>,
     received: SignalsInfo<WithRawSiginfo>,
     /// A shell ends at a signal, and does not wait for its children.
     waits_for_all: bool,
@@ -39,6 +42,8 @@ impl ProcessTree {
         Ok(Self {
             command,
             code: None,
+            ended_by: None,
+            last_received: None,
             received,
             waits_for_all: false,
         })
@@ -48,6 +53,7 @@ impl ProcessTree {
     /// ended. If a signal has ended it, its other processes are ended first.
     pub(crate) fn poll(&mut self) -> Option<u8> {
         for received in self.received.pending() {
+            self.last_received = Some(received.si_signo);
             match Signal::try_from(received.si_signo) {
                 // The terminal has sent it to the whole group.
                 Ok(Signal::SIGINT | Signal::SIGQUIT)
@@ -61,17 +67,21 @@ impl ProcessTree {
             }
         }
         loop {
-            let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(id, code)) if id == self.command => code,
+            let (code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                // A shell that traps a signal reports it by this code.
+                Ok(WaitStatus::Exited(id, code)) if id == self.command => (
+                    code,
+                    self.last_received.filter(|signal| code == 128 + signal),
+                ),
                 Ok(WaitStatus::Signaled(id, signal, _)) if id == self.command => {
-                    128 + signal as i32
+                    (128 + signal as i32, Some(signal as i32))
                 }
                 Ok(WaitStatus::StillAlive) => return self.code.filter(|_| !self.waits_for_all),
                 Err(nix::Error::ECHILD) => return self.code.or(Some(1)),
                 _ => continue,
             };
-            self.code = code.try_into().ok();
-            if code > 128 && !self.waits_for_all {
+            (self.code, self.ended_by) = (code.try_into().ok(), signal);
+            if signal.is_some() && !self.waits_for_all {
                 self.signal(Signal::SIGTERM);
             }
         }

@@ -60,7 +60,7 @@ impl Configuration {
             return vec![why];
         }
         self.throttle.set(loaded.settings.migration.share_percent);
-        let http = self.reload_tls_and_auth(&loaded.settings.http);
+        let http = self.reload_tls_and_auth(&loaded);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
         let log_file = match self.loaded.settings.log.file {
             Some(_) if is_log_reopened => ", log file",
@@ -142,11 +142,12 @@ impl Configuration {
 
     /// Applies the new certificate, tokens and limits, unless another change in `[http]` needs a
     /// restart. Returns whether they were applied, or the error message.
-    fn reload_tls_and_auth(&self, newer: &HttpSettings) -> Result<bool, String> {
+    fn reload_tls_and_auth(&self, loaded: &Loaded) -> Result<bool, String> {
+        let newer = &loaded.settings.http;
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return Ok(false);
         }
-        match self.access.reload(newer) {
+        match self.access.reload_with_clients(newer, &loaded.clients) {
             Ok(warnings) => {
                 warn_of_certificate(newer, &warnings);
                 Ok(true)

@@ -93,8 +93,8 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
             },
         ));
     }
-    let (access, warnings) =
-        ListenerAccess::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
+    let (access, warnings) = ListenerAccess::with_clients(&loaded.settings.http, &loaded.clients)
+        .map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
         let peer_warnings = match loaded.settings.cluster.protection() {
             Some(protection) => raft::check_protection(loaded.settings.node.id, &protection)

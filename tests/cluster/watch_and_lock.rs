@@ -1,5 +1,7 @@
 //! `aspenctl watch` and `lock` in a shell, and the recipes of `docs/coordination.md` as written.
 
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
@@ -110,6 +112,11 @@ fn exit_codes_tell_a_failed_condition_a_held_lock_and_the_result_of_its_command(
         ("delete k --expect 2", 0),
         ("watch k --after 0 | head -n 3 | cut -f 2- >seen", 0),
         ("lock k --wait 0 -- sh -c 'exit 7'", 7),
+        ("lock k -- sh -c 'exit 130'", 130),
+        (
+            "lock k --ttl 1d -- sh -c 'aspenctl delete k; exec sleep 6000'",
+            75,
+        ),
         ("lock k --wait 0 -- no-such-program", 127),
         ("lock k -- aspenctl delete k", 75),
         ("get k", 1),
@@ -228,9 +235,14 @@ fn the_recipe_elects_another_leader_when_one_dies() {
 #[test]
 fn a_watch_passes_over_a_node_whose_history_is_too_short() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    put(cluster.address(1), "k", "v");
+    assert_eq!(
+        Shell::on(&cluster)
+            .start("aspenctl put k v --expect-absent")
+            .code(),
+        0
+    );
     value(cluster.address(1), "k");
-    cluster.stop(1);
+    cluster.kill(1);
     common::client::wait_until_ready(cluster.start(1));
     assert_eq!(
         Shell::on(&cluster)
@@ -238,4 +250,110 @@ fn a_watch_passes_over_a_node_whose_history_is_too_short() {
             .code(),
         0
     );
+}
+
+#[test]
+fn a_high_exit_code_is_no_signal_and_leaves_background_processes_alone() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let shell = Shell::on(&cluster);
+    let mut script = shell.start("aspenctl lock k -- sh -c 'sleep 600 & exit 255'");
+    assert_eq!((script.code(), script.has_processes()), (255, true));
+}
+
+#[test]
+fn a_lock_and_a_watch_of_one_key_outlast_the_replacement_of_their_token() {
+    let (old, new) = ("old-0123456789abcdef", "new-0123456789abcdef");
+    let settings = |tokens| format!("clients.app = {{ write = [\"k\"], {tokens} }}\n");
+    let mut cluster = Cluster::new(&["sqlite"; 2]);
+    cluster.settings[1] = settings(format!("token = {old:?}, second_token = {new:?}"));
+    let mut cluster = cluster.started();
+    let shell = Shell::on(&cluster);
+    shell.define("app", "exec aspenctl --token-file token \"$@\"");
+    let run = |script: &str| assert_eq!(shell.start(script).code(), 0, "{script}");
+    run(&format!(
+        "echo {old} | tee token >forgotten; app put k first; app put k2 other"
+    ));
+    let _watching = shell.start("app watch --initial --key k >seen");
+    let mut forgotten =
+        shell.start("aspenctl --token-file forgotten watch --initial --key k >>begun");
+    let mut holding =
+        shell.start("app lock k3 -- sh -c 'echo >>begun; until [ -e end ]; do sleep 0.1; done'");
+    shell.until_lines("begun", 2);
+    shell.until_lines("seen", 1);
+    assert_eq!(cluster.logged(1, "denied"), 0);
+    run(&format!("echo {new} >token"));
+    cluster.settings[1] = settings(format!("token = {new:?}"));
+    for id in cluster.ids() {
+        cluster.configure(id, &cluster.members());
+        cluster.reload(id);
+    }
+    assert_eq!(forgotten.code(), 77);
+    run("app put k2 again; app put k second; touch end");
+    assert!(shell.until_lines("seen", 2)[1].ends_with("\tk\tsecond"));
+    assert_eq!(holding.code(), 0);
+    run("app lock k3 --wait 0 -- true");
+}
+
+/// A relay that holds each request back for 3 s.
+fn slow_relay(node: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let relay = move |mut client: TcpStream| {
+        let (mut to_node, mut buffer) = (TcpStream::connect(node)?, [0; 4096]);
+        let (mut from_node, mut back) = (to_node.try_clone()?, client.try_clone()?);
+        std::thread::spawn(move || std::io::copy(&mut from_node, &mut back));
+        while client.peek(&mut buffer)? > 0 {
+            std::thread::sleep(std::time::Duration::from_secs(3));
+            let length = client.read(&mut buffer)?;
+            to_node.write_all(&buffer[..length])?;
+        }
+        std::io::Result::Ok(())
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            std::thread::spawn(move || relay(client));
+        }
+    });
+    address
+}
+
+#[test]
+fn a_slow_cluster_does_not_cost_the_lock() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let mut shell = Shell::on(&cluster);
+    shell.endpoints = [(); 2]
+        .map(|()| slow_relay(cluster.address(1)).to_string())
+        .join(",");
+    assert_eq!(
+        shell.start("aspenctl lock k --ttl 30 -- sleep 24").code(),
+        0
+    );
+}
+
+#[test]
+fn no_index_of_a_lost_cluster_comes_again_after_a_restore_or_a_new_cluster() {
+    let restore = "rm -r $DATA; aspenctl restore --from backup.db --node-id 1";
+    let anew = "aspenctl new-cluster --yes";
+    for (backend, recover) in [("sqlite", restore), ("redb", anew), ("memory", anew)] {
+        let mut cluster = Cluster::all(&[backend]);
+        let (shell, address) = (Shell::on(&cluster), cluster.address(1));
+        let backed_up = put(address, "kept", "1");
+        assert_eq!(shell.start("aspenctl backup backup.db").code(), 0);
+        for _ in 0..2 {
+            let lost = put(address, "later", "1");
+            cluster.kill(1);
+            let script = format!("DATA={:?}; {recover} --data-dir $DATA", cluster.data(1));
+            assert_eq!(shell.start(&script).code(), 0);
+            cluster.start(1);
+            cluster.kill(1);
+            assert!(put(cluster.start(1), "new", "1") > lost + 1000, "{backend}");
+            assert_eq!(value(address, "kept").as_deref(), Some("1"));
+            for after in [backed_up, lost] {
+                assert_eq!(
+                    common::node::get(address, &format!("/api/watch?after={after}")).status,
+                    410
+                );
+            }
+        }
+    }
 }

@@ -49,10 +49,11 @@ const FOREIGN: &[&str] = &[
     "--wait",
 ];
 /// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
-/// placeholder for any key, the token of `aspen-rolling-restart`, and variables of tests.
+/// placeholders for keys, the token of `aspen-rolling-restart`, and variables of tests.
 const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
     "ASPEN_SECTION__KEY",
+    "ASPEN_HTTP__CLIENTS__SHOP__WRITE",
     "ASPEN_ADMIN_TOKEN",
     "ASPEN_REQUIRE_ALL_TESTS",
     "ASPEN_TEST_EXHAUSTIVE",
@@ -278,7 +279,11 @@ fn every_key_and_variable_that_is_named_exists() {
             let dotted = word
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "._".contains(c));
-            if dotted && word.contains('.') && sections.contains(section) {
+            if dotted
+                && word.contains('.')
+                && word != "http.clients.NAME"
+                && sections.contains(section)
+            {
                 assert!(
                     KEYS.iter().any(|key| key.path.starts_with(word)
                         || key.secret && word.strip_suffix("_file") == Some(key.path)),

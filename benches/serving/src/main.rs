@@ -8,6 +8,8 @@
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --scenario previous          puts and a migration, beside the previous release
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
+//!     --scenario rights            gets and puts with 100 clients configured
+//!     --scenario ttl               ttls and locks through outages, restarts and masses of keys
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        of the comparison, default 3
 //!     --peers P,P       of sqlite, redb and etcd
@@ -41,6 +43,7 @@ mod live;
 mod load;
 mod pairs;
 mod previous;
+mod rights;
 mod scrub;
 mod server;
 mod setting;
@@ -48,6 +51,7 @@ mod stalls;
 mod start;
 mod table;
 mod trace;
+mod ttl;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -76,6 +80,8 @@ enum Scenario {
     Watch,
     Previous,
     Scrub,
+    Rights,
+    Ttl,
 }
 
 /// How fast a node serves, beside etcd.
@@ -217,6 +223,8 @@ fn run() -> Result<()> {
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
             Scenario::Previous => runtime.block_on(previous::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
+            Scenario::Rights => runtime.block_on(rights::run(&bench))?,
+            Scenario::Ttl => runtime.block_on(ttl::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }

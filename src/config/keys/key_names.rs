@@ -60,6 +60,7 @@ pub(crate) fn unknown_key_message_with(
         dots.map(|(at, _)| &key.path[..at])
     });
     let names = KEYS.iter().map(|key| key.path).chain(sections);
+    let names = names.chain([crate::config::clients::TABLE]);
     let joined = path.join(".");
     if let Some(meant) = closest(&joined, names) {
         // The path of a file must not become the secret.

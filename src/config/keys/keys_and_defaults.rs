@@ -44,7 +44,7 @@ pub struct Key {
 }
 
 impl Key {
-    const fn new(path: &'static str, kind: SettingKind, doc: &'static str) -> Self {
+    pub(crate) const fn new(path: &'static str, kind: SettingKind, doc: &'static str) -> Self {
         Self {
             path,
             kind,
@@ -77,7 +77,7 @@ impl Key {
         self
     }
 
-    const fn secret(mut self) -> Self {
+    pub(crate) const fn secret(mut self) -> Self {
         self.secret = true;
         self
     }

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 
+use super::client_tables;
 use super::foreign_variables::{is_config_variable, is_ours, is_service_link};
 use super::fragments::{ConfigSource, NOT_UNICODE, Origin};
 use crate::config::keys::keys_and_defaults::{FILE_SUFFIX, KEYS};
@@ -40,6 +41,8 @@ impl ConfigSource {
             let Some(path) = name.to_str().and_then(key_names::env_path) else {
                 if let Some(key) = legacy_keys::of_variable(&text) {
                     source.add_legacy_text(key, value, origin);
+                } else if let Some((client, field)) = client_tables::of_variable(&text) {
+                    source.add_client_variable(&client, &field, value, origin);
                 } else if !is_config_variable(name) {
                     source.refuse(&origin, None, key_names::unknown_env_message(&text));
                 } else if value.to_str().is_none() {

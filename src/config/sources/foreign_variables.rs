@@ -21,6 +21,7 @@ pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
     // A name in lower case may be a script's own, so it counts only if it is known.
     let is_our_name = words::trim(&text).starts_with(ENV_PREFIX)
         || is_config_variable(name)
+        || super::client_tables::of_variable(&text).is_some()
         || env_path(&text).is_some();
     // `""` may be the name of a directory with data.
     let is_empty = || {

@@ -168,7 +168,9 @@ impl ConfigSource {
         };
         let key = match key_names::lookup(path) {
             Some(KeyLookup::Key(key)) => key,
-            Some(KeyLookup::FileOf(key)) => return self.add_file(key, Raw::Text(text), origin),
+            Some(KeyLookup::FileOf(key)) => {
+                return self.add_file(key, key.path, Raw::Text(text), origin);
+            }
             _ => return,
         };
         if !matches!(key.kind, SettingKind::Members) {
@@ -198,6 +200,10 @@ impl ConfigSource {
             let spelt = if spelt.is_empty() { name } else { &spelt };
             let path: Vec<&str> = parent.iter().copied().chain([spelt]).collect();
             let name_at = || place(table.key(name).and_then(toml_edit::Key::span));
+            if path == ["http", "clients"] {
+                self.add_clients(item, &name_at(), place);
+                continue;
+            }
             let value_at = || place(item.span());
             let raw = item.as_value().map(|value| match value.is_float() {
                 true => Raw::Float(value.span().and_then(|at| text.get(at)).unwrap_or_default()),
@@ -229,7 +235,9 @@ impl ConfigSource {
                 (KeyLookup::Key(key), None, Some(raw)) => {
                     self.check_id_and_add(key, &path, raw, value_at());
                 }
-                (KeyLookup::FileOf(key), None, Some(raw)) => self.add_file(key, raw, value_at()),
+                (KeyLookup::FileOf(key), None, Some(raw)) => {
+                    self.add_file(key, key.path, raw, value_at())
+                }
                 (known, _, raw) => {
                     let (found, at) = match raw {
                         Some(raw) => (raw.to_string(), value_at()),
@@ -287,8 +295,9 @@ impl ConfigSource {
         self.fragments.extend(read);
     }
 
-    fn add_file(&mut self, key: &'static Key, raw: Raw<'_>, origin: Origin) {
-        let path = format!("{}{FILE_SUFFIX}", key.path);
+    /// Notes the file that holds the secret at `path`.
+    pub(super) fn add_file(&mut self, key: &'static Key, path: &str, raw: Raw<'_>, origin: Origin) {
+        let path = format!("{path}{FILE_SUFFIX}");
         let read = self.read(key, &SettingKind::Path, path, raw, origin);
         self.secret_files.extend(read);
     }

@@ -1,6 +1,7 @@
 //! Reads the command line, the environment, credentials and the file, one source in each file.
 //! Each value becomes one of `fragments`, which are merged by precedence. It uses `keys`.
 
+mod client_tables;
 pub(crate) mod command_line;
 pub(crate) mod config_file;
 pub(crate) mod credentials;

@@ -23,16 +23,17 @@ impl ConfigSource {
     pub(crate) fn with_secret_files(mut self, reader: ReadBy) -> Self {
         for file in std::mem::take(&mut self.secret_files) {
             let (key, origin) = (file.key, file.origin);
+            let secret_key = file.path.trim_end_matches(FILE_SUFFIX);
             let path = PathBuf::from(file.value.as_str().unwrap_or_default());
-            let message = if self.fragments.iter().any(|it| it.path == key.path) {
-                format!("found {0} and {0}{FILE_SUFFIX}, expected one", key.path)
+            let message = if self.fragments.iter().any(|it| it.path == secret_key) {
+                format!("found {0} and {0}{FILE_SUFFIX}, expected one", secret_key)
             } else {
                 match open(&path, &origin, reader).and_then(secret::read) {
                     Ok(text) if text.is_empty() => {
                         "the file that is named here is empty".to_owned()
                     }
                     Ok(text) => {
-                        self.add(key, key.path.into(), Raw::Text(&text), origin);
+                        self.add(key, secret_key.into(), Raw::Text(&text), origin);
                         continue;
                     }
                     Err(_) if reader == ReadBy::Client => continue,
@@ -43,7 +44,7 @@ impl ConfigSource {
                     ),
                 }
             };
-            self.refuse(&origin, Some(key.path.into()), message);
+            self.refuse(&origin, Some(secret_key.into()), message);
         }
         self
     }

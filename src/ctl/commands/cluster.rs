@@ -214,6 +214,7 @@ fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<S
         &status.storage_locked,
         &status.integrity.damage.as_ref().map(ToString::to_string),
         &status.members_differ,
+        &status.watchers_exhausted,
         &status.failed,
     ];
     let reported = reported.into_iter().flatten();

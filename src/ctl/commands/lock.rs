@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal as _};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ use serde_json::json;
 use signal_hook::consts::SIGINT;
 
 use super::keys::{delete_if, key_path, parse_ttl};
-use super::watch::ChangeFeed;
-use crate::ctl::connection::client::{Client, HttpRequest, Wait};
+use super::watch::{ChangeFeed, current};
+use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::wire::api::answers::{KeyValue, Written};
@@ -34,8 +34,9 @@ use crate::typed::quantity;
 const RENEW_AT: f64 = 0.2;
 const TERMINATE_AT: f64 = 0.75;
 const KILL_AT: f64 = 0.9;
-/// With a shorter ttl, a renewal cannot afford the usual wait for a silent node.
-const LONG_TTL: u32 = 60;
+/// A renewal that takes this part of the ttl is also sent to the next node, and the first response
+/// counts. So neither a hung node nor a slow cluster costs the lock.
+const HEDGE_AT: f64 = 0.1;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -70,6 +71,8 @@ struct LockLease {
     since: Instant,
     /// Why the write after it has failed.
     failure: Option<CtlError>,
+    /// Whether the key is known to be lost, or the command has ended.
+    is_over: bool,
 }
 
 /// Returns the command's exit code.
@@ -87,18 +90,23 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
         lease: Mutex::new(LockLease {
             since: Instant::now(),
             failure: None,
+            is_over: false,
         }),
     });
     let index = lock.acquire(options.wait.map(Duration::from_secs))?;
-    let (renewing, (running, ended)) = (Arc::clone(&lock), channel());
-    threads::start("renew", move || renewing.renew_until(&ended))
-        .map_err(|error| CtlError::Transient(error.to_string()))?;
+    lock.in_background("renew", KeyLock::keep_renewing)?;
+    lock.in_background("watch", |lock| lock.keep_watching())?;
     let mut command = Command::new(&options.command[0]);
     command
         .args(&options.command[1..])
         .env("ASPENCTL_LOCK_INDEX", index.to_string());
+    let mut signal = None;
     let code = match ProcessTree::start(command) {
-        Ok(processes) => lock.supervise(processes)?,
+        Ok(mut processes) => {
+            let code = lock.supervise(&mut processes)?;
+            signal = processes.ended_by;
+            code
+        }
         Err(error) => {
             output::stderr_line(&format!(
                 "aspenctl: cannot run {:?}: {error}",
@@ -112,7 +120,7 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
             }
         }
     };
-    drop(running);
+    lock.lease.lock().is_over = true;
     match delete_if(&lock.client, &lock.name, &lock.holder) {
         Ok(_) => {}
         Err(error) if error.has_code("conflict") && lock.age() < lock.part_of_ttl(1.0) => {
@@ -124,7 +132,7 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
             "aspenctl: the lock is left to expire, since {error}"
         )),
     }
-    if i32::from(code) == 128 + SIGINT {
+    if signal == Some(SIGINT) {
         // A shell stops its script at Ctrl-C only if the program dies of the signal.
         let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
@@ -144,32 +152,44 @@ impl KeyLock {
         self.part_of_ttl(RENEW_AT).saturating_sub(self.age())
     }
 
-    /// Takes the lock, or renews it if it `is_held`. Returns the index of the write.
-    fn write(&self, is_held: bool) -> Result<u64, CtlError> {
+    fn is_held(&self) -> bool {
+        !self.lease.lock().is_over
+    }
+
+    fn in_background(
+        self: &Arc<Self>,
+        name: &'static str,
+        work: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) -> Result<(), CtlError> {
+        let lock = Arc::clone(self);
+        let started = threads::start(name, move || work(&lock));
+        started
+            .map(drop)
+            .map_err(|error| CtlError::Transient(error.to_string()))
+    }
+
+    /// Takes the lock, or renews it if it `is_held`; on one `endpoint`, or on whichever answers.
+    /// Returns the index of the write. A renewal that comes twice, or after the release, does no harm.
+    fn write(&self, is_held: bool, endpoint: Option<&str>) -> Result<u64, CtlError> {
         let (since, value, ttl) = (Instant::now(), self.holder.clone(), Some(self.ttl));
         let expect = Some(is_held.then(|| value.clone()));
         let (path, body) = (key_path(&self.name), json!(Set { value, expect, ttl }));
-        let wait = if is_held && self.ttl < LONG_TTL {
-            Wait::Brief
-        } else {
-            Wait::Normal
+        let request = HttpRequest::post(&path, Some(&body));
+        let written: Written = match endpoint {
+            Some(endpoint) => self.client.ask_one(endpoint, request)?,
+            None => self.client.write(request)?,
         };
-        let written: Written = self
-            .client
-            .write_waiting(HttpRequest::post(&path, Some(&body)), wait)?;
-        *self.lease.lock() = LockLease {
-            since,
-            failure: None,
-        };
+        let mut lease = self.lease.lock();
+        (lease.since, lease.failure) = (lease.since.max(since), None);
         Ok(written.index)
     }
 
     /// `None` if another holds the lock.
     fn try_acquire(&self) -> Result<Option<u64>, CtlError> {
-        let mut taken = self.write(false);
+        let mut taken = self.write(false, None);
         // After a slow attempt, little may be left of the ttl.
         if taken.is_ok() && self.until_renewal().is_zero() {
-            taken = self.write(true);
+            taken = self.write(true, None);
         }
         match taken {
             Err(error) if error.has_code("conflict") => Ok(None),
@@ -216,24 +236,66 @@ impl KeyLock {
         )))
     }
 
-    fn renew_until(&self, ended: &Receiver<()>) {
-        while ended.recv_timeout(self.until_renewal()) == Err(RecvTimeoutError::Timeout) {
-            if let Err(error) = self.write(true) {
-                self.lease.lock().failure = Some(error);
-                sleep(RETRY_PAUSE);
+    fn keep_renewing(self: &Arc<Self>) {
+        for endpoint in self.client.by_preference().iter().cycle() {
+            loop {
+                sleep(self.until_renewal());
+                if !self.is_held() {
+                    return;
+                }
+                if !self.renew_on(endpoint.clone()) {
+                    break;
+                }
             }
         }
     }
 
+    /// Returns whether the renewal is confirmed before [`HEDGE_AT`]. It goes on after that.
+    fn renew_on(self: &Arc<Self>, endpoint: String) -> bool {
+        let (confirm, confirmed) = channel();
+        let started = self.in_background("renewal", move |lock| {
+            match lock.write(true, Some(&endpoint)) {
+                Ok(_) => _ = confirm.send(()),
+                Err(error) if error.has_code("conflict") => lock.lease.lock().is_over = true,
+                Err(error) => lock.lease.lock().failure = Some(error),
+            }
+        });
+        if let Err(error) = started {
+            self.lease.lock().failure = Some(error);
+        }
+        let result = confirmed.recv_timeout(self.part_of_ttl(HEDGE_AT));
+        if result == Err(RecvTimeoutError::Disconnected) {
+            sleep(RETRY_PAUSE);
+        }
+        result.is_ok()
+    }
+
+    /// Ends the lease as soon as the key is removed or overwritten. Without a watch, the reads are polls.
+    fn keep_watching(&self) {
+        let note = |value: Option<&str>| self.lease.lock().is_over |= value != Some(&self.holder);
+        while self.is_held() {
+            let mut feed = ChangeFeed::from_now(&self.client, "key", &self.name);
+            if let Ok(pair) = current(&self.client, &self.name) {
+                note(pair.as_ref().map(|it| &*it.value));
+                while self.is_held()
+                    && let Ok(Ok(changes)) = feed.as_mut().map(ChangeFeed::poll)
+                {
+                    changes.iter().for_each(|it| note(it.value.as_deref()));
+                }
+            }
+            sleep(RETRY_PAUSE);
+        }
+    }
+
     /// Waits for the command's exit code, or ends it because the lock is lost.
-    fn supervise(&self, mut processes: ProcessTree) -> Result<u8, CtlError> {
+    fn supervise(&self, processes: &mut ProcessTree) -> Result<u8, CtlError> {
         let (why, since) = loop {
             // In this order: if this process was suspended, the command may have run without the lock.
             let code = processes.poll();
             let lease = self.lease.lock();
             let is_late = lease.since.elapsed() >= self.part_of_ttl(TERMINATE_AT);
             match (&lease.failure, code) {
-                (Some(error), _) if error.has_code("conflict") => {
+                _ if lease.is_over => {
                     break ("its key was removed or overwritten".to_owned(), lease.since);
                 }
                 (Some(error), _) if is_late => break (error.to_string(), lease.since),

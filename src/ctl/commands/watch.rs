@@ -2,10 +2,11 @@
 
 use clap::Args;
 
-use super::keys::{for_each_page, on_one_line};
+use super::keys::{for_each_page, key_path, on_one_line};
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::wire::api::answers::KeyValue;
 use crate::format::wire::api::watch::{ChangedKey, Changes, PATH};
 
 /// How long a poll waits: less than the silence after which the client asks another node.
@@ -17,6 +18,9 @@ pub(crate) struct WatchOptions {
     /// What the keys begin with
     #[arg(default_value = "")]
     prefix: String,
+    /// Watch this one key, not all that begin with it
+    #[arg(long, value_parser = crate::ctl::parse_key, conflicts_with = "prefix")]
+    key: Option<String>,
     /// Begin with the changes after this index [default: now]
     #[arg(long, value_name = "INDEX")]
     after: Option<u64>,
@@ -64,6 +68,14 @@ impl<'a> ChangeFeed<'a> {
     }
 }
 
+/// The key as it is now, if it exists.
+pub(super) fn current(client: &Client, key: &str) -> Result<Option<KeyValue<'static>>, CtlError> {
+    match client.ask(HttpRequest::get(&key_path(key))) {
+        Err(error) if error.has_code("key_not_found") => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Result<bool, CtlError> {
     let print = |change: ChangedKey| {
         let (index, key) = (change.index, on_one_line(&change.key));
@@ -76,15 +88,22 @@ pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Resu
         }?;
         output::require_reader()
     };
-    let mut feed = ChangeFeed::from_now(client, "prefix", &options.prefix)?;
+    let mut feed = match &options.key {
+        Some(key) => ChangeFeed::from_now(client, "key", key)?,
+        None => ChangeFeed::from_now(client, "prefix", &options.prefix)?,
+    };
     feed.after = options.after.unwrap_or(feed.after);
-    if options.initial {
-        for_each_page(client, &options.prefix, false, |pairs| {
-            pairs.into_iter().try_for_each(|pair| {
-                let (key, value, index) = (pair.key.into(), Some(pair.value.into()), feed.after);
-                print(ChangedKey { key, value, index })
-            })
-        })?;
+    let print_pair = |pair: KeyValue<'_>| {
+        let (key, value, index) = (pair.key.into(), Some(pair.value.into()), feed.after);
+        print(ChangedKey { key, value, index })
+    };
+    match &options.key {
+        _ if !options.initial => {}
+        Some(key) => current(client, key)?.map_or(Ok(()), print_pair)?,
+        None => for_each_page(client, &options.prefix, false, |pairs| {
+            pairs.into_iter().try_for_each(print_pair)
+        })
+        .map(drop)?,
     }
     while !output::is_closed() {
         feed.poll()?.into_iter().try_for_each(print)?;

@@ -17,7 +17,7 @@ use ureq::Body;
 use ureq::http::Response;
 
 use super::endpoints::Endpoints;
-use super::request::{Sender, require_success};
+use super::request::{Sender, Wait, require_success};
 use super::tls::ClientTls;
 use crate::ctl::error::CtlError;
 use crate::ctl::{ConnectionOptions, output};
@@ -25,7 +25,7 @@ use crate::format::wire::api::answers::{NEWCOMER_UNREACHABLE, Status};
 use crate::format::wire::api::watch;
 use crate::os::threads;
 
-pub(crate) use super::request::{HttpRequest, Wait, encoded, parse_answer};
+pub(crate) use super::request::{HttpRequest, encoded, parse_answer};
 
 /// How long a request is repeated before `aspenctl` gives up: enough for several elections.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,6 +110,11 @@ impl Client {
             }
         }
         Ok((answering, failures))
+    }
+
+    /// The endpoints, beginning with the one that has answered last.
+    pub(crate) fn by_preference(&self) -> Vec<String> {
+        self.seen.lock().order.clone()
     }
 
     /// Has the next request go to `endpoint`, a node of this cluster that answers.
@@ -207,17 +212,8 @@ impl Client {
         &self,
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
-        self.write_waiting(request, Wait::Normal)
-    }
-
-    /// Like `write`; each node gets `wait` for its answer.
-    pub(crate) fn write_waiting<T: DeserializeOwned>(
-        &self,
-        request: HttpRequest<'_>,
-        wait: Wait,
-    ) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
-        let mut written = self.ask_with_retries(request, Some(&key), wait, &|| {});
+        let mut written = self.ask_with_retries(request, Some(&key), Wait::Normal, &|| {});
         if let Err(CtlError::NoAnswer(why)) = &mut written {
             why.push("if the write has reached a node, it may still take effect".to_owned());
         }
@@ -248,7 +244,7 @@ impl Client {
         let limit = self.sender.timeout.unwrap_or(RETRY_TIMEOUT);
         let (began, mut notice_printed) = (Instant::now(), false);
         let left = || limit.saturating_sub(began.elapsed());
-        let mut refusal = None;
+        let (mut refusal, mut check_wait) = (None, Wait::Brief);
         loop {
             let (order, mut failures) = (self.seen.lock().order.clone(), Vec::new());
             for endpoint in &order {
@@ -256,7 +252,7 @@ impl Client {
                 sender.timeout = sender.timeout.map(|_| left());
                 let checked = match order.len() {
                     1 => Ok(()),
-                    _ => self.check(&sender, endpoint),
+                    _ => self.check(&sender, endpoint, check_wait),
                 };
                 let wait = std::mem::replace(&mut wait, usual);
                 match checked.and_then(|()| sender.ask(endpoint, request, idempotency_key, wait)) {
@@ -278,19 +274,7 @@ impl Client {
             failures.sort_by_key(|error| cannot_watch(request, error));
             let error = CtlError::most_informative(failures);
             let is_late = began.elapsed() > RETRY_NOTICE_DELAY;
-            let may_be_temporary = match &error {
-                // A node that is just starting needs no longer.
-                CtlError::Refused { message, .. } if message.contains(NEWCOMER_UNREACHABLE) => {
-                    !is_late
-                }
-                // At least one node has answered 502, 503 or 504.
-                CtlError::Refused { .. } => is_retryable(&error),
-                // If no node answers at all, only a write with an idempotency key is repeated.
-                // Other requests fail at once.
-                CtlError::NoAnswer(_) => idempotency_key.is_some(),
-                _ => false,
-            };
-            if !may_be_temporary || left() < PAUSE {
+            if !may_be_temporary(&error, is_late, idempotency_key.is_some()) || left() < PAUSE {
                 return Err(error);
             }
             if !notice_printed && is_late {
@@ -299,17 +283,19 @@ impl Client {
                 output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {why}"));
             }
             refusal = Some(error).filter(|error| matches!(error, CtlError::Refused { .. }));
+            // If no node has answered, all may just be slow.
+            check_wait = refusal.as_ref().map_or(usual, |_| Wait::Brief);
             sleep(PAUSE);
             before_retry();
         }
     }
 
     /// Asks `endpoint` for its cluster, unless that is known.
-    fn check(&self, sender: &Sender, endpoint: &str) -> Result<(), CtlError> {
+    fn check(&self, sender: &Sender, endpoint: &str, wait: Wait) -> Result<(), CtlError> {
         if self.seen.lock().checked.contains(endpoint) {
             return Ok(());
         }
-        let answer = sender.ask(endpoint, STATUS, None, Wait::Brief);
+        let answer = sender.ask(endpoint, STATUS, None, wait);
         self.seen.lock().note(endpoint, &answer)?;
         answer.err().filter(is_retryable).map_or(Ok(()), Err)
     }
@@ -366,6 +352,19 @@ fn is_retryable(error: &CtlError) -> bool {
     match error {
         CtlError::Refused { status, .. } => matches!(status, 502..=504),
         CtlError::NoAnswer(_) | CtlError::Protocol { .. } | CtlError::Certificate(_) => true,
+        _ => false,
+    }
+}
+
+/// Whether to ask all nodes again, after a round has ended with `error`.
+fn may_be_temporary(error: &CtlError, is_late: bool, has_idempotency_key: bool) -> bool {
+    match error {
+        // A node that is just starting needs no longer.
+        CtlError::Refused { message, .. } if message.contains(NEWCOMER_UNREACHABLE) => !is_late,
+        // At least one node has answered 502, 503 or 504.
+        CtlError::Refused { .. } => is_retryable(error),
+        // If no node answers at all, other requests fail at once.
+        CtlError::NoAnswer(_) => has_idempotency_key,
         _ => false,
     }
 }

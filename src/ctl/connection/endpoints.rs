@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use super::tls::LocalCertificate;
-use crate::config::{self, Invisible};
+use super::token::BearerToken;
+use crate::config;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
-use crate::typed::standard_stream::or_standard_input;
+use crate::typed::address;
 use crate::typed::words::{self, Misread};
-use crate::typed::{address, secret};
 
 /// The nodes to ask, and what is needed for that.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(crate) struct Endpoints {
     /// The other initial members in the local configuration; empty if the user named endpoints.
     /// Their API may be closed to this machine.
     pub(crate) others: Vec<String>,
-    pub(crate) token: Option<String>,
+    pub(crate) token: BearerToken,
     /// The certificate of the local node, if its API uses TLS and the user named no endpoint.
     pub(super) tls_pin: Option<LocalCertificate>,
 }
@@ -32,7 +32,7 @@ impl Endpoints {
             let named = named.to_string_lossy().into_owned();
             lists.extend(Some(named).filter(|list| !address::split_list(list).is_empty()));
         }
-        let token = connection.token_file.as_deref().map(read_token);
+        let token = connection.token_file.as_deref().map(BearerToken::from_file);
         let token = token.transpose()?;
         let mut found = match lists.is_empty() {
             true => local_node()?,
@@ -50,7 +50,7 @@ impl Endpoints {
                 found.urls.push(url);
             }
         }
-        found.token = token.or(found.token);
+        found.token = token.unwrap_or(found.token);
         Ok(found)
     }
 }
@@ -102,24 +102,6 @@ fn is_url(text: &str) -> bool {
     matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
 }
 
-#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
-fn read_token(path: &Path) -> Result<String, CtlError> {
-    let text = std::fs::File::open(or_standard_input(path)).and_then(secret::read);
-    let text = text.map_err(CtlError::file("read the token in", path))?;
-    let token = words::bare(&text);
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let invisible =
-            Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
-        let why = format!(
-            "{} holds no token: expected one line of visible ASCII characters{}",
-            path.display(),
-            invisible.unwrap_or_default()
-        );
-        return Err(CtlError::Usage(why));
-    }
-    Ok(token.to_owned())
-}
-
 /// The node that the configuration on this machine describes.
 fn local_node() -> Result<Endpoints, CtlError> {
     let file = Path::new(config::DEFAULT_FILE);
@@ -140,8 +122,7 @@ fn local_node() -> Result<Endpoints, CtlError> {
         Some(_) => "https",
         None => "http",
     };
-    let token = http.admin_token.or(http.token);
-    let token = token.map(|token| token.reveal().to_owned());
+    let token = BearerToken::of_local_node(&http);
     let members = settings.cluster.initial_members.into_iter();
     let others = members.filter(|(id, _)| *id != settings.node.id);
     Ok(Endpoints {

@@ -7,3 +7,4 @@ pub(crate) mod endpoints;
 pub(crate) mod liveness;
 pub(crate) mod request;
 pub(crate) mod tls;
+mod token;

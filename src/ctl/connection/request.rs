@@ -1,5 +1,6 @@
 //! One request to one node. Every phase of it has a timeout.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -12,6 +13,7 @@ use ureq::{Agent, Body, Timeout};
 
 use super::liveness::WhileAlive;
 use super::tls::{self, ClientTls};
+use super::token::BearerToken;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::Failure;
 use crate::http::limits::NODE_TIMEOUT;
@@ -97,13 +99,13 @@ pub(crate) enum Wait {
 #[derive(Clone)]
 pub(crate) struct Sender {
     agent: Agent,
-    token: Option<String>,
+    token: Arc<BearerToken>,
     /// The user's limit for a request. It replaces the defaults.
     pub(crate) timeout: Option<Duration>,
 }
 
 impl Sender {
-    pub(crate) fn new(tls: ClientTls, token: Option<String>, timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(tls: ClientTls, token: BearerToken, timeout: Option<Duration>) -> Self {
         let config = || {
             Agent::config_builder()
                 .http_status_as_error(false)
@@ -118,7 +120,7 @@ impl Sender {
         let connector = tcp().chain(WhileAlive(probes)).chain(tls);
         Self {
             agent: Agent::with_parts(config(), connector, resolver()),
-            token,
+            token: Arc::new(token),
             timeout,
         }
     }
@@ -131,9 +133,31 @@ impl Sender {
         idempotency_key: Option<&str>,
         wait: Wait,
     ) -> Result<Response<Body>, CtlError> {
+        let send =
+            |token: Option<&str>| self.send_as(token, endpoint, request, idempotency_key, wait);
+        let token = self.token.current();
+        let answer = send(token.as_deref());
+        // A node that refuses the token closes the connection, perhaps before it has a long body.
+        let is_refused = answer
+            .as_ref()
+            .map_or(idempotency_key.is_some(), |it| it.status() == 401);
+        match is_refused.then(|| self.token.successor_of(token.as_deref())) {
+            Some(Some(newer)) => send(Some(&newer)),
+            _ => answer,
+        }
+    }
+
+    fn send_as(
+        &self,
+        token: Option<&str>,
+        endpoint: &str,
+        request: HttpRequest<'_>,
+        idempotency_key: Option<&str>,
+        wait: Wait,
+    ) -> Result<Response<Body>, CtlError> {
         let uri = format!("{endpoint}{}", request.target);
         let mut built = http::Request::builder().method(request.method).uri(uri);
-        if let Some(token) = &self.token {
+        if let Some(token) = token {
             built = built.header("authorization", format!("Bearer {token}"));
         }
         if let Some(key) = idempotency_key {

@@ -1,162 +1,178 @@
-//! Authorization: decides which token a request needs. A path needs a token by default.
+//! Finds the role of a request by its token, and asks `rights` whether it suffices.
 //!
-//! | path | no token set | `http.token` alone | `http.admin_token` alone | both |
-//! |---|---|---|---|---|
-//! | `/`, `/health`, `/livez`, `/readyz` | open | open | open | open |
-//! | `/admin` and below, legacy commands | open | 403 with the token, else 401 | the admin token | the admin token |
-//! | everything else, known or not | open | the token | open | either |
+//! The node that a client asks decides; a forwarded request is not checked again. A request holds no
+//! role, only the digest of its token, so each decision is made by the configuration of that moment.
 //!
-//! The health routes are open, because load balancers call them without a token. They reveal no key
-//! and no value. About other nodes, they reveal only problems: for example, that a node cannot be
-//! reached, lags behind, or holds different data. The page at `/` is static, and holds no data of
-//! the node. The admin token is accepted wherever `http.token` is accepted. Only the exact paths
-//! of the first row are always open, so a new route needs a token until it is listed there.
-//!
-//! Each token may have a second, equally valid one, so that an operator can rotate the token while
-//! all clients keep their access.
-//!
-//! All tokens are padded to one length, so that the duration of a comparison does not reveal the
-//! length of a token.
+//! Tokens are looked up by their SHA-256. So the duration reveals nothing about a valid token, and
+//! does not grow with the number of clients.
+
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use axum::http::{HeaderMap, header};
-use parking_lot::RwLock;
-use subtle::{Choice, ConstantTimeEq as _};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use tokio::sync::watch;
 
-use crate::config::settings::{HttpSettings, MAX_TOKEN, Secret};
+use super::refusals;
+use super::rights::{Need, TokenRole};
+use crate::config::clients::ClientTable;
+use crate::config::settings::{HttpSettings, Secret};
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::routes::legacy::paths as legacy_paths;
 
-/// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
-/// stay different.
-#[derive(Clone)]
-struct PaddedToken([u8; MAX_TOKEN]);
+type Sha256 = [u8; SHA256_OUTPUT_LEN];
 
-impl PaddedToken {
-    /// `None` if the input is longer than any valid token.
-    fn new(token: &[u8]) -> Option<Self> {
-        let mut bytes = [0; MAX_TOKEN];
-        bytes.get_mut(..token.len())?.copy_from_slice(token);
-        Some(Self(bytes))
-    }
-
-    fn matches(&self, other: Option<&Self>) -> Choice {
-        other.map_or(Choice::from(0), |other| self.0.ct_eq(&other.0))
-    }
+fn sha256(bytes: &[u8]) -> Sha256 {
+    let mut sum = [0; SHA256_OUTPUT_LEN];
+    sum.copy_from_slice(digest(&SHA256, bytes).as_ref());
+    sum
 }
 
-/// The tokens in effect: at most two of each kind.
-#[derive(Clone, Default)]
-struct Tokens {
-    token: Vec<PaddedToken>,
-    admin: Vec<PaddedToken>,
-}
-
-/// Authorizes requests; the tokens can be replaced at any time.
 #[derive(Default)]
-pub(crate) struct Auth(RwLock<Tokens>);
-
-/// What a path needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Requirement {
-    Nothing,
-    Token,
-    Admin,
+struct Tokens {
+    roles: HashMap<Sha256, Arc<TokenRole>>,
+    /// The role of a request without a known token.
+    anybody: Option<TokenRole>,
+    has_admin: bool,
 }
 
-impl Requirement {
-    fn of(path: &str) -> Self {
-        match path {
-            "/" | "/health" | "/livez" | "/readyz" => Self::Nothing,
-            "/admin" => Self::Admin,
-            path if path.starts_with("/admin/") => Self::Admin,
-            path if legacy_paths::is_for_admins(path) => Self::Admin,
-            _ => Self::Token,
-        }
-    }
-}
-
-/// Why a request is not let through.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AuthFailure {
-    /// No token, or a wrong one.
-    Unknown,
-    /// The request has `http.token`, but the path needs the admin token.
-    NotAdmin,
-    /// The request has `http.token`, but the path needs an admin token, and none is configured.
-    NoAdmin,
-}
-
-impl Tokens {
-    fn decide(
-        &self,
-        requirement: Requirement,
-        presented: Option<&PaddedToken>,
-    ) -> Result<(), AuthFailure> {
-        // All are compared, even after a match, so that the timing reveals nothing.
-        let has = |expected: &[PaddedToken]| {
-            let none = Choice::from(0);
-            let same = |found, expected: &PaddedToken| found | expected.matches(presented);
-            bool::from(expected.iter().fold(none, same))
-        };
-        let (is_token, is_admin) = (has(&self.token), has(&self.admin));
-        match (requirement, self.token.is_empty(), self.admin.is_empty()) {
-            (Requirement::Nothing, _, _) | (_, true, true) | (Requirement::Token, true, _) => {
-                Ok(())
-            }
-            _ if is_admin => Ok(()),
-            (Requirement::Token, _, _) if is_token => Ok(()),
-            (Requirement::Admin, _, true) if is_token => Err(AuthFailure::NoAdmin),
-            (Requirement::Admin, _, false) if is_token => Err(AuthFailure::NotAdmin),
-            _ => Err(AuthFailure::Unknown),
-        }
-    }
-}
+/// The tokens in effect. Until they are set, only the open paths are admitted.
+#[derive(Clone, Default)]
+pub(crate) struct Auth(watch::Sender<Tokens>);
 
 impl Auth {
-    /// Replaces the tokens, also for existing connections.
-    pub(crate) fn set(&self, http: &HttpSettings) {
-        let padded = |tokens: [&Option<Secret>; 2]| {
-            let tokens = tokens.into_iter().flatten();
-            // No token is left out here: the configuration refuses tokens longer than `MAX_TOKEN`.
-            let padded = tokens.filter_map(|token| PaddedToken::new(token.reveal().as_bytes()));
-            padded.collect()
+    /// Replaces the tokens, also for requests under way.
+    pub(crate) fn set(&self, http: &HttpSettings, clients: &ClientTable) {
+        let mut roles = HashMap::new();
+        let mut add = |tokens: [&Option<Secret>; 2], role: TokenRole| {
+            let role = Arc::new(role);
+            for token in tokens.into_iter().flatten() {
+                refusals::register(role.name());
+                roles.insert(sha256(token.reveal().as_bytes()), Arc::clone(&role));
+            }
         };
-        *self.0.write() = Tokens {
-            token: padded([&http.token, &http.second_token]),
-            admin: padded([&http.admin_token, &http.second_admin_token]),
-        };
+        for (name, it) in clients {
+            add(
+                [&it.token, &it.second_token],
+                TokenRole::Client(name.clone(), it.clone()),
+            );
+        }
+        add([&http.token, &http.second_token], TokenRole::AllKeys);
+        add(
+            [&http.admin_token, &http.second_admin_token],
+            TokenRole::Admin,
+        );
+        refusals::register(refusals::UNKNOWN);
+        let only_admins = roles
+            .values()
+            .all(|role| matches!(**role, TokenRole::Admin));
+        self.0.send_replace(Tokens {
+            anybody: match roles.is_empty() {
+                true => Some(TokenRole::Admin),
+                false => only_admins.then_some(TokenRole::AllKeys),
+            },
+            has_admin: http.admin_token.is_some(),
+            roles,
+        });
     }
 
-    /// Refuses a request that lacks the token that `path` needs.
-    pub(crate) fn admit(&self, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
-        let requirement = Requirement::of(path);
-        if requirement == Requirement::Nothing {
+    /// Refuses a request whose token does not suffice for the `need` of its path.
+    pub(crate) fn admit(
+        &self,
+        need: Option<Need<'_>>,
+        headers: &HeaderMap,
+    ) -> Result<Caller, ApiError> {
+        let is_known = |token| self.0.borrow().roles.contains_key(&sha256(token));
+        let token = bearer_token(headers).map(|token| match token {
+            // The node removes the quotes that an environment file leaves. Its clients may not.
+            [b'"', bare @ .., b'"'] | [b'\'', bare @ .., b'\''] if !is_known(token) => sha256(bare),
+            _ => sha256(token),
+        });
+        let caller = Caller {
+            auth: self.clone(),
+            token,
+        };
+        // Before any command, aspenctl asks its endpoints for their status, and does without it.
+        let agent = || headers.get(header::USER_AGENT);
+        let is_probe = need == Some(Need::Monitor)
+            && agent().is_some_and(|it| it.as_bytes().starts_with(b"aspenctl/"));
+        need.map_or(Ok(()), |need| caller.decide(need, is_probe))?;
+        Ok(caller)
+    }
+}
+
+/// Who has sent a request. The routes find it among the request's extensions.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    auth: Auth,
+    token: Option<Sha256>,
+}
+
+impl Caller {
+    fn role<'a>(&self, tokens: &'a Tokens) -> Option<&'a TokenRole> {
+        tokens.roles.get(self.token.as_ref()?).map(Arc::as_ref)
+    }
+
+    /// A refusal is logged and counted.
+    pub(crate) fn require(&self, need: Need<'_>) -> Result<(), ApiError> {
+        self.decide(need, false)
+    }
+
+    fn decide(&self, need: Need<'_>, is_probe: bool) -> Result<(), ApiError> {
+        let tokens = self.auth.0.borrow();
+        let role = self.role(&tokens);
+        if role
+            .or(tokens.anybody.as_ref())
+            .is_some_and(|it| it.allows(need))
+        {
             return Ok(());
         }
-        let tokens = self.0.read();
-        let decide = |token: Option<&[u8]>| {
-            tokens.decide(requirement, token.and_then(PaddedToken::new).as_ref())
+        let Some(role) = role else {
+            refusals::record(refusals::UNKNOWN, "a token that this node knows");
+            let message = "this request needs a token: Authorization: Bearer TOKEN";
+            return Err(ApiError::new(Code::Unauthorized, message));
         };
-        let presented = bearer_token(headers);
-        // The node removes the quotes that an environment file leaves. Its clients may not.
-        let decided = decide(presented).or_else(|refused| match presented {
-            Some([b'"', token @ .., b'"'] | [b'\'', token @ .., b'\'']) => decide(Some(token)),
-            _ => Err(refused),
-        });
-        decided.map_err(|refused| match refused {
-            AuthFailure::Unknown => ApiError::new(
-                Code::Unauthorized,
-                "this request needs a token: Authorization: Bearer TOKEN",
-            ),
-            AuthFailure::NotAdmin => {
-                ApiError::new(Code::Forbidden, "this request needs the admin token")
+        let right = match need {
+            Need::Admin if !tokens.has_admin => {
+                "an admin token, and none is set; set http.admin_token and reload the node"
             }
-            AuthFailure::NoAdmin => ApiError::new(
-                Code::Forbidden,
-                "this request needs an admin token, and none is set; \
-                 set http.admin_token and reload the node",
+            _ => need.right(),
+        };
+        if !is_probe {
+            refusals::record(role.name(), right);
+        }
+        let message = match role {
+            TokenRole::Client(name, _) => format!(
+                "the token is that of [http.clients.{name}], and this request needs {right}"
             ),
-        })
+            _ => format!("this request needs {right}"),
+        };
+        Err(ApiError::new(Code::Forbidden, message))
+    }
+
+    /// Resolves once the caller does not have what it needs, as after a reload.
+    pub(crate) async fn until_refused(&self, need: Need<'_>) -> ApiError {
+        let mut reloads = self.auth.0.subscribe();
+        loop {
+            if let Err(refusal) = self.require(need) {
+                return refusal;
+            }
+            // The sender is `self.auth`, so the channel stays open.
+            let _ = reloads.changed().await;
+        }
+    }
+
+    /// The name under which the cluster remembers this caller's idempotency key. It depends on the
+    /// client's name, so it outlasts a new token. No header can hold its first character.
+    pub(crate) fn scoped(&self, key: String) -> String {
+        match self.role(&self.auth.0.borrow()) {
+            Some(TokenRole::Client(name, _)) => {
+                let sum = sha256(format!("{name} {key}").as_bytes());
+                format!("\u{1}{}", STANDARD_NO_PAD.encode(sum))
+            }
+            _ => key,
+        }
     }
 }
 
@@ -176,95 +192,55 @@ fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
+    use serde_json::json;
+
     use super::*;
-    use AuthFailure::{NoAdmin, NotAdmin, Unknown};
-    use Requirement::{Admin, Nothing, Token};
 
-    fn padded(text: &str) -> PaddedToken {
-        PaddedToken::new(text.as_bytes()).unwrap()
-    }
-
-    /// The tokens of a node; the flags say which of them are configured.
-    fn tokens(token: bool, admin: bool) -> Tokens {
-        Tokens {
-            token: token
-                .then(|| padded("the-token-of-clients"))
-                .into_iter()
-                .collect(),
-            admin: admin
-                .then(|| padded("the-token-of-admins"))
-                .into_iter()
-                .collect(),
-        }
+    /// The status for a key and for an operator's command, on a node with the tokens `set`.
+    fn statuses(set: &[&str], shown: &str) -> [u16; 2] {
+        let mut http = json!({"listen": "127.0.0.1:1", "insecure": false, "max_connections": 1});
+        set.iter().for_each(|key| http[*key] = json!(key));
+        let (auth, mut headers) = (Auth::default(), HeaderMap::new());
+        auth.set(&serde_json::from_value(http).unwrap(), &ClientTable::new());
+        headers.insert(
+            header::AUTHORIZATION,
+            format!("Bearer {shown}").parse().unwrap(),
+        );
+        [Need::SomeKeys, Need::Admin].map(|need| {
+            let refusal = auth.admit(Some(need), &headers).err();
+            refusal.map_or(200, |it| it.code().status().as_u16())
+        })
     }
 
     #[test]
-    fn every_case_of_the_table_is_decided_as_it_says() {
-        let shown = [
-            None,
-            Some("wrong-wrong-wrong-wrong"),
-            Some("the-token-of-clients"),
-            Some("the-token-of-admins"),
-        ];
-        let no = Err(Unknown);
-        let table = [
-            // need, token set, admin token set; then nothing, wrong, token, admin token
-            (Nothing, false, false, [Ok(()); 4]),
-            (Nothing, true, true, [Ok(()); 4]),
-            (Token, false, false, [Ok(()); 4]),
-            (Admin, false, false, [Ok(()); 4]),
-            (Token, true, false, [no, no, Ok(()), no]),
-            (Admin, true, false, [no, no, Err(NoAdmin), no]),
-            (Token, false, true, [Ok(()); 4]),
-            (Admin, false, true, [no, no, no, Ok(())]),
-            (Token, true, true, [no, no, Ok(()), Ok(())]),
-            (Admin, true, true, [no, no, Err(NotAdmin), Ok(())]),
-        ];
-        for (requirement, token, admin, expected) in table {
-            for (shown, expected) in shown.iter().zip(expected) {
-                let decided = tokens(token, admin).decide(requirement, shown.map(padded).as_ref());
-                assert_eq!(
-                    decided, expected,
-                    "{requirement:?} {token} {admin} {shown:?}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn every_route_that_is_not_listed_as_open_needs_a_token() {
-        for path in ["/", "/health", "/livez", "/readyz"] {
-            assert_eq!(Requirement::of(path), Nothing);
-        }
-        for path in ["/admin", "/admin/", "/admin/shutdown", "/admin//members"] {
-            assert_eq!(Requirement::of(path), Admin);
-        }
-        for path in [
-            "",
-            "*",
-            "/metrics",
-            "/status",
-            "/openapi.json",
-            "/api/kv/admin",
-            "/nothing",
-            "/health/",
-            "/healthz",
-            "//health",
-            "/HEALTH",
-            "/livez/../api/kv/x",
-            "/administer",
+    fn each_token_closes_its_own_paths() {
+        let (all, none) = ([200; 2], [401; 2]);
+        for (set, expected) in [
+            (&[][..], [all; 3]),
+            (&["token"], [none, [200, 403], none]),
+            (&["admin_token"], [[200, 401], [200, 401], all]),
+            (&["token", "admin_token"], [none, [200, 403], all]),
         ] {
-            assert_eq!(Requirement::of(path), Token, "{path}");
+            assert_eq!(
+                ["", "token", "admin_token"].map(|it| statuses(set, it)),
+                expected,
+                "{set:?}"
+            );
         }
     }
 
     #[test]
-    fn a_prefix_or_an_extension_of_the_token_is_refused() {
-        let all = tokens(true, true);
-        for wrong in ["the-token-of-client", "the-token-of-clientss", "x", ""] {
-            assert_eq!(all.decide(Token, Some(&padded(wrong))), Err(Unknown));
+    fn a_second_or_a_quoted_token_is_accepted_and_a_similar_one_is_not() {
+        let set = ["token", "admin_token", "second_token", "second_admin_token"];
+        for (shown, expected) in [
+            ("second_token", [200, 403]),
+            ("second_admin_token", [200; 2]),
+            ("'token'", [200, 403]),
+            ("toke", [401; 2]),
+            ("tokens", [401; 2]),
+        ] {
+            assert_eq!(statuses(&set, shown), expected, "{shown}");
         }
-        assert!(PaddedToken::new(&[b'x'; MAX_TOKEN + 1]).is_none());
     }
 
     #[test]
@@ -289,41 +265,5 @@ mod tests {
         ] {
             assert_eq!(read(none), None, "{none:?}");
         }
-    }
-
-    #[test]
-    fn a_second_token_is_as_good_as_the_first_of_its_kind() {
-        let mut all = tokens(true, true);
-        all.token.push(padded("the-next-of-clients"));
-        all.admin.push(padded("the-next-of-admins"));
-        for token in ["the-token-of-clients", "the-next-of-clients"] {
-            assert_eq!(all.decide(Token, Some(&padded(token))), Ok(()));
-            assert_eq!(all.decide(Admin, Some(&padded(token))), Err(NotAdmin));
-        }
-        for token in ["the-token-of-admins", "the-next-of-admins"] {
-            assert_eq!(all.decide(Admin, Some(&padded(token))), Ok(()));
-        }
-        assert_eq!(all.decide(Token, Some(&padded("wrong"))), Err(Unknown));
-    }
-
-    #[test]
-    fn tokens_can_be_replaced_while_requests_come() {
-        let auth = Auth::default();
-        let set = |token: &str| {
-            let loaded = serde_json::json!({
-                "listen": "127.0.0.1:1", "insecure": false, "max_connections": 1, "token": token
-            });
-            auth.set(&serde_json::from_value(loaded).unwrap());
-        };
-        let mut headers = HeaderMap::new();
-        assert!(auth.admit("/api/kv/x", &headers).is_ok());
-        set("0123456789abcdef");
-        assert!(auth.admit("/api/kv/x", &headers).is_err());
-        let bearer = "Bearer 0123456789abcdef".parse().unwrap();
-        headers.insert(header::AUTHORIZATION, bearer);
-        assert!(auth.admit("/api/kv/x", &headers).is_ok());
-        set("another-0123456789");
-        assert!(auth.admit("/api/kv/x", &headers).is_err());
-        assert!(auth.admit("/livez", &headers).is_ok());
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
+use crate::config::clients::ClientTable;
 use crate::config::settings::HttpSettings;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
@@ -24,6 +25,13 @@ impl ListenerAccess {
     /// # Errors
     /// When the certificate or its key cannot be used.
     pub fn new(settings: &HttpSettings) -> Result<(Self, Vec<String>), TlsError> {
+        Self::with_clients(settings, &ClientTable::new())
+    }
+
+    pub(crate) fn with_clients(
+        settings: &HttpSettings,
+        clients: &ClientTable,
+    ) -> Result<(Self, Vec<String>), TlsError> {
         let (tls, warnings) = match settings.tls() {
             Some((certificate, key)) => {
                 let (tls, warnings) = ListenerTls::load(certificate, key)?;
@@ -36,7 +44,7 @@ impl ListenerAccess {
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
         }));
-        access.set_tokens_and_limit(settings);
+        access.set_tokens_and_limit(settings, clients);
         Ok((access, warnings))
     }
 
@@ -48,15 +56,23 @@ impl ListenerAccess {
     /// When the certificate or its key cannot be used; the current certificate then stays in use,
     /// and the other settings are applied.
     pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
-        self.set_tokens_and_limit(settings);
+        self.reload_with_clients(settings, &ClientTable::new())
+    }
+
+    pub(crate) fn reload_with_clients(
+        &self,
+        settings: &HttpSettings,
+        clients: &ClientTable,
+    ) -> Result<Vec<String>, TlsError> {
+        self.set_tokens_and_limit(settings, clients);
         match (&self.0.tls, settings.tls()) {
             (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
             _ => Ok(Vec::new()),
         }
     }
 
-    fn set_tokens_and_limit(&self, settings: &HttpSettings) {
-        self.0.auth.set(settings);
+    fn set_tokens_and_limit(&self, settings: &HttpSettings, clients: &ClientTable) {
+        self.0.auth.set(settings, clients);
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         self.0.max_connections.store(limit, Ordering::Relaxed);

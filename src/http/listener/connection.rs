@@ -55,6 +55,7 @@ use self::activity::{Activity, Stage};
 use crate::format::wire::api::watch;
 use crate::http::messages::build_answer::HoldsMemory;
 use crate::http::messages::error::Code;
+use crate::http::messages::event_stream;
 use crate::http::middleware::request_guard::RequestGuard;
 use crate::http::routes::legacy::error::refusal_for;
 use crate::net::lingering_close::{Drain, LINGER_TIME};
@@ -215,6 +216,11 @@ fn answer(
                 activity: activity.clone(),
             }),
         }))),
+        Err(refusal) if request.uri().path() == watch::PATH => Err(event_stream::refusal(
+            request.uri(),
+            request.headers(),
+            refusal,
+        )),
         Err(refusal) => Err(refusal_for(request.uri().path(), refusal)),
     };
     async move {

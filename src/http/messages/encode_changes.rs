@@ -15,7 +15,7 @@ pub(crate) struct ChangePieces {
     /// Begins the first piece.
     head: String,
     /// Ends the last piece; `None` after it.
-    tail: Option<&'static str>,
+    tail: Option<String>,
     /// The change to go on with, and how many bytes of its value are done.
     position: (usize, usize),
 }
@@ -26,18 +26,21 @@ impl ChangePieces {
         Self {
             batch,
             head,
-            tail: Some("]}"),
+            tail: Some("]}".to_owned()),
             position: (0, 0),
         }
     }
 
-    /// Without changes it has no data, so a client only notes its id.
-    pub(crate) fn event(batch: ChangeBatch) -> Self {
+    /// Without changes the event has a type of its own, so it does not reach a client's `onmessage`.
+    pub(crate) fn event(batch: ChangeBatch, other_fields: &str) -> Self {
         let (index, json) = (batch.index, Self::json(batch));
-        let (head, tail) = match json.batch.changes.is_empty() {
-            true => (format!("id: {index}"), Some("\n\n")),
-            false => (format!("id: {index}\ndata: {}", json.head), Some("]}\n\n")),
+        let kind = if json.batch.changes.is_empty() {
+            "event: progress\n"
+        } else {
+            ""
         };
+        let head = format!("{other_fields}{kind}data: {}", json.head);
+        let tail = Some(format!("]}}\nid: {index}\n\n"));
         Self { head, tail, ..json }
     }
 

@@ -4,5 +4,6 @@
 pub(crate) mod build_answer;
 pub(crate) mod encode_changes;
 pub(crate) mod error;
+pub(crate) mod event_stream;
 pub mod input;
 pub mod limits;

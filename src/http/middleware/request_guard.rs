@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
+use super::path_needs::need_of;
 use super::version_prefix;
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
 use crate::http::messages::error::{ApiError, Code};
@@ -43,7 +44,8 @@ impl RequestGuard {
         }
     }
 
-    /// Checks whether a request may pass. Strips the prefix `/v1` from its path.
+    /// Checks whether a request may pass. Strips the prefix `/v1` from its path, and adds its
+    /// caller.
     pub(crate) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
         version_prefix::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
@@ -75,7 +77,9 @@ impl RequestGuard {
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
-        self.access.auth().admit(path, request.headers())
+        let caller = self.access.auth().admit(need_of(path), request.headers())?;
+        request.extensions_mut().insert(caller);
+        Ok(())
     }
 
     /// Sets the headers of every answer. They forbid caching, and guessing the content type. On a

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use serde::Serialize;
@@ -15,6 +15,8 @@ use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCo
 use crate::format::wire::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::wire::api::requests;
 use crate::http::AppState;
+use crate::http::access::authorization::Caller;
+use crate::http::access::rights::Need;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
@@ -41,11 +43,15 @@ pub(super) const ASPEN_INDEX: HeaderName = HeaderName::from_static("aspen-index"
             example = json!({"key": "greeting", "value": "hello"})),
         ReadKeyErrors,
     ))]
-pub(crate) async fn get(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+pub(crate) async fn get(
+    State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let node = app.node()?;
     let key = input::key(uri.path())?;
     let consistency = input::consistency(uri.query())?;
-    let KeyAt { index, value, ttl } = read(&node, &key, consistency).await?;
+    let KeyAt { index, value, ttl } = read(&node, &caller, &key, consistency).await?;
     let mut response = match value {
         None => ApiError::no_key().into_response(),
         Some(value) => {
@@ -66,11 +72,13 @@ pub(crate) async fn get(State(app): State<AppState>, uri: Uri) -> Result<Respons
 
 pub(super) async fn read(
     node: &Node,
+    caller: &Caller,
     key: &str,
     consistency: Consistency,
-) -> Result<KeyAt, RequestError> {
+) -> Result<KeyAt, ApiError> {
+    caller.require(Need::Read(key))?;
     let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
-    read.unwrap_or(Err(RequestError::Timeout))
+    Ok(read.unwrap_or(Err(RequestError::Timeout))?)
 }
 
 /// Sets a key. With `expect`, only if the key holds that value (compare-and-set).
@@ -89,6 +97,7 @@ pub(super) async fn read(
     ))]
 pub(crate) async fn post(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
@@ -96,11 +105,12 @@ pub(crate) async fn post(
     let key = input::key(uri.path())?;
     let idempotency = idempotency_key(request.headers())?;
     let ReceivedBody { bytes, share } = json_body(&app, request).await?;
+    let writer = caller.clone();
     let parsed = offload(bytes.len(), move || {
         let write = input::set(key, &bytes)?;
         drop(bytes);
         let answer_body = AnswerBody::of(&write);
-        Ok((build_write(write, idempotency)?, answer_body))
+        Ok((build_write(&writer, write, idempotency)?, answer_body))
     });
     let (write, answer_body) = parsed.await?;
     let written = submit(&app, &node, write).await?;
@@ -112,9 +122,9 @@ pub(crate) async fn post(
         })
     };
     let result = match written.outcome {
-        Outcome::Conflict { current } => conflict(&app, unmet(current, false)?).await,
-        Outcome::LargeConflict => conflict(&app, unmet(None, true)?).await,
-        Outcome::Unmet(condition) => conflict(&app, condition).await,
+        Outcome::Conflict { current } => conflict(&app, &caller, unmet(current, false)?).await,
+        Outcome::LargeConflict => conflict(&app, &caller, unmet(None, true)?).await,
+        Outcome::Unmet(condition) => conflict(&app, &caller, condition).await,
         // The answer repeats the key and the value, so it takes over the share of the request's
         // body.
         _ => Ok(build_answer::with_share(
@@ -140,8 +150,12 @@ pub(crate) async fn post(
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKeyErrors,
     ))]
-pub(crate) async fn put(app: State<AppState>, request: Request) -> Result<Response, ApiError> {
-    post(app, request).await
+pub(crate) async fn put(
+    app: State<AppState>,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    post(app, caller, request).await
 }
 
 /// Removes a key.
@@ -158,6 +172,7 @@ pub(crate) async fn put(app: State<AppState>, request: Request) -> Result<Respon
     ))]
 pub(crate) async fn delete(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -171,7 +186,7 @@ pub(crate) async fn delete(
         return Err(ApiError::bad_request(message));
     }
     let idempotency = idempotency_key(&headers)?;
-    let write = build_write(Plain::Delete { key: key.clone() }, idempotency)?;
+    let write = build_write(&caller, Plain::Delete { key: key.clone() }, idempotency)?;
     let written = submit(&app, &node, write).await?;
     let removed = Removed {
         key,
@@ -188,6 +203,7 @@ pub(crate) async fn delete(
 /// The answer to a write whose condition does not hold.
 pub(super) async fn conflict(
     app: &AppState,
+    caller: &Caller,
     condition: UnmetCondition,
 ) -> Result<Response, ApiError> {
     let UnmetCondition {
@@ -197,7 +213,7 @@ pub(super) async fn conflict(
     } = condition;
     if is_large {
         // The value was too long for the outcome, so read it now. It may have changed meanwhile.
-        current = read(&app.node()?, &key, Consistency::Linearizable)
+        current = read(&app.node()?, caller, &key, Consistency::Linearizable)
             .await?
             .value;
     }
@@ -277,8 +293,14 @@ pub(super) async fn offload<T: Send + 'static>(
     done.map_err(|_| RequestError::Stopping)?
 }
 
-/// Builds the write, which is idempotent if the client sent an idempotency key.
-pub(super) fn build_write(write: Plain, key: Option<String>) -> Result<Write, ApiError> {
+/// Builds the write, if the caller may make it. It is idempotent if there is an idempotency key.
+pub(super) fn build_write(
+    caller: &Caller,
+    write: Plain,
+    key: Option<String>,
+) -> Result<Write, ApiError> {
+    let key = key.map(|key| caller.scoped(key));
+    caller.require(Need::Write(&write))?;
     let Some(key) = key else {
         return Ok(write.into());
     };

@@ -1,6 +1,6 @@
 //! `/api/kv`: many keys, a page at a time or in one batch.
 
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use tokio::time::timeout;
@@ -14,6 +14,8 @@ use crate::format::entry::{Outcome, Plain};
 use crate::format::wire::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::wire::api::requests;
 use crate::http::AppState;
+use crate::http::access::authorization::Caller;
+use crate::http::access::rights::Need;
 use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
@@ -34,9 +36,14 @@ use crate::storage::QueryResult;
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
         ListErrors,
     ))]
-pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn list(
+    State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
+    caller.require(Need::Read(&range.prefix))?;
     let read = timeout(NODE_TIMEOUT, node.read_page(range, consistency)).await;
     let QueryResult {
         index, page, ttls, ..
@@ -74,11 +81,13 @@ pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Respon
     ))]
 pub(crate) async fn batch(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let idempotency = idempotency_key(request.headers())?;
     let ReceivedBody { bytes, share } = json_body(&app, request).await?;
+    let writer = caller.clone();
     let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
@@ -87,7 +96,7 @@ pub(crate) async fn batch(
             Plain::Transaction(transaction) => transaction.set.len(),
             _ => 0,
         };
-        Ok((build_write(write, idempotency)?, set_count))
+        Ok((build_write(&writer, write, idempotency)?, set_count))
     });
     let (write, set_count) = parsed.await?;
     let written = submit(&app, &node, write).await?;
@@ -97,7 +106,7 @@ pub(crate) async fn batch(
         Outcome::Done { deleted } => deleted,
         Outcome::Unmet(condition) => {
             return Ok(mark_if_replayed(
-                conflict(&app, condition).await,
+                conflict(&app, &caller, condition).await,
                 written.replayed,
             ));
         }

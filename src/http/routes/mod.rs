@@ -13,6 +13,7 @@ pub(crate) mod openapi;
 pub(crate) mod status;
 pub(crate) mod status_page;
 mod watch;
+mod watcher_slots;
 
 use axum::Router;
 use axum::extract::State;

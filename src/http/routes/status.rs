@@ -28,6 +28,7 @@ pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
         member.http = app.address(&node, member);
     }
     body.live_migration = live_migration;
+    body.watchers_exhausted = super::watcher_slots::shortage();
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_answer::json(StatusCode::OK, &body))
@@ -81,6 +82,7 @@ fn body(
         failed: status.failed,
         migration: migration.cloned().map(self::migration),
         live_migration: None,
+        watchers_exhausted: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
         requests: answers::RecentRequests::default(),
@@ -153,7 +155,7 @@ mod tests {
                 "reclaimable_bytes": 1024, "compaction_bytes": null,
             },
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
-            "behind": null, "failed": null,
+            "behind": null, "watchers_exhausted": null, "failed": null,
             "integrity": {"damage": null, "last_scrub": null, "scrub_percent": null},
             "migration": null, "recovery": null, "events": [],
             "requests": {"seconds": 0, "total": 0, "failed": 0},

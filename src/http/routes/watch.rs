@@ -4,29 +4,32 @@ use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::extract::{Extension, State};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
 use super::openapi::WatchErrors;
+use super::watcher_slots;
 use crate::format::wire::api::watch::Changes;
 use crate::http::AppState;
+use crate::http::access::authorization::Caller;
+use crate::http::access::rights::Need;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::messages::{build_answer, input};
-use crate::raft::{ChangeBatch, RequestError, Watch};
-use crate::telemetry::counters::{self, CountGuard};
+use crate::http::messages::{build_answer, event_stream, input};
+use crate::raft::{ChangeBatch, KeyFilter, RequestError, Watch};
+use crate::telemetry::counters::CountGuard;
 
-const EVENT_STREAM: &str = "text/event-stream";
 /// How often a watch without changes checks that the node is not cut off, and a stream says so.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
 /// The changes of keys after an index; waits until there is one.
 ///
 /// With `Accept: text/event-stream`, the answer is a stream of server-sent events whose data are
-/// such answers, and whose ids are their indexes. It resumes by `Last-Event-ID`.
+/// such answers, and whose ids are their indexes. It resumes by `Last-Event-ID`. An event without
+/// changes has the type `progress`. A failure that may pass comes with status 200, as an event `error`.
 #[utoipa::path(get, path = "/api/watch", tag = "keys",
     params(
         ("prefix" = Option<String>, Query, description = "Only keys that begin with this prefix", example = "user/"),
@@ -41,28 +44,37 @@ const HEARTBEAT: Duration = Duration::from_secs(5);
     ))]
 pub(super) async fn watch(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
+) -> Response {
+    let begun = begin(app, caller, &uri, &headers).await;
+    begun.unwrap_or_else(|error| event_stream::refusal(&uri, &headers, error))
+}
+
+async fn begin(
+    app: AppState,
+    caller: Caller,
+    uri: &Uri,
+    headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.phase().serving_node()?.clone();
-    let (filter, after, wait) = input::watch(uri.query(), &headers)?;
-    let (place, limit) = (
-        counters::WATCHERS.inc_guard(),
-        counters::CONNECTION_LIMIT.get() / 2,
-    );
-    if counters::WATCHERS.get() > limit {
-        let message = format!(
-            "the node has {limit} watchers already; ask another node, or raise http.max_connections"
-        );
-        let refusal = ApiError::new(Code::TooManyWatchers, message);
-        return Ok(([(header::CONNECTION, "close")], refusal).into_response());
-    }
+    let (filter, after, wait) = input::watch(uri.query(), headers)?;
+    let (KeyFilter::Key(prefix) | KeyFilter::Prefix(prefix)) = filter.clone();
+    caller.require(Need::Read(&prefix))?;
+    let place = watcher_slots::take()?;
     let watch = tokio::select! {
         watch = node.watch(filter, after) => watch?,
         () = app.until_stopping() => return Err(RequestError::Stopping.into()),
     };
-    let watcher = Watcher { app, watch, place };
-    match input::accepts(&headers, EVENT_STREAM) {
+    let watcher = Watcher {
+        app,
+        caller,
+        prefix,
+        watch,
+        place,
+    };
+    match event_stream::is_wanted(headers) {
         true => watcher.stream().await,
         false => watcher.long_poll(Instant::now() + wait).await,
     }
@@ -70,6 +82,9 @@ pub(super) async fn watch(
 
 struct Watcher {
     app: AppState,
+    caller: Caller,
+    /// What the caller must be allowed to read, for as long as the watch lasts.
+    prefix: String,
     watch: Watch,
     place: CountGuard,
 }
@@ -87,7 +102,11 @@ impl Watcher {
                 () = self.app.until_stopping() => {}
             }
         };
-        let batch = self.watch.next(give_up).await?;
+        let batch = tokio::select! {
+            biased;
+            refusal = self.caller.until_refused(Need::Read(&self.prefix)) => return Err(refusal),
+            batch = self.watch.next(give_up) => batch?,
+        };
         if batch.changes.is_empty() {
             tokio::select! {
                 contact = self.watch.require_contact() => contact?,
@@ -124,28 +143,25 @@ impl Watcher {
     }
 
     async fn stream(mut self) -> Result<Response, ApiError> {
-        let first = stream::iter(ChangePieces::event(self.next(Duration::ZERO).await?));
+        let first = self.next(Duration::ZERO).await?;
+        let first = stream::iter(ChangePieces::event(first, event_stream::RETRY));
         let later = stream::unfold(Some(self), |watcher| async {
             let mut watcher = watcher?;
             Some(match watcher.next(HEARTBEAT).await {
                 Ok(batch) => {
-                    let event = stream::iter(ChangePieces::event(batch));
+                    let event = stream::iter(ChangePieces::event(batch, ""));
                     (
                         event.left_stream(),
                         Some(watcher).filter(|it| !it.is_stopping()),
                     )
                 }
                 Err(error) => {
-                    let failure = build_answer::encode(&error.into_counted_body());
-                    let event = [b"event: error\ndata: ", &failure[..], b"\n\n"].concat();
+                    let event = event_stream::error_event(error, None).into_bytes();
                     (stream::iter([io::Result::Ok(event)]).right_stream(), None)
                 }
             })
         });
         let body = Body::from_stream(first.chain(later.flatten()));
-        let response =
-            build_answer::with_type(StatusCode::OK, HeaderValue::from_static(EVENT_STREAM), body);
-        // Or nginx would hold events back.
-        Ok(([("x-accel-buffering", "no")], response).into_response())
+        Ok(event_stream::response(body))
     }
 }

@@ -39,9 +39,11 @@ use super::server::{self, Service};
 use super::start::consensus::{self, OpenedLog, Startup, open_log};
 use super::start_error::StartError;
 use super::store::digest_at_index::WholeRead;
+use super::store::expiry_timers::ExpiryTimers;
 use super::store::log_storage::LogStore;
 use super::store::outgoing_snapshots::SnapshotFiles;
 use super::store::state_machine::RaftAdapter;
+use super::store::watch_history::WatchHistory;
 use super::tasks::disk_stall::{self, StallMonitor};
 use super::tasks::own_lag::OwnLag;
 use super::tasks::periodic_comparison::{self, ComparisonState};
@@ -136,7 +138,7 @@ impl Node {
         let store = LogStore::new(log, options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
         let comparison = ComparisonState::new(integrity::load(&gate, &opened).await?);
-        let adapter = raft_adapter(dir, &store, &gate, &comparison)?;
+        let adapter = raft_adapter(dir, &store, &gate, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let offered = Arc::clone(&adapter.offered);
         let files = SnapshotFiles::new(&state_machine, &gate.condition, dir.copy_path());
@@ -395,20 +397,23 @@ async fn write_gate(
 }
 
 /// Wraps the state machine for openraft, and starts the thread that applies entries.
-fn raft_adapter(
+async fn raft_adapter(
     dir: &DataDir,
     store: &LogStore,
     gate: &WriteGate,
     comparison: &ComparisonState,
 ) -> Result<RaftAdapter, StartError> {
+    let log = gate.log.clone();
+    let saved = blocking_step(move || Ok((WatchHistory::load(&log)?, ExpiryTimers::load(&log)?)));
+    let (history, timers) = saved.await?;
     Ok(RaftAdapter {
         state_machine: Arc::clone(&gate.state_machine),
         condition: Arc::clone(&gate.condition),
         log: gate.log.clone(),
         durable: store.durable(),
         floor: store.floor.clone(),
-        history: Arc::default(),
-        timers: Arc::default(),
+        history: Arc::new(history),
+        timers: Arc::new(timers),
         offered: Arc::default(),
         unanswered: Vec::new(),
         worker: Worker::start("apply")?,

@@ -117,6 +117,10 @@ impl Node {
             );
         }
         let log = node.context.gate.log.clone();
+        if node.context.gate.health().exhausted.is_none() {
+            node.context.history.save(&log);
+            node.context.timers.save(&log);
+        }
         let machine = Arc::clone(&node.state_machine);
         let closed = blocking_step(move || {
             let log = log.close();

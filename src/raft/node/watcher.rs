@@ -50,7 +50,10 @@ impl Node {
                 .confirm(Confirmation::Majority, LEADER_WAIT_LIMIT)
                 .await?;
         }
-        let (_, last) = history.span();
+        let (floor, last) = history.span();
+        if after.is_some_and(|after| after < floor) {
+            history.backfill(&self.0.context.gate.log).await;
+        }
         if after > Some(last) {
             return Err(WatchError::Ahead(last));
         }

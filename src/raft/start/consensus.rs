@@ -12,6 +12,7 @@ use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
 use super::checks::{self, ContentReader, LogAndState};
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::force_new_cluster::{self, RecoveryRecord};
+use super::index_jump::replay_and_jump;
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
@@ -312,19 +313,19 @@ impl Startup {
             false => None,
         };
         let mut adapter = self.adapter;
-        let (floor, applied) = (adapter.floor.clone(), adapter.state_machine.applied());
-        if applied.last_applied > opened.log.bounds().last {
-            // A snapshot was installed, and a crash came before its purge. openraft repeats that.
-            floor.raise(applied.last_applied);
-        }
-        adapter
-            .replay()
+        let founded = opened.recorded.as_ref().and_then(|it| it.since);
+        replay_and_jump(&mut adapter, founded)
             .await
             .map_err(|error| match error.downcast() {
                 Ok(damaged @ StorageError::Source(_)) => damaged.into(),
                 Ok(error) => StartError::raft(error),
                 Err(error) => StartError::raft(error),
             })?;
+        let (floor, applied) = (adapter.floor.clone(), adapter.state_machine.applied());
+        if applied.last_applied > opened.log.bounds().last {
+            // After a jump, or a snapshot whose purge a crash has prevented. openraft purges.
+            floor.raise(applied.last_applied);
+        }
         let condition = Arc::clone(&adapter.condition);
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
@@ -343,7 +344,6 @@ impl Startup {
         if is_only_voter && opened.is_unwritten {
             cluster_id::write(&raft, forming.peers.local()).await?;
         }
-        let founded = opened.recorded.as_ref().and_then(|it| it.since);
         if let Some(founded) = founded.filter(|_| is_durable) {
             log_compaction::purge_old_cluster_entries(&raft, &opened.log, &floor, founded).await?;
         }

@@ -5,3 +5,4 @@ pub(crate) mod checks;
 pub(crate) mod cluster_formation;
 pub(crate) mod consensus;
 pub(crate) mod force_new_cluster;
+mod index_jump;

@@ -3,6 +3,8 @@
 
 pub(crate) mod changes;
 pub(crate) mod digest_at_index;
+mod effect_log;
+mod expiry_clock;
 pub(crate) mod expiry_timers;
 pub(crate) mod log_storage;
 pub(crate) mod outgoing_snapshots;

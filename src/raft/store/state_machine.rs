@@ -131,10 +131,10 @@ impl RaftAdapter {
     async fn restart_history_and_timers(&self) -> io::Result<()> {
         let applied = self.state_machine.applied().last_applied;
         self.history.restart(applied.map_or(0, |last| last.index));
-        let (timers, now) = (Arc::clone(&self.timers), tokio::time::Instant::now());
+        let timers = Arc::clone(&self.timers);
         self.blocking(move |machine, condition| {
             let expiries = condition.unless_damaged(|| machine.expiries())?;
-            timers.restart(expiries.unwrap_or_default(), now);
+            timers.restart(expiries.unwrap_or_default());
             Ok(())
         })
         .await
@@ -164,6 +164,31 @@ impl RaftAdapter {
             }
             self.apply_entries(entries).await?;
         }
+    }
+
+    /// Moves the state machine to `position`, beyond the end of the log, as if a snapshot with the
+    /// same rows had come. A crash leaves it durable at either place.
+    pub(crate) async fn skip_to(&mut self, position: LogId) -> io::Result<()> {
+        let log = self.log.clone();
+        self.blocking(move |machine, condition| {
+            records::record_installing(&log, position).map_err(io::Error::other)?;
+            let blank = [Entry {
+                log_id: position,
+                payload: Payload::Blank,
+            }];
+            condition.retry_while_blocked(|| machine.apply_entries(&blank))?;
+            machine.finish_apply();
+            condition.retry_while_blocked(|| machine.persist())
+        })
+        .await?;
+        if self.state_machine.relies_on_log() {
+            let itself = SnapshotData::Live(Arc::clone(&self.state_machine));
+            self.install_snapshot(&meta(&self.state_machine.applied())?, itself)
+                .await?;
+        }
+        *self.offered.lock().await = Some(position);
+        self.history.restart(position.index);
+        Ok(())
     }
 
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
@@ -231,7 +256,9 @@ impl RaftAdapter {
             return;
         };
         let mut changes = Vec::with_capacity(entries.len());
+        let mut effect_log = self.history.effects.lock();
         for (entry, effect) in entries.into_iter().zip(effects) {
+            effect_log.record(entry.log_id.index, effect);
             if let Payload::Normal(request) = entry.payload {
                 changes::collect(&mut changes, entry.log_id.index, request, effect);
             }

@@ -4,6 +4,8 @@
 //! out of the history. One that has read everything sleeps until a key with its prefix changes: other
 //! writes neither wake it nor make it fall behind.
 
+mod backfill;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -13,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 
 use super::changes::KeyChange;
+use super::effect_log::EffectLog;
 
 /// Two entries of the largest size.
 const HISTORY_BYTES: usize = 17 << 20;
@@ -56,7 +59,11 @@ pub struct ChangeBatch {
 }
 
 #[derive(Default)]
-pub(crate) struct WatchHistory(Mutex<RecentChanges>);
+pub(crate) struct WatchHistory {
+    recent: Mutex<RecentChanges>,
+    pub(super) effects: Mutex<EffectLog>,
+    backfilling: Arc<tokio::sync::Mutex<()>>,
+}
 
 /// Has all changes of the entries after `floor`, up to `last`.
 #[derive(Default)]
@@ -65,6 +72,10 @@ struct RecentChanges {
     last: u64,
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
+    /// The entry after which the history began, while a backfill may still extend it.
+    unfilled_start: Option<u64>,
+    /// The entries whose changes may not have happened; ascending.
+    doubtful: Vec<u64>,
     /// By prefix. Sleepers are woken once, with an index up to which they have missed nothing.
     sleepers: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
 }
@@ -81,9 +92,10 @@ impl WatchHistory {
         let empty = RecentChanges {
             floor: index,
             last: index,
+            unfilled_start: Some(index),
             ..RecentChanges::default()
         };
-        let mut recent = self.0.lock();
+        let mut recent = self.recent.lock();
         let old = std::mem::replace(&mut *recent, empty);
         for sleepers in old.sleepers.values() {
             sleepers.send_replace(Some(old.last));
@@ -92,29 +104,37 @@ impl WatchHistory {
 
     /// Adds the changes of the entries up to `last`.
     pub(super) fn record(&self, changes: Vec<KeyChange>, last: u64) {
-        let mut recent = self.0.lock();
+        let mut recent = self.recent.lock();
         for change in changes {
             recent.wake(&change);
-            recent.bytes += bytes_of(&change);
-            recent.changes.push_back(Arc::new(change));
-            while recent.bytes > HISTORY_BYTES
-                && let Some(oldest) = recent.changes.pop_front()
-            {
-                recent.bytes -= bytes_of(&oldest);
-                recent.floor = oldest.index;
-            }
+            recent.push(change);
         }
         recent.last = last;
     }
 
     /// The lowest and the highest index after which a watcher can begin without waiting.
     pub(crate) fn span(&self) -> (u64, u64) {
-        let recent = self.0.lock();
+        let recent = self.recent.lock();
         (recent.floor, recent.last)
     }
 }
 
 impl RecentChanges {
+    fn push(&mut self, change: KeyChange) {
+        self.bytes += bytes_of(&change);
+        self.changes.push_back(Arc::new(change));
+        self.evict();
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > HISTORY_BYTES
+            && let Some(oldest) = self.changes.pop_front()
+        {
+            self.bytes -= bytes_of(&oldest);
+            (self.floor, self.unfilled_start) = (self.floor.max(oldest.index), None);
+        }
+    }
+
     fn wake(&mut self, change: &KeyChange) {
         // Every prefix of the key that is still in the map is a prefix of `rest`.
         let mut rest = change.key.as_bytes();
@@ -178,7 +198,7 @@ impl WatchCursor {
 
     /// Reads on, and falls asleep at the end of the history.
     fn read(&mut self) -> Result<ChangeBatch, HistoryFloor> {
-        let mut recent = self.history.0.lock();
+        let mut recent = self.history.recent.lock();
         if let Some(asleep) = self.asleep.take() {
             self.after = self.after.max(asleep.borrow().unwrap_or(recent.last));
         }
@@ -186,7 +206,7 @@ impl WatchCursor {
             return Err(HistoryFloor(recent.floor));
         }
         let first = recent.changes.partition_point(|it| it.index <= self.after);
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let (mut changes, mut bytes, began_after) = (Vec::new(), 0, self.after);
         for (scanned, change) in recent.changes.range(first..).enumerate() {
             if change.index > self.after && (bytes >= BATCH_BYTES || scanned >= SCANNED_CHANGES) {
                 return Ok(ChangeBatch {
@@ -196,6 +216,12 @@ impl WatchCursor {
             }
             self.after = change.index;
             if self.filter.matches(&change.key) {
+                if recent.doubtful.binary_search(&change.index).is_ok() {
+                    self.after = began_after;
+                    return Err(HistoryFloor(
+                        recent.doubtful.last().copied().unwrap_or_default(),
+                    ));
+                }
                 bytes += bytes_of(change);
                 changes.push(Arc::downgrade(change));
             }
@@ -213,7 +239,7 @@ impl WatchCursor {
 impl Drop for WatchCursor {
     fn drop(&mut self) {
         self.asleep = None;
-        let (mut recent, prefix) = (self.history.0.lock(), self.filter.prefix());
+        let (mut recent, prefix) = (self.history.recent.lock(), self.filter.prefix());
         if recent
             .sleepers
             .get(prefix)

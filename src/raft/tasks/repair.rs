@@ -155,7 +155,7 @@ impl Repairer {
             }
             sleep(OFFER_TIME.1).await;
         };
-        let (context, path, now) = (self.context.clone(), path.to_owned(), Instant::now());
+        let (context, path) = (self.context.clone(), path.to_owned());
         // The thread keeps the lock, even if the node stops meanwhile.
         let installing = OPERATORS.run(move || {
             let (damage, machine) = (&context.gate.condition.damage, &context.gate.state_machine);
@@ -165,7 +165,7 @@ impl Repairer {
             if !damage.is_behind() {
                 return Ok(());
             }
-            let installed = install(&context, &path, *offered, now);
+            let installed = install(&context, &path, *offered);
             damage.set_behind(machine.applied().last_applied != *offered);
             installed.map(|()| damage.clear(&format!("the data of node {id} has replaced it")))
         });
@@ -174,7 +174,7 @@ impl Repairer {
 }
 
 /// Steps 4 and 5. `offered` is the entry that the state machine must reach.
-fn install(context: &Context, copy: &Path, offered: Option<LogId>, now: Instant) -> io::Result<()> {
+fn install(context: &Context, copy: &Path, offered: Option<LogId>) -> io::Result<()> {
     let (machine, condition) = (&context.gate.state_machine, &context.gate.condition);
     let mut last = machine
         .install_snapshot(copy)
@@ -198,6 +198,6 @@ fn install(context: &Context, copy: &Path, offered: Option<LogId>, now: Instant)
     context.history.restart(last.map_or(0, |last| last.index));
     context
         .timers
-        .restart(condition.retry_while_blocked(|| machine.expiries())?, now);
+        .restart(condition.retry_while_blocked(|| machine.expiries())?);
     Ok(())
 }

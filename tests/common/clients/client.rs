@@ -84,6 +84,9 @@ impl Client {
             body.len()
         );
         connection.get_mut().write_all(request.as_bytes())?;
+        if method == "HEAD" {
+            return receive_head(&mut connection);
+        }
         let (answer, open) = receive(&mut connection)?;
         self.connection = open.then_some(connection);
         Ok(answer)

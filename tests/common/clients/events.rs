@@ -38,11 +38,12 @@ impl Events {
     }
 }
 
-/// The data of the events, until the stream ends or breaks off.
+/// The data of the events but `progress`, until the stream ends or breaks off.
 impl Iterator for Events {
     type Item = Value;
 
     fn next(&mut self) -> Option<Value> {
+        let (mut event, mut is_progress) = (None, false);
         loop {
             let mut searched = 0;
             while !self.unread[searched..].contains(&b'\n') {
@@ -58,8 +59,14 @@ impl Iterator for Events {
             let rest = self.unread.split_off(end + 1);
             let line = String::from_utf8(std::mem::replace(&mut self.unread, rest)).unwrap();
             match line.trim_end().split_once(": ") {
-                Some(("id", id)) => self.last_id = id.parse().unwrap(),
-                Some(("data", data)) => return Some(serde_json::from_str(data).unwrap()),
+                Some(("id", id)) => {
+                    assert!(event.is_some(), "an id before its data");
+                    self.last_id = id.parse().unwrap();
+                }
+                Some(("event", kind)) => is_progress = kind == "progress",
+                Some(("data", data)) => event = Some(serde_json::from_str(data).unwrap()),
+                None if is_progress => (event, is_progress) = (None, false),
+                None => return event,
                 _ => {}
             }
         }

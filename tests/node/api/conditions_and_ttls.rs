@@ -238,3 +238,44 @@ fn a_ttl_survives_every_copy_or_the_copy_says_that_it_does_not() {
     );
     assert!(legacy.out.contains("the ttls of 1 keys"), "{legacy:?}");
 }
+
+#[test]
+fn a_key_expires_although_no_process_lives_for_its_ttl() {
+    let dir = common::fixture::quick_scratch();
+    let mut node = node_on(&dir).start();
+    put_for(node.ready(), "k", 2);
+    node.stop().with(0);
+    eventually("the expiry", || {
+        let mut node = node_on(&dir).start();
+        let address = node.ready();
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let is_gone = value(address, "k").is_none();
+        node.stop().with(0);
+        is_gone
+    });
+}
+
+/// Regression: an entry with 1,000 of these keys never fitted, so no key expired at all.
+#[test]
+fn keys_expire_on_a_disk_that_has_room_only_for_small_deletes() {
+    if !common::disk::is_root("expiry on a full disk") {
+        return;
+    }
+    let disk = common::disk::Disk::tmpfs(96 << 20);
+    let mut node = node_on(&disk.path().join("data")).start();
+    let address = node.ready();
+    let pair = |n| json!({"key": format!("{n:0100}"), "value": "", "ttl": 3});
+    assert_eq!(
+        post(
+            address,
+            "",
+            &json!({"set": Vec::from_iter((0..1000).map(pair))})
+        )
+        .status,
+        200
+    );
+    disk.leave_free(7 << 20);
+    eventually("the expiry", || {
+        get(address, "/api/kv").json()["pairs"] == json!([])
+    });
+}

@@ -2,6 +2,7 @@
 
 mod admin;
 mod conditions_and_ttls;
+mod event_source;
 mod generated_clients;
 mod health_and_reads;
 mod idempotency;
@@ -10,6 +11,7 @@ mod legacy;
 mod legacy_members;
 mod proxies;
 mod reads;
+mod rights;
 mod schemathesis;
 mod tls_and_auth;
 mod watch;

@@ -92,7 +92,7 @@ fn behind_proxy(
 }
 
 /// Starts a node that has ended, and waits until it serves.
-fn start_again(cluster: &mut Cluster, id: u64) {
+pub(super) fn start_again(cluster: &mut Cluster, id: u64) {
     let node = cluster.start(id);
     let ready = || request(node, "GET", "/readyz", &[("Host", "localhost")]);
     until(ready, |answer| answer.status == 200);
@@ -186,7 +186,7 @@ fn behind_each_proxy_a_watch_gets_each_change_as_it_happens() {
     }
 }
 
-fn behind_nginx(check: Check) {
+pub(super) fn behind_nginx(check: Check) {
     behind_proxy(
         "nginx",
         include_str!("../../../packaging/examples/nginx.conf"),

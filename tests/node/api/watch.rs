@@ -131,8 +131,68 @@ fn a_stop_ends_watches_with_an_index_that_the_next_start_goes_on_from() {
         watch(address, &format!("after={last}")).json()["changes"][0]["key"],
         "quiet"
     );
-    assert_eq!(watch(address, &format!("after={}", last - 1)).status, 410);
+}
+
+/// Writes whose entries do not show what they have changed.
+fn write_on_conditions(address: SocketAddr, key: &str) {
+    let path = format!("/api/kv/{key}");
+    for status in [200, 409] {
+        assert_eq!(
+            ask(
+                address,
+                "PUT",
+                &path,
+                Some(&json!({"value": "1", "expect": null}))
+            )
+            .status,
+            status
+        );
+    }
+    assert_eq!(
+        ask(
+            address,
+            "POST",
+            "/api/kv",
+            Some(&json!({"delete": ["none", key]}))
+        )
+        .status,
+        200
+    );
+}
+
+#[test]
+fn the_history_outlasts_restarts_and_a_migration_and_a_kill_invents_no_change() {
+    let (dir, mut history) = (quick_scratch(), json!([]));
+    let changes = |address, filter| {
+        watch(address, &format!("after=0&wait=0{filter}")).json()["changes"].take()
+    };
+    for backend in ["redb", "redb", "sqlite"] {
+        let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
+        let address = node.ready();
+        assert_eq!(changes(address, ""), history);
+        write_on_conditions(address, "stopped");
+        history = changes(address, "");
+        node.stop().with(0);
+    }
+    assert_eq!(history.as_array().unwrap().len(), 6);
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    write_on_conditions(address, "killed");
+    put(address, "plain", "1");
+    node.signal(nix::sys::signal::Signal::SIGKILL);
+    node.end().killed();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    assert_eq!(changes(address, "&key=stopped"), history);
+    assert_eq!(changes(address, "&key=plain")[0]["value"], "1");
+    assert_eq!(watch(address, "after=0&key=killed").status, 410);
     assert_eq!(Events::open(address, "after=0", "").status, 410);
+    let mut resumed = Events::open(address, "", "Last-Event-ID: 1\r\n");
+    assert_eq!(resumed.next().unwrap()["error"]["code"], "history_gone");
+    assert_eq!(
+        (resumed.next(), resumed.status, resumed.last_id),
+        (None, 200, 1)
+    );
 }
 
 #[test]
@@ -155,9 +215,18 @@ fn watchers_get_half_of_the_connections_and_one_that_leaves_frees_its_place() {
         (refused.status, refused.header("connection")),
         (429, Some("close"))
     );
+    let mut told = Events::open(address, "", "Cache-Control: no-cache\r\n");
+    assert_eq!(told.next().unwrap()["error"]["code"], "too_many_watchers");
+    assert!(get(address, "/status").json()["watchers_exhausted"].is_string());
     put(address, "others", "go on");
     drop((streams, poll));
     until_watchers(address, 0);
+    assert!(
+        node.stop()
+            .with(0)
+            .log
+            .contains("all 10 slots for watchers")
+    );
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Aspen over HTTP/1.1.
 
+use std::sync::RwLock;
+
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -9,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Failure, stream};
 use crate::data::Pair;
+
+/// The header of all requests, while the servers have tokens.
+pub(crate) static AUTHORIZATION: RwLock<Option<&str>> = RwLock::new(None);
 
 /// One connection.
 pub(crate) struct Client {
@@ -113,7 +118,24 @@ impl Client {
         succeeded(response).await.map(drop)
     }
 
-    pub(super) async fn get(&mut self, key: &str) -> Result<Option<String>, Failure> {
+    /// Renews a key of [`Self::put_all_for`]. Returns false if it has expired.
+    pub(crate) async fn renew(&mut self, key: &str, ttl: u64) -> Result<bool, Failure> {
+        let value = "v".repeat(100);
+        let body = serde_json::json!({ "value": value, "expect": value, "ttl": ttl });
+        let response = self
+            .call(
+                Method::POST,
+                &format!("/api/kv/{key}"),
+                serde_json::to_vec(&body)?,
+            )
+            .await?;
+        match response.status() {
+            StatusCode::CONFLICT => Ok(false),
+            _ => succeeded(response).await.map(|_| true),
+        }
+    }
+
+    pub(crate) async fn get(&mut self, key: &str) -> Result<Option<String>, Failure> {
         let path = format!("/api/kv/{key}");
         let response = self.call(Method::GET, &path, Vec::new()).await?;
         if response.status() == StatusCode::NOT_FOUND {
@@ -164,6 +186,9 @@ impl Client {
             .method(method)
             .uri(path)
             .header("host", &self.host);
+        if let Some(value) = *AUTHORIZATION.read().map_err(|_| "poisoned")? {
+            request = request.header("authorization", value);
+        }
         if !body.is_empty() {
             request = request.header("content-type", "application/json");
         }

@@ -179,6 +179,9 @@ pub(crate) struct Status {
     #[serde(default)]
     #[schema(required)]
     pub(crate) integrity: super::damage::Integrity,
+    /// Null if this node takes another watcher; else a message that says what to do.
+    #[schema(required)]
+    pub(crate) watchers_exhausted: Option<String>,
     /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,7 @@ use crate::format::entry::Plain;
 use crate::format::limits::{self, InvalidWrite};
 use crate::format::wire::api::requests::CappedList;
 use crate::http::AppState;
+use crate::http::access::authorization::Caller;
 use crate::http::messages::build_answer::{self, Share};
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
@@ -87,11 +88,12 @@ impl LegacyCommand {
     ))]
 pub(super) async fn read(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, LegacyError> {
     let node = app.node()?;
     let (LegacyRead { key }, _share) = receive(&app, request).await?;
-    let found = kv::read(&node, &key, Consistency::Linearizable).await?;
+    let found = kv::read(&node, &caller, &key, Consistency::Linearizable).await?;
     let value = found.value.ok_or_else(ApiError::no_key)?;
     let bytes = key.len() + value.len();
     Ok(kv::budgeted_answer(&app, StatusCode::OK, bytes, LegacyPair { key, value }).await?)
@@ -107,6 +109,7 @@ pub(super) async fn read(
     ))]
 pub(super) async fn write(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, LegacyError> {
     let node = app.node()?;
@@ -116,7 +119,7 @@ pub(super) async fn write(
     let prepared = kv::offload(bytes, move || {
         let echo = build_answer::encode(&body);
         let change = body.command.into_change()?;
-        Ok((kv::build_write(change, idempotency)?, echo))
+        Ok((kv::build_write(&caller, change, idempotency)?, echo))
     });
     let (write, echo) = prepared.await?;
     let written = kv::submit(&app, &node, write).await?;

@@ -5,6 +5,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::http::access::refusals;
 use crate::http::messages::error::Code;
 use crate::http::request_metrics::histogram::HistogramMetric;
 use crate::telemetry::counters::{self, Count, DurationHistogram};
@@ -108,6 +109,13 @@ fn http(http: &mut Registry) {
     }
     let help = "Error answers, including those to requests that were not admitted";
     http.register("errors", help, errors);
+    let denied = Family::<[(&str, String); 1], Counter>::default();
+    for (client, count) in refusals::counts() {
+        denied
+            .get_or_create_owned(&[("client", client)])
+            .inc_by(count);
+    }
+    http.register("denied", "Requests that lacked a token or a right", denied);
 }
 
 /// When certificates expire.

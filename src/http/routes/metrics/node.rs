@@ -11,6 +11,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::format::wire::api::damage::Integrity;
+use crate::http::routes::watcher_slots;
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
 use crate::raft::Node;
@@ -72,6 +73,11 @@ fn watch_and_expiry(aspen: &mut Registry, node: &Node) {
             "watchers",
             "Watches that wait or stream",
             counters::WATCHERS.get(),
+        ),
+        (
+            "watchers_limit",
+            "Maximum number of watchers",
+            watcher_slots::limit(),
         ),
         (
             "watch_oldest_index",

@@ -514,6 +514,7 @@ async function refresh() {
   const damage = status.integrity.damage;
   if (damage) messages.push(["This node's data is damaged: " + damage.cause + ". " + (damage.repair === "repairing" ? "It repairs itself from a sound member." : "`aspenctl status` says what to do."), "bad"]);
   if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
+  if (status.watchers_exhausted) messages.push(["Watches are refused: " + status.watchers_exhausted, "bad"]);
   if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
   const { total, failed } = status.requests;
   if (failed > 4 && failed > total / 20) messages.push(["Many reads and writes fail on this node. `/metrics` counts them by their reason, as `aspen_http_errors_total`.", "bad"]);

@@ -49,7 +49,7 @@ proptest! {
             }
         }
         drop(cursors);
-        prop_assert!(history.0.lock().sleepers.is_empty());
+        prop_assert!(history.recent.lock().sleepers.is_empty());
     }
 }
 

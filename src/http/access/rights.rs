@@ -1,0 +1,100 @@
+//! What each role may do: the one place that decides. What is not listed here is denied.
+//!
+//! | need | a client | `http.token` | `http.admin_token` |
+//! |---|---|---|---|
+//! | a key, or all keys with a prefix | within one of its prefixes | yes | yes |
+//! | `/metrics`, `/status` | with `monitor` | yes | yes |
+//! | `/admin` and below, legacy commands | no | no | yes |
+//! | any other path, known or not | no | yes | yes |
+
+use crate::config::clients::ClientSettings;
+use crate::format::entry::Plain;
+
+pub(super) enum TokenRole {
+    Admin,
+    /// Of `http.token`.
+    AllKeys,
+    Client(String, ClientSettings),
+}
+
+/// What a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need<'a> {
+    /// A route for keys. It asks again, once it knows them.
+    SomeKeys,
+    /// To read this key, or all keys with this prefix.
+    Read(&'a str),
+    Write(&'a Plain),
+    Monitor,
+    Admin,
+    OtherPath,
+}
+
+impl Need<'_> {
+    /// Completes "this request needs". It goes into the log, so it names no key.
+    pub(super) fn right(self) -> &'static str {
+        match self {
+            Self::SomeKeys => "a prefix in read or write",
+            Self::Read(_) => "a prefix in read or write that its key or prefix begins with",
+            Self::Write(_) => {
+                "a prefix in write for each key that it changes, and one in read or write for each condition"
+            }
+            Self::Monitor => "monitor = true",
+            Self::Admin => "the admin token",
+            Self::OtherPath => "http.token or the admin token",
+        }
+    }
+}
+
+impl TokenRole {
+    /// No client's name has a dot.
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Admin => "http.admin_token",
+            Self::AllKeys => "http.token",
+            Self::Client(name, _) => name,
+        }
+    }
+
+    pub(super) fn allows(&self, need: Need<'_>) -> bool {
+        let client = match self {
+            Self::Admin => return true,
+            Self::AllKeys => return !matches!(need, Need::Admin),
+            Self::Client(_, client) => client,
+        };
+        match need {
+            Need::SomeKeys => !client.read.is_empty() || !client.write.is_empty(),
+            Need::Read(key) => may_read(client, key),
+            Need::Write(change) => may_write(client, change),
+            Need::Monitor => client.monitor,
+            Need::Admin | Need::OtherPath => false,
+        }
+    }
+}
+
+fn may_read(client: &ClientSettings, key: &str) -> bool {
+    let mut prefixes = client.write.iter().chain(&client.read);
+    prefixes.any(|prefix| key.starts_with(prefix))
+}
+
+fn may_write(client: &ClientSettings, change: &Plain) -> bool {
+    let writes = |key: &String| client.write.iter().any(|prefix| key.starts_with(prefix));
+    match change {
+        Plain::Set { key, .. } | Plain::CompareAndSet { key, .. } | Plain::Delete { key } => {
+            writes(key)
+        }
+        Plain::SetMulti { pairs } => pairs.iter().all(|(key, _)| writes(key)),
+        Plain::Batch { set, delete } => set.iter().map(|(key, _)| key).chain(delete).all(writes),
+        Plain::Transaction(it) => {
+            it.set
+                .iter()
+                .map(|(key, ..)| key)
+                .chain(&it.delete)
+                .all(writes)
+                && it.expect.iter().all(|(key, _)| may_read(client, key))
+        }
+        Plain::Idempotent(_) | Plain::Name { .. } | Plain::Level { .. } | Plain::Expire { .. } => {
+            false
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! What each path needs. One that is not listed needs `http.token`.
+//!
+//! The health routes are open, because load balancers call them without a token. They reveal no key
+//! and no value, and of other nodes only their problems. The page at `/` is static.
+
+use crate::format::wire::api::watch;
+use crate::http::access::rights::Need;
+use crate::http::routes::legacy::paths as legacy_paths;
+
+/// `None` if the path is open to all.
+pub(super) fn need_of(path: &str) -> Option<Need<'static>> {
+    Some(match path {
+        "/" | "/health" | "/livez" | "/readyz" => return None,
+        "/metrics" | "/status" => Need::Monitor,
+        "/api/kv" | watch::PATH => Need::SomeKeys,
+        "/admin" => Need::Admin,
+        _ if path.starts_with("/api/kv/") || legacy_paths::is_for_keys(path) => Need::SomeKeys,
+        _ if path.starts_with("/admin/") || legacy_paths::is_for_admins(path) => Need::Admin,
+        _ => Need::OtherPath,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_only_resembles_a_listed_one_does_not_get_its_rule() {
+        for path in ["/admin", "/admin/", "/admin/shutdown", "/admin//members"] {
+            assert_eq!(need_of(path), Some(Need::Admin));
+        }
+        for path in [
+            "",
+            "*",
+            "/health/",
+            "/healthz",
+            "//health",
+            "/HEALTH",
+            "/livez/../api/kv/x",
+            "/administer",
+            "/api/kvs",
+            "/api/new",
+            "/metrics/",
+        ] {
+            assert_eq!(need_of(path), Some(Need::OtherPath), "{path}");
+        }
+    }
+}

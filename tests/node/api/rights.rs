@@ -1,0 +1,236 @@
+//! Clients with rights of their own.
+
+use std::net::SocketAddr;
+
+use common::client::{Client, eventually, until};
+use common::cluster::Cluster;
+use common::events::Events;
+use common::node::Answer;
+use serde_json::{Value, json};
+
+/// Each token is a name and this.
+const SECRET: &str = "-0123456789abcdef";
+const SETTINGS: &str = r#"token = "all-0123456789abcdef"
+admin_token = "admin-0123456789abcdef"
+clients.shop = { token = "shop-0123456789abcdef", read = ["common/"], write = ["shop/"] }
+clients.twin = { token = "twin-0123456789abcdef", write = ["shop/"] }
+clients.reader = { token = "reader-0123456789abcdef", read = [""] }
+clients.other = { token = "other-0123456789abcdef", write = ["other/"] }
+clients.monitor = { token = "monitor-0123456789abcdef", monitor = true }
+"#;
+
+fn started(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::slow_to_elect(&vec!["sqlite"; nodes]);
+    cluster.settings[1] = SETTINGS.to_owned();
+    cluster.started()
+}
+
+fn header(who: &str) -> String {
+    match who {
+        "nobody" => String::new(),
+        _ => format!("Authorization: Bearer {who}{SECRET}\r\n"),
+    }
+}
+
+/// `request` is a method and a target.
+fn ask(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Answer {
+    let ((method, target), body) = (
+        request.split_once(' ').unwrap(),
+        Some(body).filter(|it| !it.is_null()),
+    );
+    let once = || {
+        Client::new(address)
+            .ask_with(method, target, headers, body)
+            .unwrap()
+    };
+    until(once, |answer| answer.status != 503)
+}
+
+fn metrics(address: SocketAddr) -> String {
+    ask(address, &header("monitor"), "GET /metrics", &Value::Null).body
+}
+
+const EVERYBODY: &str = "nobody wrong monitor other reader shop all admin";
+
+/// Who may use a route on the key `shop/k`, and the query and the body for that.
+fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
+    let (readers, writers) = ("reader shop all admin", "shop all admin");
+    let pair = json!({"key": "shop/k", "value": "v"});
+    match (method, path) {
+        (_, "/" | "/health" | "/livez" | "/readyz") => (EVERYBODY, "", Value::Null),
+        (_, "/metrics" | "/status") => ("monitor all admin", "", Value::Null),
+        ("GET", "/api/kv/{key}") => (readers, "", Value::Null),
+        ("GET", "/api/kv") => (readers, "?prefix=shop/", Value::Null),
+        ("GET", "/api/watch") => (readers, "?key=shop/k&wait=0", Value::Null),
+        ("POST", "/read") => (readers, "", pair),
+        ("POST" | "PUT", "/api/kv/{key}") => (writers, "", json!({"value": "v"})),
+        ("DELETE", "/api/kv/{key}") => (writers, "", Value::Null),
+        ("POST", "/api/kv") => (writers, "", json!({"set": [pair]})),
+        ("POST", "/write") => (writers, "", json!({"command": {"Set": pair}})),
+        (_, "/openapi.json" | "/leader" | "/raft-metrics" | "/node-info" | "/cluster-ticket") => {
+            ("all admin", "", Value::Null)
+        }
+        (
+            _,
+            "/init" | "/add-learner" | "/add-peer" | "/change-membership" | "/trigger-snapshot",
+        ) => ("admin", "", Value::Null),
+        _ if path.starts_with("/admin/") => ("admin", "", Value::Null),
+        _ => panic!("{method} {path} has no rule"),
+    }
+}
+
+#[test]
+fn every_route_admits_exactly_the_tokens_of_its_rule() {
+    let cluster = started(1);
+    let address = cluster.address(1);
+    let description = ask(address, &header("all"), "GET /openapi.json", &Value::Null).json();
+    let mut paths = Vec::from_iter(description["paths"].as_object().unwrap());
+    paths.sort_by_key(|(path, _)| *path == "/admin/shutdown");
+    for (path, methods) in paths {
+        for method in methods
+            .as_object()
+            .unwrap()
+            .keys()
+            .map(|it| it.to_uppercase())
+        {
+            let (allowed, query, body) = rule(&method, path);
+            let request = format!("{method} /v1{path}{query}")
+                // Its body is not text.
+                .replace("GET /v1/admin/backup", "HEAD /v1/admin/backup")
+                .replace("{key}", "shop/k")
+                .replace("{id}", "9");
+            for who in EVERYBODY.split(' ') {
+                let expected = match who {
+                    _ if allowed.contains(who) => None,
+                    "nobody" | "wrong" => Some(401),
+                    _ => Some(403),
+                };
+                let status = ask(address, &header(who), &request, &body).status;
+                assert_eq!(
+                    Some(status).filter(|it| [401, 403].contains(it)),
+                    expected,
+                    "{who}: {request}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn no_member_lets_a_request_reach_beyond_its_prefixes() {
+    let cluster = started(2);
+    let pair = |key| json!({"key": key, "value": "v"});
+    let own = [pair("shop/k")];
+    let denied = [
+        ("GET /api/kv/shop", Value::Null),
+        ("GET /api/kv", Value::Null),
+        ("GET /api/kv?prefix=shop&after=shop/", Value::Null),
+        ("GET /api/watch?prefix=shop", Value::Null),
+        ("DELETE /api/kv/common%2Fk", Value::Null),
+        (
+            "PUT /api/kv/common/k",
+            json!({"value": "v", "expect": null}),
+        ),
+        ("PUT /api/kv/common/k", json!({"value": "v", "ttl": 5})),
+        ("POST /api/kv", json!({"set": [own[0], pair("common/k")]})),
+        ("POST /api/kv", json!({"set": own, "delete": ["common/k"]})),
+        (
+            "POST /api/kv",
+            json!({"set": own, "expect": [pair("other/k")]}),
+        ),
+        (
+            "POST /api/kv",
+            json!({"delete": ["common/k"], "expect": own}),
+        ),
+        (
+            "POST /write",
+            json!({"command": {"SetMulti": {"pairs": [["shop/k", "v"], ["", "v"]]}}}),
+        ),
+    ];
+    for id in cluster.ids() {
+        let address = cluster.address(id);
+        for (request, body) in &denied {
+            assert_eq!(
+                ask(address, &header("shop"), request, body).status,
+                403,
+                "{request} {body}"
+            );
+        }
+        let readable = json!({"set": own, "expect": [pair("common/k")]});
+        assert_eq!(
+            ask(address, &header("shop"), "POST /api/kv", &readable).status,
+            409
+        );
+        assert_eq!(
+            ask(address, &header("all"), "GET /api/kv", &Value::Null).json()["pairs"],
+            json!([])
+        );
+        assert!(metrics(address).contains("aspen_http_denied_total{client=\"shop\"} 12\n"));
+        eventually("both reasons", || {
+            cluster.logged(id, "the client shop is denied") >= 2
+        });
+        assert_eq!(
+            cluster.logged(id, SECRET) + cluster.logged(id, "common/k"),
+            0
+        );
+    }
+}
+
+#[test]
+fn each_client_has_its_own_idempotency_keys() {
+    let cluster = started(2);
+    let index = |id, who| {
+        let headers = format!("{}Idempotency-Key: {}\r\n", header(who), "k".repeat(255));
+        let answer = ask(
+            cluster.address(id),
+            &headers,
+            "PUT /api/kv/shop/k",
+            &json!({"value": "v"}),
+        );
+        answer.json()["index"].as_u64().unwrap()
+    };
+    let [first, again] = [1, 2].map(|id| ["shop", "twin", "all"].map(|who| index(id, who)));
+    assert!(
+        first[0] < first[1] && first[1] < first[2] && again == first,
+        "{first:?} {again:?}"
+    );
+}
+
+#[test]
+fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_others() {
+    let mut cluster = started(1);
+    let address = cluster.address(1);
+    let [mut replaced, mut narrowed, mut kept] =
+        ["all", "reader", "shop"].map(|who| Events::open(address, "prefix=shop/", &header(who)));
+    let poll = std::thread::spawn(move || {
+        ask(
+            address,
+            &header("all"),
+            "GET /api/watch?wait=300",
+            &Value::Null,
+        )
+    });
+    eventually("the poll", || {
+        metrics(address).contains("\naspen_watchers 4\n")
+    });
+    cluster.settings[1] = SETTINGS
+        .replace("all-", "next-")
+        .replace(r#"[""]"#, r#"["shop/a"]"#);
+    cluster.configure(1, &cluster.members());
+    cluster.reload(1);
+    assert_eq!(poll.join().unwrap().status, 401);
+    ask(
+        address,
+        &header("next"),
+        "PUT /api/kv/shop/k",
+        &json!({"value": "v"}),
+    );
+    assert_eq!(kept.next().unwrap()["changes"][0]["value"], "v");
+    for (events, code) in [
+        (&mut replaced, "unauthorized"),
+        (&mut narrowed, "forbidden"),
+    ] {
+        assert_eq!(events.next().unwrap()["error"]["code"], code);
+        assert_eq!(events.next(), None);
+    }
+}
