@@ -306,7 +306,11 @@ impl Loaded {
             };
             Some((key.as_str(), sentence))
         });
-        doubtful.chain(unset)
+        let lacks_admin = !self.clients.is_empty() && self.settings.http.admin_token.is_none();
+        let no_admin = "there are clients, but no http.admin_token, so nobody can make a backup";
+        doubtful
+            .chain(unset)
+            .chain(lacks_admin.then(|| ("http.admin_token", no_admin.to_owned())))
     }
 
     /// The values that one source gives and another overrides with a different value.

@@ -25,6 +25,7 @@ fn a_client_is_merged_from_file_and_environment_and_its_token_is_never_shown() {
         report.contains(r#"= ["a/", "b/"]"#) && report.contains("no wildcard"),
         "{report}"
     );
+    assert!(report.contains("nobody can make a backup"), "{report}");
     assert!(!report.contains("0123456789abcdef"), "{report}");
 }
 

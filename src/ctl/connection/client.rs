@@ -311,6 +311,12 @@ impl Seen {
         if let Some(id) = answer.as_ref().ok().and_then(Status::serving_cluster) {
             let first = || (id.clone(), endpoint.to_owned());
             let (known, other) = self.cluster.get_or_insert_with(first);
+            if known != id && other == endpoint {
+                let change = format!(
+                    "{endpoint} of {known} at first, and now of {id}; after a restore, just run the command again"
+                );
+                return Err(CtlError::Clusters(change));
+            }
             if known != id {
                 let nodes = format!("{other} of {known}, {endpoint} of {id}");
                 return Err(CtlError::Clusters(nodes));

@@ -130,7 +130,10 @@ impl Caller {
         }
         let Some(role) = role else {
             refusals::record(refusals::UNKNOWN, "a token that this node knows");
-            let message = "this request needs a token: Authorization: Bearer TOKEN";
+            let message = match self.token {
+                Some(_) => "this request needs a token, and this node does not know the given one",
+                None => "this request needs a token: Authorization: Bearer TOKEN",
+            };
             return Err(ApiError::new(Code::Unauthorized, message));
         };
         let right = match need {

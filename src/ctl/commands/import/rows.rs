@@ -60,6 +60,8 @@ pub(super) struct ImportRow {
     pub(super) has_attributes: bool,
     /// Whether it is written `["key", "value"]`.
     pub(super) is_tuple: bool,
+    /// Whether it has `Key`, as Consul's API writes it.
+    pub(super) has_capitals: bool,
 }
 
 /// Why an import ends early.
@@ -318,6 +320,7 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                 }
             }
         }
+        row.has_capitals = keys[0].is_none();
         row.value = values.into_iter().flatten().next();
         match keys.into_iter().flatten().next() {
             Some(key) => self.hand_over(ImportRow { key, ..row })?,

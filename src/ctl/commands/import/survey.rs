@@ -67,6 +67,7 @@ pub(super) struct RowSurvey {
     has_value: bool,
     has_array: bool,
     has_tuple: bool,
+    has_capitals: bool,
 }
 
 /// How the rows are to be read.
@@ -83,6 +84,7 @@ impl RowSurvey {
         self.has_value |= row.value.is_some();
         self.has_array |= row.place.row.is_some();
         self.has_tuple |= row.is_tuple;
+        self.has_capitals |= row.has_capitals;
         let [keys, values] = match row.marked_by {
             Some(_) => &mut self.marked,
             None => &mut self.unmarked,
@@ -120,6 +122,12 @@ impl RowSurvey {
                     note: None,
                 });
             }
+            Some(_) if values.plain.is_none() && values.has_encoded => {
+                return Err(format!(
+                    "has plain keys, but values that look like base64; {}",
+                    choice("consul")
+                ));
+            }
             Some(place) => format!("{place} is not base64"),
             None if has_encoded || keys.count + values.count == 0 => {
                 return Ok(ImportVerdict {
@@ -150,8 +158,8 @@ impl RowSurvey {
                     choice("etcd")
                 ));
             }
-            // `export` writes no array.
-            [_, true] if self.has_array => {
+            // `export` writes none of these.
+            [_, true] if self.has_array || self.has_tuple || self.has_capitals => {
                 return Err(format!(
                     "has values that look like base64; {}",
                     choice("consul")

@@ -186,7 +186,7 @@ fn a_file_that_leaves_a_doubt_gives_no_pair_and_names_the_option_that_settles_it
         ),
         (array(&consul(&["city", "true", "8080"])), "--format consul"),
         (consul(&["S8O2bG4=", "two words"]), "line 2 is not base64"),
-        (ETCD.replace("Y2l0eQ==", "/a"), "--format etcd"),
+        (ETCD.replace("Y2l0eQ==", "/a"), "has plain keys"),
         (
             r#"{"kvs":[{"key":"YQ==","version":1}],"count":1}"#.into(),
             "--keys-only",
@@ -197,6 +197,10 @@ fn a_file_that_leaves_a_doubt_gives_no_pair_and_names_the_option_that_settles_it
         ),
         (
             r#"[{"Key":"a","Value":"S8O2bG4="}]"#.into(),
+            "--format consul",
+        ),
+        (
+            r#"{"Key":"a","Value":"S8O2bG4="}"#.into(),
             "--format consul",
         ),
         (r#"["a/1","a/2"]"#.into(), "two keys"),
@@ -254,6 +258,7 @@ fn other_formats_are_named() {
         (b"# keys\na: b, c\n", "YAML"),
         (b"A=b,c\n", "KEY=VALUE"),
         (b"[section]\n", "INI"),
+        (b"\"ClusterID\" : 1\n", "-w json"),
         (b"<?xml", "XML"),
         (b"/a\nb\n", "-w json"),
         (b"\x1f\x8b\x08\0", "zcat"),

@@ -54,6 +54,9 @@ pub(super) fn describe(start: &[u8]) -> Option<&'static str> {
     Some(match separator {
         _ if is_json(first) => return None,
         _ if text.contains('\0') => "is binary; import reads JSON, as `aspenctl export` writes it",
+        _ if first.starts_with("\"ClusterID\"") => {
+            "is from etcdctl's `-w fields`; export with `-w json`"
+        }
         _ if first.starts_with('<') => {
             "is XML or HTML; convert it to JSON lines, {\"key\":..,\"value\":..}"
         }
