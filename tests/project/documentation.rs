@@ -38,6 +38,7 @@ const FOREIGN: &[&str] = &[
     "--quick",
     "--quick-generate-key",
     "--release",
+    "--rounds",
     "--rows",
     "--runs",
     "--scenario",

@@ -9,7 +9,7 @@ use crate::load::{Request, fill, measure};
 use crate::server::{Peer, Programs, Server};
 use crate::{Bench, builder, legacy, pairs, root, start, table};
 
-const LOAD_TIME: Duration = Duration::from_secs(4);
+const LOAD_TIME: Duration = Duration::from_secs(1);
 
 /// Measures and prints the table.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
@@ -23,10 +23,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     println!("\n## Beside the previous release\n");
     println!("| | this | previous | ratio |\n|---|---|---|---|");
     let dirs = [bench.empty_dir("this")?, bench.empty_dir("previous")?];
+    let mut servers = Vec::new();
     for (programs, dir) in sides.iter().zip(&dirs) {
         let server = Server::start(programs, Peer::Sqlite, dir)?;
         fill(&server, shape).await?;
-        server.stop()?;
+        servers.push(server);
     }
     let rows = [
         "puts a second, 64 connections",
@@ -34,13 +35,12 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     ];
     let puts = async |side: usize| {
         sync_disks();
-        let server = Server::start(sides[side], Peer::Sqlite, &dirs[side])?;
-        let all = [&server];
+        let all = [&servers[side]];
         let put = |connections| measure(&all, &all, shape, Request::Put, connections, LOAD_TIME);
-        let rates = [put(64).await?.rate(), put(1).await?.rate()];
-        server.stop().map(|()| rates)
+        Ok([put(64).await?.rate(), put(1).await?.rate()])
     };
     pairs::compare(bench, rows, table::rate, puts).await?;
+    servers.into_iter().try_for_each(Server::stop)?;
 
     // Without a snapshot and a long log, so that the work on the rows is what counts.
     let flags = format!(

@@ -14,7 +14,7 @@ const SHAPE: Shape = Shape {
     value_bytes: 100,
 };
 const HEADER: &str = "Bearer 0123456789abcdef0123456789abcdef0123456789abcdef";
-const LOAD_TIME: Duration = Duration::from_secs(2);
+const LOAD_TIME: Duration = Duration::from_millis(500);
 
 /// Measures and prints the table.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
@@ -35,20 +35,24 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     println!("\n## Clients with rights\n");
     println!("| | 100 clients | one token | ratio |\n|---|---|---|---|");
     *AUTHORIZATION.write()? = Some(HEADER);
-    let rates = async |side: usize| {
+    let mut servers = Vec::new();
+    for (side, variables) in sides.iter().enumerate() {
         let mut wrapping = Wrapping::default();
         wrapping.prefix.push("env".into());
-        wrapping.prefix.extend(sides[side].iter().map(Into::into));
-        let dir = bench.empty_dir("rights")?;
+        wrapping.prefix.extend(variables.iter().map(Into::into));
+        let dir = bench.empty_dir(&format!("rights-{side}"))?;
         let server = Server::start_wrapped(&bench.programs, Peer::Sqlite, &dir, &wrapping)?;
         fill(&server, SHAPE).await?;
-        let all = [&server];
+        servers.push(server);
+    }
+    let rates = async |side: usize| {
+        let all = [&servers[side]];
         let load = |request| measure(&all, &all, SHAPE, request, 64, LOAD_TIME);
         let rates = [
             load(Request::Get).await?.rate(),
             load(Request::Put).await?.rate(),
         ];
-        server.stop().map(|()| rates)
+        Ok(rates)
     };
     pairs::compare(
         bench,
@@ -58,5 +62,5 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     )
     .await?;
     *AUTHORIZATION.write()? = None;
-    Ok(())
+    servers.into_iter().try_for_each(Server::stop)
 }
