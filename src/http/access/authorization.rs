@@ -64,13 +64,13 @@ impl Auth {
             TokenRole::Admin,
         );
         refusals::register(refusals::UNKNOWN);
-        let only_admins = roles
-            .values()
-            .all(|role| matches!(**role, TokenRole::Admin));
+        // Not told from `roles`: both settings may have the same token.
+        let has_token = http.token.is_some() || http.second_token.is_some();
+        let are_keys_open = !has_token && clients.is_empty();
         self.0.send_replace(Tokens {
             anybody: match roles.is_empty() {
                 true => Some(TokenRole::Admin),
-                false => only_admins.then_some(TokenRole::AllKeys),
+                false => are_keys_open.then_some(TokenRole::AllKeys),
             },
             has_admin: http.admin_token.is_some(),
             roles,
@@ -229,6 +229,21 @@ mod tests {
                 expected,
                 "{set:?}"
             );
+        }
+    }
+
+    #[test]
+    fn one_token_for_keys_and_for_operators_closes_both() {
+        let http = json!({
+            "listen": "127.0.0.1:1", "insecure": false, "max_connections": 1,
+            "token": "same", "admin_token": "same",
+        });
+        let (auth, mut headers) = (Auth::default(), HeaderMap::new());
+        auth.set(&serde_json::from_value(http).unwrap(), &ClientTable::new());
+        headers.insert(header::AUTHORIZATION, "Bearer same".parse().unwrap());
+        for need in [Need::SomeKeys, Need::Monitor, Need::Admin] {
+            assert!(auth.admit(Some(need), &HeaderMap::new()).is_err());
+            assert!(auth.admit(Some(need), &headers).is_ok());
         }
     }
 
