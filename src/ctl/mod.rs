@@ -34,8 +34,9 @@ use crate::typed::{quantity, standard_stream};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///
-/// Nodes are found by --endpoint, else by $ASPENCTL_ENDPOINTS (separated by commas or blanks), else
-/// by the configuration of the node on this machine. If a node does not answer, the next is asked.
+/// By default, aspenctl connects to the node on this machine. To reach other nodes, list them in
+/// $ASPENCTL_ENDPOINTS (separated by commas or spaces), or with --endpoint, which takes precedence.
+/// If a node does not respond, aspenctl tries the next.
 #[derive(Debug, Parser)]
 #[command(name = "aspenctl", version, after_help = EXAMPLES)]
 pub struct CtlArguments {
@@ -53,17 +54,17 @@ pub struct CtlArguments {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Connection")]
 struct ConnectionOptions {
-    /// Where a node's API is, such as http://10.0.0.1:8080; may be a list, or be repeated
+    /// URL of a node's API, such as http://10.0.0.1:8080; may be a list, or be repeated
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<String>,
-    /// File that holds the token which the API needs
+    /// File that holds the API token
     #[arg(long, value_name = "FILE", global = true, value_parser = visible_path())]
     token_file: Option<PathBuf>,
-    /// PEM file of the authorities to trust for https, in place of this machine's
+    /// PEM file of the CA certificates to trust for https, instead of the system's
     #[arg(long, value_name = "FILE", global = true, value_parser = visible_path())]
     cacert: Option<PathBuf>,
-    /// Give up on a request, with its repeats, after so many seconds [default: 30, and an hour
-    /// while a node reads all its data]
+    /// Time limit for each request, including its retries [default: 30, or an hour if the node must
+    /// read all its data]. For wait-migration, it limits the whole command
     #[arg(long, value_name = "SECONDS", global = true, value_parser = parse_timeout)]
     timeout: Option<u64>,
 }
@@ -80,10 +81,10 @@ Examples:
   aspenctl put motd 'hello'; aspenctl get motd  write and read a key
   aspenctl backup /var/backups/aspen --keep 7   make a backup, keep the newest 7
   aspenctl restore --from BACKUP --data-dir /var/lib/aspen --node-id 1
-                                                begin a new cluster with a backup, on one node
+                                                create a new cluster from a backup, on one node
 
 Exit status:
-  0 done, 1 there is no such key, or something is not as it should be,
+  0 done, 1 no such key, a failed condition, or a check found a problem,
   64 usage, 65 wrong data, 66 no source, 69 no node answers, 70 a bug,
   73 the target exists, 74 I/O error, 75 try again later, 77 not permitted,
   78 configuration";
@@ -100,7 +101,7 @@ enum CtlCommand {
     Status,
     /// Print the value of a key; exit 1 if the key does not exist
     Get(keys::GetOptions),
-    /// Set a key; exit 1 if it does not hold what was expected
+    /// Set a key; exit 1 if the condition of --expect or --expect-absent fails
     Put(keys::PutOptions),
     /// Delete a key, or all keys with a prefix; exit 1 if there is none
     Delete(keys::DeleteOptions),
@@ -109,18 +110,22 @@ enum CtlCommand {
     List(keys::ListOptions),
     /// Print the changes of keys as they happen; exit 75 if some were missed
     ///
-    /// Each is one line: the index, put or delete, the key and the value, with tabs between them
-    /// and escaped as in list.
+    /// Each change is one line of tab-separated fields: the index, put or delete, the key and the
+    /// value. Control characters are escaped as in list.
     Watch(watch::WatchOptions),
     /// Run a command while holding a lock; exit with its code, or 75 if the lock is lost
     ///
-    /// The lock is a key with a ttl. aspenctl waits for it, renews it, and releases it. If it cannot
-    /// renew it in time, it ends the command and all its processes. The command gets a fencing token
-    /// in $ASPENCTL_LOCK_INDEX: each holder has a larger one than those before.
+    /// The lock is a key with a ttl. aspenctl waits for the lock, renews it while the command runs,
+    /// and then releases it. If no renewal succeeds in time, aspenctl terminates the command and
+    /// all its processes. The command gets a fencing token in $ASPENCTL_LOCK_INDEX: a number that
+    /// grows with each holder.
+    ///
+    /// In a systemd unit, set KillMode=mixed. Otherwise the command gets SIGTERM twice when the
+    /// unit stops.
     Lock(lock::LockOptions),
     /// Write keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
     Export(keys::ExportOptions),
-    /// Set the keys of a file from export, etcd or Consul; exit 65 if some cannot be written
+    /// Import keys from an export of Aspen, etcd or Consul; exit 65 if some cannot be written
     ///
     /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
     /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8 or UTF-16.
@@ -137,13 +142,14 @@ enum CtlCommand {
     },
     /// Move the write-ahead log into the database and truncate it, on every endpoint
     Checkpoint,
-    /// Give the space of deleted data back, on every endpoint, while the nodes serve
+    /// Reclaim the disk space of deleted data, on every endpoint, while the nodes serve
     ///
     /// Each node copies its live data into a new file, and needs free space for that copy.
     Compact,
     /// Check all data of every endpoint while the nodes serve; exit 65 if one is damaged
     Scrub {
-        /// Take the rows as they are, on a node that has no sound member
+        /// Accept the node's rows as correct, even if a value is wrong; use it only if no member
+        /// has an undamaged copy
         #[arg(long)]
         accept: bool,
     },
@@ -169,9 +175,10 @@ enum CtlCommand {
     RollingMigrate(rolling_restart::RollingOptions),
     /// Wait until every endpoint has migrated to SQLite; exit 75 if a live migration fails
     ///
-    /// It shows the progress on a terminal, and waits as long as it takes, or for --timeout.
+    /// On a terminal, it shows the progress. It has no time limit by default. With --timeout, it
+    /// exits 75 after that time in total, and the migration continues.
     WaitMigration(wait_migration::WaitOptions),
-    /// Export all that is readable of a damaged state machine, offline; exit 1 if data is lost
+    /// Export the readable keys of a damaged state machine, offline; exit 1 if data is lost
     Salvage(commands::salvage::SalvageOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
@@ -179,11 +186,11 @@ enum CtlCommand {
         #[arg(value_parser = visible_path())]
         path: PathBuf,
     },
-    /// Begin a new cluster with a backup, offline, on one node only
+    /// Create a new cluster from a backup; offline, on one node only
     ///
-    /// The node gets its data in SQLite, in an empty directory. The others join it: they start
-    /// empty, with cluster.join = true, and are added with `aspenctl members add`. Each restore
-    /// begins a cluster of its own.
+    /// This restores the backup into an empty data directory, as SQLite. Each restore creates a
+    /// separate cluster, so do not run it on the other nodes. Start those with an empty data
+    /// directory and cluster.join = true, and add them with `aspenctl members add`.
     Restore(restore::RestoreOptions),
     /// Create a new cluster from a surviving node after a majority was lost; offline, on one node
     /// only
@@ -194,9 +201,9 @@ enum CtlCommand {
 enum MembersCommand {
     /// Add a node, make a learner a voter, or change an address
     Add {
-        /// Its id
+        /// The node's id
         id: u64,
-        /// Where its peers reach it
+        /// The address at which the other nodes reach it
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         peer: String,
         /// Add it as a learner: it receives the data but does not vote
@@ -205,7 +212,7 @@ enum MembersCommand {
     },
     /// Remove a member; stop it afterwards
     Remove {
-        /// Its id
+        /// The node's id
         id: u64,
     },
 }

@@ -10,11 +10,13 @@ use crate::typed::standard_stream;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///
-/// Stop the node first. The source is only ever read; the target appears under
-/// its name once it is complete (and verified, with --verify), or not at all.
-/// The source decides the direction: redb becomes SQLite, SQLite becomes redb.
-/// A redb target is for this release. With --for-legacy, the target is for the
-/// legacy release: SQLite if it is named state-machine.db, else redb.
+/// Stop the node first. A redb source is converted to SQLite, and a SQLite source to redb. The
+/// source is never changed.
+///
+/// By default, the copy is not verified: add --verify or --full-verify. The target appears only
+/// once it is complete and has passed the verification that you asked for.
+///
+/// The target is for this release. To go back to the legacy release, add --for-legacy.
 #[derive(Debug, Parser)]
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct MigrateArguments {
@@ -30,9 +32,9 @@ pub struct MigrateArguments {
     /// Verify every key and compare checksums of all data (implies --verify)
     #[arg(long)]
     pub full_verify: bool,
-    /// Go back to the legacy release: write its state machine and, beside it, its Raft log.
-    /// A target named state-machine.db is for its SQLite backend, which is the safer one;
-    /// any other is for redb (implies --full-verify)
+    /// Write a state machine for the legacy release, and a Raft log in the same directory. Name the
+    /// target state-machine.db to get SQLite, which is the safer legacy backend. Any other name
+    /// gives redb (implies --full-verify)
     #[arg(long)]
     pub for_legacy: bool,
     /// Check the source and the disk space, and write nothing

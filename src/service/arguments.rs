@@ -29,7 +29,8 @@ pub struct NodeArguments {
     /// Print the effective configuration and where each value comes from, and exit
     #[arg(long)]
     pub check_config: bool,
-    /// Check the data directory as a start would, print the plan or the obstacles, change nothing
+    /// Check the data directory and print what a start would do, or why it would fail; change
+    /// nothing
     #[arg(long, conflicts_with = "check_config")]
     pub(super) dry_run: bool,
 }
@@ -49,7 +50,7 @@ Signals:
                    log file; a log message names what needs a restart
 
 Exit status:
-  0 stopped as asked, 64 usage, 65 wrong data, 66 the data was taken away, 70 a
+  0 stopped as asked, 64 usage, 65 wrong data, 66 the data is missing, 70 a
   bug, 74 I/O error or disk full, 75 locked (try again), 77 not permitted, 78
   configuration";
 

@@ -31,7 +31,7 @@ pub(crate) struct GetOptions {
     /// Read from one node, without a majority; the data may be out of date
     #[arg(long)]
     stale: bool,
-    /// Add no line break, so that a file comes back as `put KEY -` has read it
+    /// Print the exact value, without adding a newline
     #[arg(long)]
     raw: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) struct DeleteOptions {
     /// The key
     #[arg(value_parser = crate::ctl::parse_key, required_unless_present = "prefix")]
     key: Option<String>,
-    /// Delete all keys that begin with this, which `list PREFIX` shows; asks first on a terminal
+    /// Delete all keys with this prefix (`list PREFIX` shows them); asks first on a terminal
     #[arg(long, conflicts_with = "key", value_parser = parse_prefix_to_delete)]
     prefix: Option<String>,
     /// Only if the key holds this value
@@ -92,10 +92,10 @@ fn parse_prefix_to_delete(text: &str) -> Result<String, &'static str> {
 /// Options of `aspenctl export`.
 #[derive(Args, Debug)]
 pub(crate) struct ExportOptions {
-    /// The file to make; - is standard output
+    /// The file to create; - is standard output
     #[arg(value_parser = visible_path())]
     pub(crate) file: PathBuf,
-    /// Only the keys that begin with this
+    /// Export only the keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
     /// Read from one node, without a majority; the data may be out of date
@@ -106,7 +106,7 @@ pub(crate) struct ExportOptions {
 /// Options of `aspenctl list`.
 #[derive(Args, Debug)]
 pub(crate) struct ListOptions {
-    /// What the keys begin with
+    /// The key prefix; omit it for all keys
     #[arg(default_value = "")]
     prefix: String,
     /// Print only the keys

@@ -43,13 +43,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Options of `aspenctl lock`.
 #[derive(Args, Debug)]
 pub(crate) struct LockOptions {
-    /// The key that is the lock
+    /// The key to use as the lock
     #[arg(value_parser = crate::ctl::parse_key)]
     name: String,
-    /// How long the lock outlives a holder that has died
+    /// The lock expires this long after its last renewal, for example if its holder dies
     #[arg(long, value_name = "SECONDS", default_value = "15", value_parser = parse_ttl)]
     ttl: u32,
-    /// Exit 75 if another still holds the lock after so many seconds [default: no limit]
+    /// Wait at most this long for the lock, then exit 75; 0 tries once [default: no limit]
     #[arg(long, value_name = "SECONDS", value_parser = quantity::seconds)]
     wait: Option<u64>,
     /// The program and its arguments

@@ -56,10 +56,10 @@ pub(crate) struct RestoreOptions {
     /// The data directory; it must hold no data of a node, and is created if it is missing
     #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
-    /// The id of the node that begins the cluster
+    /// The id of this node, the first member of the new cluster
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
-    /// Where its peers will reach it
+    /// The address at which the other nodes will reach this node
     #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
     peer: String,
 }
@@ -70,7 +70,7 @@ pub(crate) struct NewClusterOptions {
     /// The data directory of the surviving node
     #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
-    /// Where its peers will reach it
+    /// The address at which the other nodes will reach this node
     #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
     peer: String,
     /// Do not ask for confirmation

@@ -22,7 +22,7 @@ pub(crate) struct SalvageOptions {
     /// The state machine of a stopped node, or a backup
     #[arg(value_parser = visible_path())]
     source: PathBuf,
-    /// The file to make, for `aspenctl import`
+    /// The file to create; `aspenctl import` can read it
     #[arg(value_parser = visible_path())]
     file: PathBuf,
 }

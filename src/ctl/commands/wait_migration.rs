@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Options of `aspenctl wait-migration`.
 #[derive(Args, Debug)]
 pub(crate) struct WaitOptions {
-    /// First have a live migration that has failed try again
+    /// Retry a failed live migration, then wait
     #[arg(long)]
     retry: bool,
 }

@@ -15,10 +15,10 @@ pub(crate) const POLL_SECONDS: u64 = 1;
 /// Options of `aspenctl watch`.
 #[derive(Args, Debug)]
 pub(crate) struct WatchOptions {
-    /// What the keys begin with
+    /// The key prefix; omit it for all keys
     #[arg(default_value = "")]
     prefix: String,
-    /// Watch this one key, not all that begin with it
+    /// Watch exactly this key instead of a prefix
     #[arg(long, value_parser = crate::ctl::parse_key, conflicts_with = "prefix")]
     key: Option<String>,
     /// Begin with the changes after this index [default: now]

@@ -50,7 +50,7 @@ pub(crate) struct ImportOptions {
     /// The file; - is standard input
     #[arg(value_parser = visible_path())]
     pub(crate) file: PathBuf,
-    /// What the rows hold [default: told from their fields]
+    /// The format of the file [default: detected from the fields of its rows]
     #[arg(long, ignore_case = true)]
     format: Option<ImportFormat>,
     /// Let keys expire after the seconds in their field "ttl", as export writes it
