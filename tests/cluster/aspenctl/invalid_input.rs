@@ -186,9 +186,7 @@ fn a_token_cannot_inject_options_or_commands() {
 /// The command that docs/backup.md gives for the loss of all disks.
 fn documented_restore_command() -> &'static str {
     let page = include_str!("../../../docs/backup.md");
-    let start = page.find("aspenctl restore --from").unwrap();
-    // Leave out the rest of the line, which starts the service.
-    page[start..].split(" &&").next().unwrap()
+    common::manual::block(page, "--node-id 3").trim()
 }
 
 #[test]
