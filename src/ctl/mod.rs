@@ -19,6 +19,8 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use serde_json::json;
 
+#[cfg(feature = "fuzzing")]
+pub use self::commands::import::imported_pairs;
 use self::commands::{
     backup, cluster, compare_members, import, keys, lock, maintenance, restore, rolling_restart,
     verify_backup, wait_migration, watch,

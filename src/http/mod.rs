@@ -26,6 +26,8 @@ pub use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
 pub use self::listener::connection::Timeouts;
 #[doc(hidden)]
 pub use self::messages::error::{ApiError, Code};
+#[cfg(feature = "fuzzing")]
+pub use self::messages::event_stream::watch_event;
 pub use self::messages::{input, limits};
 use self::routes::router;
 

@@ -67,3 +67,27 @@ pub(crate) fn refusal(uri: &Uri, headers: &HeaderMap, error: ApiError) -> Respon
     }
     response
 }
+
+/// The event that refuses this watch, or else the one that sends it `changes`.
+#[cfg(feature = "fuzzing")]
+pub fn watch_event(
+    query: &str,
+    last_event_id: &[u8],
+    changes: &[crate::raft::KeyChange],
+) -> String {
+    use std::sync::Arc;
+
+    let mut headers = HeaderMap::new();
+    if let Ok(id) = HeaderValue::from_bytes(last_event_id) {
+        headers.insert("last-event-id", id);
+    }
+    let index = match input::watch(Some(query), &headers) {
+        Ok((_, after, _)) => after.unwrap_or_default(),
+        Err(error) => return error_event(error, None),
+    };
+    let history = Vec::from_iter(changes.iter().cloned().map(Arc::new));
+    let changes = history.iter().map(Arc::downgrade).collect();
+    let pieces =
+        super::encode_changes::ChangePieces::event(crate::raft::ChangeBatch { index, changes }, "");
+    String::from_utf8_lossy(&Vec::from_iter(pieces.map_while(Result::ok)).concat()).into_owned()
+}

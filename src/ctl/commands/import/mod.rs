@@ -210,3 +210,22 @@ fn read(
         }
     }
 }
+
+/// The pairs that an import of `file` would write, with this value of `--format`.
+#[cfg(feature = "fuzzing")]
+pub fn imported_pairs(file: &[u8], format: Option<&str>) -> Vec<(String, String)> {
+    let format = match format {
+        Some(name) => clap::ValueEnum::from_str(name, false).map(Some),
+        None => survey(file).verdict().map(|verdict| verdict.format),
+    };
+    let mut pairs = Vec::new();
+    if let Ok(format) = format {
+        let _ = read(file, format, &mut |decoded| {
+            if let Decoded::Pair(pair) = decoded {
+                pairs.push((pair.key, pair.value));
+            }
+            Ok(())
+        });
+    }
+    pairs
+}

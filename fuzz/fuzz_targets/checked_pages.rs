@@ -1,0 +1,11 @@
+//! Whatever the pages of a redb file hold, with checksums that fit: the reader that a live migration
+//! serves from, with no check beforehand, answers in key order or fails.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+
+mod sealed_file;
+
+fuzz_target!(|bytes: &[u8]| {
+    aspen::format::redb::fuzz_cursor(sealed_file::changed_by(bytes));
+});

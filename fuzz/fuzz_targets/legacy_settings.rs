@@ -1,0 +1,33 @@
+//! Whatever a legacy file and the legacy variables hold, they load or their problems are named, and
+//! the cookie is never shown. A line `ASPEN_NAME=value` is a variable, and the others are the file.
+#![no_main]
+
+use std::path::Path;
+
+use aspen::config::Overrides;
+use libfuzzer_sys::fuzz_target;
+
+const COOKIE: &str = "a-password-of-the-cluster";
+
+fuzz_target!(|text: &str| {
+    // These settings would have it read files of this machine.
+    if text.to_lowercase().contains("_file") || text.contains(COOKIE) {
+        return;
+    }
+    let (variables, lines): (Vec<_>, Vec<_>) =
+        text.lines().partition(|it| it.starts_with("ASPEN_"));
+    let variables = variables.iter().filter_map(|line| line.split_once('='));
+    let variables = variables.map(|(name, value)| (name.into(), value.into()));
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("config.toml");
+    std::fs::write(&file, format!("cookie = '{COOKIE}'\n{}", lines.join("\n"))).expect("a file");
+    let overrides = Overrides {
+        config: Some(file),
+        ..Overrides::default()
+    };
+    let shown = match aspen::config::load(&overrides, variables, Path::new("/nonexistent")) {
+        Ok(loaded) => loaded.report(),
+        Err(error) => error.to_string(),
+    };
+    assert!(!shown.is_empty() && !shown.contains(COOKIE), "{shown}");
+});
