@@ -7,5 +7,5 @@ use libfuzzer_sys::fuzz_target;
 mod sealed_file;
 
 fuzz_target!(|bytes: &[u8]| {
-    aspen::format::redb::fuzz_cursor(sealed_file::changed_by(bytes));
+    aspen::format::fuzz_cursor(sealed_file::changed_by(bytes));
 });

@@ -22,11 +22,7 @@ const UNAVAILABLE: u8 = 69;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CtlError {
     /// No node could be asked.
-    #[error(
-        "no node answers: {}; check that a node runs at each address, or name others with \
-         --endpoint",
-        .0.join("; ")
-    )]
+    #[error("{}", no_answer(&.0.join("; ")))]
     NoAnswer(Vec<String>),
     /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
@@ -159,6 +155,22 @@ fn hint(status: u16, code: &str, message: &str) -> &'static str {
              new-cluster --help"
         }
         _ => "",
+    }
+}
+
+/// Why a node that answers its liveness probe has sent no response.
+pub(super) const BUSY: &str = "no answer in time, although the node runs";
+
+fn no_answer(why: &str) -> String {
+    match why.contains(BUSY) {
+        true => format!(
+            "{why}. It may still be working, or waiting for its cluster (aspenctl status); to wait \
+             longer, give a larger --timeout"
+        ),
+        false => format!(
+            "no node answers: {why}; check that a node runs at each address, or name others with \
+             --endpoint"
+        ),
     }
 }
 

@@ -36,3 +36,6 @@ pub fn rfc3339(at: OffsetDateTime) -> String {
     at.format(&Rfc3339)
         .unwrap_or_else(|_| at.unix_timestamp().to_string())
 }
+
+#[cfg(feature = "fuzzing")]
+pub use self::redb::fuzz_cursor;

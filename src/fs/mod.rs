@@ -3,6 +3,7 @@
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
 //! - `durable`: creates, renames and removes files. It accesses them through `directory_handle`;
 //!   SQLite accesses them through `sqlite_vfs`.
+//! - `temporary_file`: a file that gets its name only when it is complete.
 //! - `other_writers`: whether another program has a file open for writing.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
@@ -17,6 +18,7 @@ pub mod other_writers;
 pub mod same_file;
 pub mod shell_quote;
 pub mod sqlite_vfs;
+pub(crate) mod temporary_file;
 
 /// What optional files, such as those of a sort, leave free of a volume. The reserve of a node
 /// derives from it (`storage::disk_reserve`).

@@ -16,6 +16,7 @@ use super::request_metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
 use crate::format::wire::api::answers::LiveMigration;
 use crate::migration::history::Record;
+use crate::migration::live_state::LiveHandle;
 use crate::raft::{Member, Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -122,7 +123,7 @@ struct SharedAppState {
     started: Instant,
     phase: RwLock<NodePhase>,
     migration: OnceLock<Record>,
-    live_migration: RwLock<Option<LiveMigration>>,
+    live_migration: OnceLock<LiveHandle>,
     backup_kind: OnceLock<BackupKind>,
     addresses: OnceLock<BTreeMap<u64, String>>,
     description: OnceLock<Bytes>,
@@ -139,7 +140,7 @@ impl Default for SharedAppState {
             started: Instant::now(),
             phase: RwLock::default(),
             migration: OnceLock::new(),
-            live_migration: RwLock::default(),
+            live_migration: OnceLock::new(),
             backup_kind: OnceLock::new(),
             addresses: OnceLock::new(),
             description: OnceLock::new(),
@@ -172,19 +173,14 @@ impl AppState {
         let _ = self.0.migration.set(record);
     }
 
-    pub(crate) fn set_live_migration(&self, migration: Option<LiveMigration>) {
-        *self.0.live_migration.write() = migration;
+    /// Set if this start has begun a live migration.
+    pub(crate) fn live_handle(&self) -> &OnceLock<LiveHandle> {
+        &self.0.live_migration
     }
 
     /// The live migration, until it is done.
     pub(crate) fn live_migration(&self) -> Option<LiveMigration> {
-        self.0.live_migration.read().clone()
-    }
-
-    /// Clears the error of a live migration, which makes it try again. Returns whether it had one.
-    pub(super) fn retry_live_migration(&self) -> bool {
-        let mut migration = self.0.live_migration.write();
-        migration.as_mut().and_then(|it| it.error.take()).is_some()
+        self.live_handle().get()?.state.borrow().report()
     }
 
     /// Sets how a migration would back up its source, for `/admin/migration`. Only the first call

@@ -13,13 +13,15 @@ use std::path::Path;
 use super::convert::redb_open_progress;
 use super::decide::plan::Decision;
 use super::hard_links::break_hard_link;
+use super::history::Record;
 use super::legacy::take_over_raft_log;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, MigrationRun, Prepared};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
-use crate::statefile::reader::{CheckedPairs, FileRole, Source, SourceError};
+use crate::fs::names::{self, DataDir};
+use crate::fs::shell_quote;
+use crate::statefile::reader::{CheckedPairs, FileRole, Source, SourceError, identify};
 
 /// Bytes of applied entries that are taken over from a legacy log, for members that stopped a
 /// little earlier. Clients wait while they are copied.
@@ -53,7 +55,7 @@ pub fn begin(
     control: &Control<'_>,
 ) -> Result<Begun, MigrationError> {
     let dir = locked.dir();
-    let plan = super::plan_and_tidy(dir, options, control)?;
+    let plan = super::plan_and_tidy(dir, &[], options, control)?;
     if plan.decision != Decision::Migrate {
         let prepared = super::carry_out(&plan, dir, options, log_keep, control)?;
         return Ok(Begun::Prepared(prepared.into()));
@@ -89,14 +91,45 @@ pub fn convert(
     control.observer.event(&decided);
     let (dir, sqlite) = (locked.dir(), locked.dir().sqlite());
     durable::hold_point("convert", &dir.redb());
-    let record = MigrationRun::new(options, control).migrate(&dir.redb(), &sqlite, None)?;
-    Ok(Prepared {
+    let mut run = MigrationRun::new(options, control);
+    // The catch-up may add as much to the copy as the changes take.
+    run.extra_bytes = durable::metadata(&dir.changes_path()).map_or(0, |changes| changes.len());
+    let record = run.migrate(&dir.redb(), &sqlite, None)?;
+    Ok(finish(dir, record, options, control))
+}
+
+/// Like [`convert`], after a failure: looks at the directory anew, and tidies it, as a start would.
+pub(crate) fn convert_again(
+    locked: &LockedDir,
+    options: &MigrationOptions,
+    control: &Control<'_>,
+) -> Result<Prepared, MigrationError> {
+    let dir = locked.dir();
+    let in_use = names::with_companions(&dir.changes_path());
+    let plan = super::plan_and_tidy(dir, &in_use, options, control)?;
+    match (plan.decision, plan.inventory.record()) {
+        (Decision::FinishRetiring, Some(record)) => {
+            let record = super::finish::retire_source(dir, record.clone(), control)?;
+            Ok(finish(dir, record, options, control))
+        }
+        _ => convert(locked, options, control),
+    }
+}
+
+fn finish(
+    dir: &DataDir,
+    record: Record,
+    options: &MigrationOptions,
+    control: &Control<'_>,
+) -> Prepared {
+    let sqlite = dir.sqlite();
+    Prepared {
         record: Some(super::finish::finish(
             dir, &sqlite, record, options, control,
         )),
         storage: super::StorageLocation::Sqlite(sqlite),
         migrated_now: true,
-    })
+    }
 }
 
 /// Makes or removes the marker, durably.
@@ -120,4 +153,30 @@ pub(crate) fn require_finished(path: &Path) -> Result<(), SourceError> {
         true => Err(SourceError::BehindItsLog { path, marker }),
         false => Ok(()),
     }
+}
+
+/// Why a start must not go on with the Raft log in `dir`, if that cannot be the one with the writes
+/// of an unfinished migration. A legacy log is taken over before the marker is made.
+pub(crate) fn why_log_is_lost(dir: &DataDir) -> Option<String> {
+    let (log, marker) = (dir.raft_log(), dir.live_migration_unfinished());
+    if !durable::exists(&log) {
+        let why = require_finished(&dir.redb())
+            .and(require_finished(&dir.sqlite()))
+            .err()?;
+        return Some(format!("{} is missing, and {why}", log.display()));
+    }
+    if !durable::exists(&marker) || !identify(&log).ok()?.1.is_legacy() {
+        return None;
+    }
+    let mut give_up = shell_quote::remove(&[names::raft_log_wal(&log), marker]);
+    if durable::exists(&dir.redb()) && durable::exists(&dir.sqlite()) {
+        give_up = format!("{} && {give_up}", super::refusal::set_aside(&dir.sqlite()));
+    }
+    Some(format!(
+        "{} is a legacy file again, but a live migration is unfinished: the writes since it began \
+         are only in the Raft log that this file has replaced. Nothing was changed. Put that log \
+         back, and start again; or, in a cluster that still runs, replace this member. Only to give \
+         these writes up: {give_up}",
+        log.display()
+    ))
 }

@@ -41,6 +41,7 @@ pub(crate) mod decide;
 pub mod history;
 pub(crate) mod legacy;
 pub mod live;
+pub(crate) mod live_state;
 pub mod original_file;
 pub mod progress;
 pub(crate) mod rehearsal;
@@ -56,8 +57,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::backup::Backup;
-use self::convert::temporary_file::Temporary;
-use self::convert::{Conversion, Converted, convert};
+use self::convert::{Conversion, Converted, convert, rename_into_place};
 use self::decide::inspect::Inventory;
 use self::decide::plan::Decision;
 use self::hard_links::{break_database_hard_links, break_hard_link};
@@ -71,6 +71,7 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
+use crate::fs::temporary_file::TemporaryFile;
 use crate::statefile::reader::identify;
 use crate::statefile::writer;
 
@@ -173,20 +174,23 @@ pub fn prepare_keeping(
     log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
-    let plan = plan_and_tidy(locked.dir(), options, control)?;
+    let plan = plan_and_tidy(locked.dir(), &[], options, control)?;
     carry_out(&plan, locked.dir(), options, log_keep, control)
 }
 
-/// Does steps 1 to 3. In the returned plan, all files have their usual names.
+/// Does steps 1 to 3. In the returned plan, all files have their usual names. The files
+/// `in_use` are no leftovers.
 fn plan_and_tidy(
     dir: &DataDir,
+    in_use: &[PathBuf],
     options: &MigrationOptions,
     control: &Control<'_>,
 ) -> Result<StartPlan, MigrationError> {
     if options.backend != Backend::Memory {
         remove_leftovers::undo_partial_retire(dir)?;
     }
-    let plan = StartPlan::make(dir, options.backend)?;
+    let mut plan = StartPlan::make(dir, options.backend)?;
+    plan.inventory.leftovers.retain(|it| !in_use.contains(it));
     let Inventory {
         leftovers, orphans, ..
     } = &plan.inventory;
@@ -326,6 +330,8 @@ fn execute(
 /// What all conversions of one start share.
 struct MigrationRun<'a> {
     info: RunInfo,
+    /// Space that is needed after the conversion.
+    extra_bytes: u64,
     options: &'a MigrationOptions,
     control: &'a Control<'a>,
 }
@@ -334,6 +340,7 @@ impl<'a> MigrationRun<'a> {
     fn new(options: &'a MigrationOptions, control: &'a Control<'a>) -> Self {
         Self {
             info: RunInfo::now(&options.program),
+            extra_bytes: 0,
             options,
             control,
         }
@@ -386,7 +393,7 @@ impl<'a> MigrationRun<'a> {
     ) -> Result<(Converted, Control<'a>), MigrationError> {
         let mut files_to_retire = vec![redb.to_owned()];
         files_to_retire.extend(log.as_ref().map(|log| log.path().to_owned()));
-        let extra_bytes = log.as_ref().map_or(0, LegacyLog::needed_bytes);
+        let extra_bytes = self.extra_bytes + log.as_ref().map_or(0, LegacyLog::needed_bytes);
         let request = self.request(redb, target, target_kind, extra_bytes, &files_to_retire);
         let converted = convert(&request, self.control)?;
         let mut control = self.control.clone();
@@ -453,13 +460,13 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
 /// Creates an empty state machine.
 fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
     let created = (|| {
-        let mut temporary = Temporary::create(path)?;
+        let temporary = TemporaryFile::create(path)?;
         match kind {
-            Kind::Sqlite => writer::sqlite::create_empty(temporary.path())?,
-            _ => writer::redb::create_empty(temporary.path(), temporary.file())?,
+            Kind::Sqlite => writer::sqlite::create_empty(&temporary.path)?,
+            _ => writer::redb::create_empty(&temporary.path, &temporary.file)?,
         }
-        durable::fsync(temporary.file(), temporary.path())?;
-        temporary.publish(path, None)?;
+        durable::fsync(&temporary.file, &temporary.path)?;
+        rename_into_place(&temporary, path, None)?;
         Ok(durable::fsync_parent(path)?)
     })();
     created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))

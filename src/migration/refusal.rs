@@ -38,6 +38,11 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
             describe(&redb),
             describe(&sqlite),
         ),
+        StartRefusal::MigratedAway if durable::exists(&dir.live_migration_unfinished()) => format!(
+            "storage_backend = \"redb\", but the live migration has already made {sqlite_name}, and \
+             only has to add the newest writes. Let it finish: set storage_backend = \"sqlite\", and \
+             start the node. After that, the ways of rollback.md are open"
+        ),
         StartRefusal::MigratedAway => {
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
                 format!(
@@ -125,7 +130,7 @@ pub(super) fn explain_misnamed(
 
 /// The command that moves `database` into a new directory. Its write-ahead log goes with it: SQLite
 /// would replay that into the next database of that name.
-fn set_aside(database: &Path) -> String {
+pub(super) fn set_aside(database: &Path) -> String {
     let dir = shell_quote::path(&durable::unused_name(database.with_file_name("set-aside")));
     format!("mkdir {dir} && mv {}* {dir}", shell_quote::path(database))
 }

@@ -19,8 +19,10 @@ pub(super) fn run(
 ) -> Result<Record, ToolError> {
     let (log, snapshot_bytes) =
         inspect(request, control).map_err(|error| error.normalize(request.target, 0))?;
+    // Format v2 leaves pages half empty, which takes at most twice the bytes of the pairs.
+    let slack = 2 * snapshot_bytes.unwrap_or(0);
     let request = &Conversion {
-        extra_bytes: snapshot_bytes.map_or(Ok(0), space_for_snapshot)?,
+        extra_bytes: snapshot_bytes.map_or(Ok(0), space_for_snapshot)? + slack,
         ..*request
     };
     if dry_run {

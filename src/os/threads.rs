@@ -23,7 +23,7 @@ pub const STOP_WITHIN: Duration = Duration::from_millis(1_800);
 /// A thread cannot be started.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "no thread can be had ({name}): this user, service or machine has reached its thread limit; \
+    "cannot start a thread ({name}): this user, service or machine has reached its thread limit; \
      raise `ulimit -u`, or TasksMax= of the service, or end other processes of this user"
 )]
 pub struct NoThread {

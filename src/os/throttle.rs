@@ -35,6 +35,10 @@ impl Throttle {
         self.percent.store(percent, Ordering::Relaxed);
     }
 
+    pub(crate) fn percent(&self) -> u8 {
+        self.percent.load(Ordering::Relaxed)
+    }
+
     /// The throttle of this thread.
     pub(crate) fn current() -> Option<Self> {
         OF_THREAD.with_borrow(Clone::clone)
@@ -55,7 +59,7 @@ impl Throttle {
 
     fn rest_after(&self, elapsed: Duration) -> Duration {
         let in_period = u64::from(elapsed.subsec_micros()) % PERIOD_MICROS;
-        let percent = u64::from(self.percent.load(Ordering::Relaxed));
+        let percent = u64::from(self.percent());
         match in_period * 100 < percent * PERIOD_MICROS {
             true => Duration::ZERO,
             false => Duration::from_micros(PERIOD_MICROS - in_period),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::health::LockReport;
-use super::network::tcp_transport::Transport;
+use super::network::transport::tcp::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;
 

@@ -1,32 +1,25 @@
 //! `aspen-node`: the node's lifecycle.
 //!
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
-//! - `http_socket`, `migrate`, `serve`, `stop`: steps 3, 4, 7 and 8. `live_migration` runs beside 7.
-//! - `preflight`: all checks before the first change. `dry_run` prints their result.
-//! - `arguments`, `check_manual_start`, `reload`: the command line and the configuration.
-//! - `status_reporter`, `migration_progress`, `migration_messages`, `log_replay`: what is reported.
+//! - `http_socket`, `migration`, `log_replay`, `serve`, `stop`: steps 3, 4, 6, 7 and 8.
+//! - `preflight`: all checks before the first change, and the dry run that prints their result.
+//! - `arguments`, `reload`: the command line and the configuration.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
 //!
 //! This file holds the state that the steps share.
 
 mod arguments;
-mod check_manual_start;
-mod dry_run;
 mod error;
 mod http_socket;
-mod live_migration;
 mod log_replay;
-mod migrate;
-mod migration_messages;
-mod migration_progress;
+mod migration;
 mod preflight;
 mod reload;
 mod serve;
 mod signals;
 mod start_order;
 mod start_watchdog;
-mod status_reporter;
 mod stop;
 
 use std::path::Path;
@@ -35,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
+use self::preflight::check_manual_start;
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
@@ -62,8 +56,6 @@ struct Lifecycle {
     began: Instant,
     /// The phase in which a migration failed.
     failed_in: Option<&'static str>,
-    /// Closes when the thread of a live migration ends.
-    live_migration_ended: Option<tokio::sync::oneshot::Receiver<()>>,
 }
 
 impl Lifecycle {
@@ -76,7 +68,6 @@ impl Lifecycle {
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
-            live_migration_ended: None,
         }
     }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::NodeArguments;
 use crate::config::Loaded;
+use crate::config::settings::MigrationSettings;
 use crate::config::settings::{ClusterSettings, HttpSettings, Protection, Settings};
 use crate::http::ListenerAccess;
 use crate::net::certificate;
@@ -98,6 +99,16 @@ impl Configuration {
             loaded.settings.log.filter
         );
         http.err().into_iter().chain(peers.err()).collect()
+    }
+
+    /// `[migration]` as a restart would find it; as it was, if the configuration is now invalid.
+    pub(super) fn current_migration(&self) -> MigrationSettings {
+        let now = self.load_current(&mut self.file_had_values.lock());
+        now.as_ref()
+            .unwrap_or(&self.loaded)
+            .settings
+            .migration
+            .clone()
     }
 
     /// Loads the current configuration, or returns why it cannot be used. Fails if the file that

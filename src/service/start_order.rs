@@ -29,12 +29,13 @@ use tokio::sync::oneshot;
 
 use super::error::NodeError;
 use super::http_socket::{self, HttpSocket};
-use super::live_migration;
 use super::log_replay::{self, ReplayProgress};
+use super::migration::advice;
+use super::preflight::{check_manual_start, dry_run};
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments, check_manual_start, dry_run, node_options, stop};
+use super::{Lifecycle, NodeArguments, node_options, stop};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -170,7 +171,10 @@ impl Lifecycle {
     }
 
     fn report_failure(&self, error: &NodeError, dir: &DataDir) {
-        let (text, log) = (live_migration::with_cure(error, dir), &self.settings().log);
+        let (text, log) = (
+            advice::for_ended_node(error, dir, self.settings()),
+            &self.settings().log,
+        );
         let is_printed = error.has_lines_to_copy() && telemetry::folds_lines(log);
         let message = match is_printed && log.file.is_none() {
             true => "The start is refused",

@@ -23,7 +23,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use super::StorageError;
-use crate::format::entry::{Change, Request};
+use crate::format::entry::{Change, Entry, Payload, Request};
 use crate::format::sqlite::PAGE_BYTES;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{self, durable};
@@ -35,6 +35,8 @@ pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
 pub const RESERVE_DIVISOR: u64 = 20;
 /// The smallest `unit`. The reserve then has room for the largest batch of deletes.
 const MIN_UNIT_BYTES: u64 = 4 << 20;
+/// What is free for a stop and a start, on the smallest volume.
+pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,6 +55,18 @@ pub struct NoSpace {
     pub free: u64,
     /// Bytes that must stay free.
     pub needed: u64,
+}
+
+impl NoSpace {
+    pub(crate) fn during_live_migration(&self) -> String {
+        let Self { dir, free, needed } = self;
+        format!(
+            "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free \
+             some space (df -h), and writes are taken again. Until the live migration is done, \
+             deleting keys frees nothing; `aspenctl status` says what it waits for",
+            dir.display()
+        )
+    }
 }
 
 /// The space of a file system, in bytes.
@@ -92,6 +106,13 @@ pub(crate) struct Demand {
 }
 
 impl Demand {
+    pub(crate) fn bytes_of(entry: &Entry) -> u64 {
+        match &entry.payload {
+            Payload::Normal(request) => Self::of(request).bytes,
+            Payload::Blank | Payload::Membership(_) => 0,
+        }
+    }
+
     pub(crate) fn of(request: &Request) -> Self {
         let (set, deleted) = keys(request, |once| keys(&once.change, |never| match *never {}));
         // The bytes go into the Raft log, whose pages may be twice as large, and twice into the

@@ -158,7 +158,7 @@ pub enum StorageError {
     /// The copy of a live migration has answered a write in another way than the node did.
     #[error(
         "the copy gives other results for the recent writes than clients got; check the machine's \
-         disk and memory. A restart continues with the verified copy and the Raft log"
+         disk and memory. A retry continues with the verified copy and the Raft log"
     )]
     Diverged,
 }

@@ -21,11 +21,12 @@ use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
-use crate::ctl::files::output_file::{claim, complete, create};
-use crate::ctl::files::spool::Spool;
+use crate::ctl::files::output_file::{complete, create};
+use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
+use crate::fs::temporary_file::{self, TemporaryFile};
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
 use crate::statefile::reader::Source;
 use crate::typed::standard_stream;
@@ -157,9 +158,9 @@ fn stream(client: &Client, options: &BackupOptions) -> Result<MadeBackup, CtlErr
             "a backup is binary, and standard output is a terminal; redirect it, or name a file";
         return Err(CtlError::Usage(why.to_owned()));
     }
-    let mut spool = Spool::create(&Spool::temporary_place())?;
+    let mut spool = spool::create(&spool::temporary_place())?;
     let made = make(client, &mut spool.file, &spool.path)?;
-    spool.send()?;
+    spool::send(spool)?;
     Ok(made)
 }
 
@@ -180,7 +181,7 @@ fn all_warnings(
 }
 
 /// Creates the temporary file. Returns it with the final path, to which [`complete`] renames it.
-fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError> {
+fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, TemporaryFile), CtlError> {
     let path = &options.path;
     if durable::is_dir(path) {
         remove_leftovers(path);
@@ -200,21 +201,17 @@ fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError
 
 /// Like [`create_temporary`], for a file in `dir` with the time in its name. If two backups start
 /// in the same second, one gets a later time.
-fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
+fn create_in(dir: &Path) -> Result<(PathBuf, TemporaryFile), CtlError> {
     let mut at = OffsetDateTime::now_utc();
     loop {
         let path = dir.join(backup_name(at));
-        let temporary = names::temporary(&path);
-        match durable::create_new(&temporary) {
-            // Another backup has taken the file for a leftover, before it was locked.
-            Ok(file) if !claim(&file) => {}
-            Ok(file) if !durable::exists(&path) => return Ok((path, file)),
-            // Another backup was made within this second.
-            Ok(_) => {
-                durable::remove(&temporary)?;
+        if !durable::exists(&names::temporary(&path)) {
+            match create(&path) {
+                Ok(temporary) if !durable::exists(&path) => return Ok((path, temporary)),
+                // Another backup has begun within this second.
+                Ok(_) | Err(CtlError::Exists { .. } | CtlError::Transient(_)) => {}
+                Err(error) => return Err(error),
             }
-            Err(error) if error.io().kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error.into()),
         }
         at += Duration::from_secs(1);
     }
@@ -233,9 +230,8 @@ fn remove_leftovers(dir: &Path) {
             && let Ok(written) = file.metadata().and_then(|metadata| metadata.modified())
             && (!attributes_and_quota::is_on_network_fs(&file)
                 || written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE))
-            && fs2::FileExt::try_lock_exclusive(&file).is_ok()
         {
-            let _ = durable::remove_examined(&path, &file);
+            let _ = temporary_file::remove_leftover(&path);
         }
     }
 }

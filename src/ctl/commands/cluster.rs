@@ -54,7 +54,9 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         let node = node.map(|node| (node, ready.contains(&id)));
         let member = member_list.members.iter().find(|member| member.id == id);
         let node_problems = match node {
-            Some((node, ready)) => problems_of_node(node, ready, member.is_some()),
+            Some((node, ready)) => {
+                problems_of_node(node, ready, member.is_some(), member_list.leader)
+            }
             None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
                 .collect(),
@@ -190,11 +192,22 @@ fn row(
 }
 
 /// What is wrong with a node that answers.
-fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<String> {
+fn problems_of_node(
+    node: &ReachableNode,
+    ready: bool,
+    is_member: bool,
+    leader: Option<u64>,
+) -> Vec<String> {
     let status = &node.status;
     let id = status.node_id;
     let mut problems = Vec::new();
     match status.membership.as_str() {
+        "joining" if leader.is_none() => problems.push(
+            "is empty and waits to be added, because cluster.join is set, but no leader is known. If \
+             its cluster runs, name a member with --endpoint. If all nodes were emptied, restore a \
+             backup on one of them, or remove cluster.join and restart them to begin without data"
+                .to_owned(),
+        ),
         "joining" => problems.push(format!(
             "waits to be added: aspenctl members add {id} HOST:PORT"
         )),

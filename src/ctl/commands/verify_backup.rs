@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
-use crate::ctl::files::spool::{InputStream, Spool};
+use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
 use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowsDigest};
@@ -164,7 +164,7 @@ pub(crate) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
     let verified = match InputStream::open(path)? {
         Some(stream) => VerifiedBackup {
             path: stream.name.clone(),
-            ..stream.as_file(&Spool::temporary_place(), examine)?
+            ..stream.as_file(&spool::temporary_place(), examine)?
         },
         None => examine(path)?,
     };

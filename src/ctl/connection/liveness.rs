@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 use ureq::{Agent, Error, Timeout};
 
+use crate::ctl::error::BUSY;
+
 /// The longest silence of a live node in the middle of an answer. A node waits equally long for a
 /// client that stops reading a backup.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,17 +61,20 @@ impl<T: Transport> Transport for Probed<T> {
         };
         let began = Instant::now();
         let left = || limit.saturating_sub(began.elapsed());
-        let mut is_alive = true;
+        let (mut is_alive, mut is_busy) = (true, false);
         loop {
             timeout.after = left().into();
             match self.transport.await_input(timeout) {
                 Err(Error::Timeout(Timeout::PerRead)) if is_alive => {}
+                Err(Error::Timeout(_)) if is_busy => return Err(std::io::Error::other(BUSY).into()),
                 result => return result,
             }
             let patience = timeout.per_read.map(|patience| left().min(*patience));
             let probe = self.agent.get(&self.url).config().timeout_global(patience);
             // Any status will do: it may be that of a proxy.
             is_alive = probe.build().call().is_ok();
+            // A probe that the limit has cut short proves nothing.
+            is_busy = is_alive || is_busy && left().is_zero();
             if !is_alive {
                 // The answer may have arrived during the probe.
                 timeout.per_read = Some(Duration::from_millis(1).into());

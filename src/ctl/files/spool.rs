@@ -12,7 +12,8 @@ use nix::libc;
 use super::output_file;
 use crate::ctl::error::CtlError;
 use crate::ctl::progress;
-use crate::fs::{durable, names};
+use crate::fs::durable;
+use crate::fs::temporary_file::TemporaryFile;
 use crate::telemetry::Chain;
 use crate::typed::standard_stream;
 
@@ -52,14 +53,14 @@ impl InputStream {
         Ok(Some(Self { file, name }))
     }
 
-    /// Saves the stream for `place` (see [`Spool::create`]), and calls `work` with the file. Its
+    /// Saves the stream for `place` (see [`create`]), and calls `work` with the file. Its
     /// errors name the stream, because the file is gone when they are read.
     pub(crate) fn as_file<T>(
         &self,
         place: &Path,
         work: impl FnOnce(&Path) -> Result<T, CtlError>,
     ) -> Result<T, CtlError> {
-        let mut spool = Spool::create(place)?;
+        let mut spool = create(place)?;
         let bar = progress::bytes(None);
         let copied = io::copy(&mut bar.wrap_read(&self.file), &mut spool.file);
         bar.finish_and_clear();
@@ -72,43 +73,27 @@ impl InputStream {
     }
 }
 
-/// A temporary file, which is removed when it is dropped, or by a signal to stop.
-pub(crate) struct Spool {
-    pub(crate) file: File,
-    pub(crate) path: PathBuf,
+/// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory.
+pub(crate) fn temporary_place() -> PathBuf {
+    let dir = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
+    let name = format!("aspenctl-{:016x}", rand::random::<u64>());
+    Path::new(&dir.unwrap_or_else(|| "/var/tmp".into())).join(name)
 }
 
-impl Spool {
-    /// An unused place in `$TMPDIR`, or else in `/var/tmp`: `/tmp` is often in memory.
-    pub(crate) fn temporary_place() -> PathBuf {
-        let dir = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
-        let name = format!("aspenctl-{:016x}", rand::random::<u64>());
-        Path::new(&dir.unwrap_or_else(|| "/var/tmp".into())).join(name)
-    }
-
-    /// Creates the file, under the temporary name of `place`.
-    pub(crate) fn create(place: &Path) -> Result<Self, CtlError> {
-        let (file, path) = (output_file::create(place)?, names::temporary(place));
-        output_file::remove_on_signal(&path);
-        Ok(Self { file, path })
-    }
-
-    /// Copies the file to standard output. A reader that closes the pipe early is an error.
-    pub(crate) fn send(mut self) -> Result<(), CtlError> {
-        // The reader may take long, and from here on not even a kill leaves anything behind.
-        durable::remove(&self.path)?;
-        let mut out = io::stdout().lock();
-        let sent = self.file.rewind().and_then(|()| {
-            io::copy(&mut self.file, &mut out)?;
-            out.flush()
-        });
-        let name = Path::new("standard output");
-        sent.map_err(CtlError::file("write the backup to", name))
-    }
+/// Creates a file under the temporary name of `place`. A signal to stop removes it.
+pub(crate) fn create(place: &Path) -> Result<TemporaryFile, CtlError> {
+    output_file::create(place).inspect(|spool| output_file::remove_on_signal(&spool.path))
 }
 
-impl Drop for Spool {
-    fn drop(&mut self) {
-        let _ = durable::remove(&self.path);
-    }
+/// Copies the file to standard output. A reader that closes the pipe early is an error.
+pub(crate) fn send(mut spool: TemporaryFile) -> Result<(), CtlError> {
+    // The reader may take long, and from here on not even a kill leaves anything behind.
+    durable::remove(&spool.path)?;
+    let mut out = io::stdout().lock();
+    let sent = spool.file.rewind().and_then(|()| {
+        io::copy(&mut spool.file, &mut out)?;
+        out.flush()
+    });
+    let name = Path::new("standard output");
+    sent.map_err(CtlError::file("write the backup to", name))
 }

@@ -35,7 +35,7 @@ impl Need<'_> {
     pub(super) fn right(self) -> &'static str {
         match self {
             Self::SomeKeys => "a prefix in read or write",
-            Self::Read(_) => "a prefix in read or write that its key or prefix begins with",
+            Self::Read(_) => "a prefix in read or write that covers the keys which it asks for",
             Self::Write(_) => {
                 "a prefix in write for each key that it changes, and one in read or write for each condition"
             }

@@ -16,7 +16,6 @@
 pub mod preflight;
 mod publish;
 pub(crate) mod redb_open_progress;
-pub(crate) mod temporary_file;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,8 +26,7 @@ use std::time::Instant;
 use time::OffsetDateTime;
 
 use self::preflight::{FreeSpace, PlannedWrites, Problem, Problems};
-pub(super) use self::publish::{NewBackup, Unpublished};
-use self::temporary_file::Temporary;
+pub(super) use self::publish::{NewBackup, Unpublished, file_for_copy, rename_into_place};
 use super::MigrationError;
 use super::backup::{self, Backup};
 use super::history::{self, Record, RunInfo, Seconds, Verified};
@@ -38,6 +36,7 @@ use crate::config::settings::BackupKind;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
+use crate::fs::temporary_file::TemporaryFile;
 use crate::os::threads::{self, SetOnDrop};
 use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
@@ -53,7 +52,8 @@ pub struct Conversion<'a> {
     /// Its engine.
     pub target_kind: Kind,
     /// Whether the target is for the legacy release. It then lacks the data that a legacy node does
-    /// not know. A redb file has format v2 and a snapshot, whose space belongs in `extra_bytes`.
+    /// not know. A redb file has format v2 and a snapshot. What these two add to its size belongs in
+    /// `extra_bytes`.
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
@@ -148,8 +148,8 @@ impl Converted {
     /// A handle that identifies the copy, whatever name it has later.
     pub(crate) fn handle_of_copy(&self) -> Result<File, SourceError> {
         let temporary = &self.unpublished.temporary;
-        let handle = temporary.file().try_clone();
-        handle.map_err(SourceError::read(temporary.path()))
+        let handle = temporary.file.try_clone();
+        handle.map_err(SourceError::read(&temporary.path))
     }
 
     /// The source's file.
@@ -243,9 +243,9 @@ fn run(
         let mut record = request.record(source, &read, &metadata, seconds);
         record.backup = backup.as_ref().map(|new| new.backup.path.clone());
         if request.target_kind == Kind::Sqlite && !request.for_legacy {
-            store_record(temporary.path(), &record)?;
+            store_record(&temporary.path, &record)?;
         }
-        durable::fsync(temporary.file(), temporary.path())?;
+        durable::fsync(&temporary.file, &temporary.path)?;
         let unpublished = Unpublished {
             original: Arc::clone(original),
             backup,
@@ -296,7 +296,7 @@ fn copy_and_verify(
     request: &Conversion<'_>,
     seconds: &mut Seconds,
     control: &Control<'_>,
-) -> Result<(Temporary, ReadSummary, Metadata), MigrationError> {
+) -> Result<(TemporaryFile, ReadSummary, Metadata), MigrationError> {
     let observer = control.observer;
     let rows = source.rows()?;
     observer.event(&MigrationEvent::Counted(rows));
@@ -312,13 +312,13 @@ fn copy_and_verify(
     }
     let contents = metadata.contents(read.rows_digest, read.idempotency_digest);
     metadata.require_intact_backup(request.source, &contents)?;
-    temporary.lock()?;
+    temporary.claim()?;
     // Most of the data is being written back already; the rest follows during verification.
-    durable::start_writeback(temporary.file(), 0, 0);
+    durable::start_writeback(&temporary.file, 0, 0);
     seconds.copy = copy_started.elapsed().as_secs_f64();
     observer.event(&MigrationEvent::Finished(Phase::Copy));
 
-    durable::hold_point("verify", temporary.path());
+    durable::hold_point("verify", &temporary.path);
     let verify_started = Instant::now();
     observer.work(Phase::Verify, 0, rows);
     observer.event(&MigrationEvent::Verifying(request.verify != Verified::None));
@@ -334,7 +334,7 @@ fn copy_and_verify(
         verify(request, &temporary, expected, sample.as_deref(), control)?;
         observer.event(&MigrationEvent::Finished(Phase::Verify));
     }
-    temporary.lock()?;
+    temporary.claim()?;
     source.require_unchanged()?;
     seconds.verify = verify_started.elapsed().as_secs_f64();
     Ok((temporary, read, metadata))
@@ -348,16 +348,16 @@ pub(super) fn copy(
     metadata: &Metadata,
     request: &Conversion<'_>,
     control: &Control<'_>,
-) -> Result<(Temporary, ReadSummary), MigrationError> {
+) -> Result<(TemporaryFile, ReadSummary), MigrationError> {
     loop {
         if let Some(why) = source.left_to_engine() {
             let source = source.path();
             let event = MigrationEvent::ReadInKeyOrder { source, why };
             control.observer.event(&event);
         }
-        let temporary = Temporary::for_copy_of(source, request.target)?;
+        let temporary = file_for_copy(source, request.target)?;
         control.observer.work(Phase::Copy, 0, rows);
-        let (path, file, stop) = (temporary.path(), temporary.file(), &control.stop);
+        let (path, file, stop) = (&temporary.path, &temporary.file, &control.stop);
         let copy_control = control.copy_control();
         let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
@@ -380,12 +380,12 @@ pub(super) fn copy(
 /// legacy release is always compared in full.
 fn verify(
     request: &Conversion<'_>,
-    copy: &Temporary,
+    copy: &TemporaryFile,
     expected: Expected<'_>,
     sample: Option<&[SampledRow]>,
     control: &Control<'_>,
 ) -> Result<(), TargetError> {
-    let (path, file, control) = (copy.path(), copy.file(), &control.copy_control());
+    let (path, file, control) = (&copy.path, &copy.file, &control.copy_control());
     match (request.target_kind, sample) {
         (kind, _) if request.for_legacy => {
             writer::for_legacy::verify(kind, path, file, expected, control)

@@ -1,6 +1,7 @@
 //! Finds the problems that would make the migration fail, before the copy is begun, and reports
 //! them together.
 
+mod copy_size;
 #[cfg(test)]
 mod tests;
 
@@ -9,8 +10,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::unistd::AccessFlags;
 
+use self::copy_size::CopySize;
 use crate::config::settings::BackupKind;
-use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
 use crate::format::{Kind, idempotency};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names};
@@ -363,100 +364,6 @@ pub(crate) fn max_redb_bytes(rows: u64, content: u64) -> u64 {
     /// Overhead of a row: the offsets of its key and value, and its share of the page's overhead.
     const ROW: u64 = 18;
     4 * (content + ROW * rows)
-}
-
-/// Bytes of a page of the copy.
-const PAGE: u64 = PAGE_BYTES as u64;
-/// SQLite keeps the first bytes of a row or an index entry in the B-tree page, and the rest in
-/// overflow pages. The next three constants limit the bytes in the B-tree page: the maximum for a
-/// row, the maximum for an index entry, and the minimum if overflow pages are used
-/// (<https://sqlite.org/fileformat2.html#b_tree_pages>).
-const MAX_LOCAL_IN_TABLE: u64 = PAGE - 35;
-const MAX_LOCAL_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
-const MIN_LOCAL_BYTES: u64 = (PAGE - 12) * 32 / 255 - 23;
-
-/// Estimates the copy's size by filling pages as SQLite fills them.
-#[derive(Debug, Default)]
-struct CopySize {
-    rows: u64,
-    /// Bytes of all keys and values.
-    content: u64,
-    /// Bytes of the keys of which few fit into a page.
-    long_keys: u64,
-    /// The table's leaf pages, and all overflow pages.
-    pages: u64,
-    /// Bytes used in the table's last leaf page.
-    used_in_page: u64,
-    /// Bytes of the index entries, without their overflow pages.
-    index_bytes: u64,
-}
-
-impl CopySize {
-    /// Adds the next row in key order. Returns a problem if the engine `kind` cannot hold the row.
-    fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
-        let bytes = (key.len() + value.len()) as u64;
-        self.add(key.len() as u64, bytes);
-        let number = self.rows;
-        let is_huge = kind == Kind::Sqlite && bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES;
-        is_huge.then_some(Problem::HugeRow { number, bytes })
-    }
-
-    fn add(&mut self, key_bytes: u64, row_bytes: u64) {
-        self.rows += 1;
-        self.content += row_bytes;
-        if key_bytes > PAGE / 8 {
-            self.long_keys += key_bytes;
-        }
-        // A payload begins with its header's length, then the type of each column. The type of a
-        // text of n bytes is 2n + 13 (https://sqlite.org/fileformat2.html#record_format).
-        let text_type = |bytes: u64| varint_len(2 * bytes + 13);
-        let payload = 1 + text_type(key_bytes) + text_type(row_bytes - key_bytes) + row_bytes;
-        let cell = self.add_payload(payload, MAX_LOCAL_IN_TABLE) + varint_len(self.rows);
-        if self.pages == 0 || self.used_in_page + cell > PAGE - 8 {
-            self.pages += 1;
-            self.used_in_page = 0;
-        }
-        self.used_in_page += cell;
-        let payload = 2 + text_type(key_bytes) + key_bytes + varint_len(self.rows);
-        self.index_bytes += self.add_payload(payload, MAX_LOCAL_IN_INDEX);
-    }
-
-    /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
-    /// page.
-    fn add_payload(&mut self, payload: u64, max_local: u64) -> u64 {
-        /// The cell's offset in the page, and the number of the first overflow page.
-        const POINTERS: u64 = 2 + 4;
-        let local_if_overflow_is_full =
-            MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
-        let local = match payload {
-            all if all <= max_local => all,
-            _ if local_if_overflow_is_full <= max_local => local_if_overflow_is_full,
-            _ => MIN_LOCAL_BYTES,
-        };
-        self.pages += (payload - local).div_ceil(PAGE - 4);
-        local + varint_len(payload) + POINTERS
-    }
-
-    /// The size of the copy in the engine `kind`. redb repeats a key of each leaf in its inner
-    /// pages; that counts if keys are long.
-    fn bytes(&self, kind: Kind) -> u64 {
-        match kind {
-            Kind::Sqlite => self.sqlite_bytes(),
-            _ => max_redb_bytes(self.rows, self.content + self.long_keys / 2) + FIXED_REDB_BYTES,
-        }
-    }
-
-    /// When rows are inserted in key order, table pages end up full, and index pages at least 3/4
-    /// full. Inner pages add at most 1%.
-    fn sqlite_bytes(&self) -> u64 {
-        let bytes = self.pages * PAGE + self.index_bytes * 4 / 3;
-        bytes + bytes / 100
-    }
-}
-
-/// The length of `number` as a SQLite varint, which has seven bits per byte.
-fn varint_len(number: u64) -> u64 {
-    u64::from((64 - (number | 1).leading_zeros()).div_ceil(7))
 }
 
 /// Finds a SQLite companion file, such as the `-wal` file, that must not exist beside `target`.

@@ -1,21 +1,64 @@
 //! The commit point: a copy gets its name, and the backup of its source becomes permanent.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::temporary_file::Temporary;
+use super::preflight::{self, Problem};
+use crate::format::Kind;
 use crate::fs::durable;
+use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::MigrationError;
 use crate::migration::backup::Backup;
 use crate::migration::original_file::Original;
 use crate::migration::progress::{Control, MigrationEvent};
+use crate::statefile::reader::{Source, SourceError};
+
+/// Makes the empty file for a copy of `source`.
+///
+/// If root converts a node's data, the copy must belong to the node's user. Usually that user owns
+/// the directory, and so every new file. If root owns the directory and `source` is in it, the copy
+/// gets the owner of `source`.
+pub(crate) fn file_for_copy(
+    source: &Source,
+    target: &Path,
+) -> Result<TemporaryFile, MigrationError> {
+    let copy = TemporaryFile::create(target)?;
+    if copy.file.metadata().is_ok_and(|file| file.uid() == 0)
+        && durable::is_same_dir(durable::parent(source.path()), durable::parent(&copy.path))
+        && let Ok(owner) = source.file().metadata()
+    {
+        let _ = std::os::unix::fs::fchown(&copy.file, Some(owner.uid()), Some(owner.gid()));
+    }
+    Ok(copy)
+}
+
+/// Renames `copy`, whose content must be durable. It replaces `original`, if that is given.
+/// Otherwise `target` must not exist. The rename is durable after [`durable::fsync_parent`].
+pub(crate) fn rename_into_place(
+    copy: &TemporaryFile,
+    target: &Path,
+    original: Option<&Original>,
+) -> Result<(), MigrationError> {
+    copy.claim()?;
+    // The preflight checked this too, but a companion file may have appeared since then.
+    if Kind::of(&copy.file).map_err(SourceError::read(&copy.path))? == Kind::Sqlite
+        && let Some(path) = preflight::stray_companion(target)
+    {
+        return Err(MigrationError::InTheWay(Problem::InTheWay(path)));
+    }
+    match original {
+        Some(original) => original.replace_with(&copy.path),
+        None => Ok(durable::rename_new(&copy.path, target)?),
+    }
+}
 
 /// A complete, durable copy that still has its temporary name, together with its source and the
 /// source's backup.
 pub(crate) struct Unpublished {
     pub(crate) original: Arc<Original>,
     pub(crate) backup: Option<NewBackup>,
-    pub(crate) temporary: Temporary,
+    pub(crate) temporary: TemporaryFile,
 }
 
 impl Unpublished {
@@ -31,7 +74,7 @@ impl Unpublished {
         }
         self.check()?;
         let replaced = replace.then_some(&*self.original);
-        self.temporary.publish(target, replaced)?;
+        rename_into_place(&self.temporary, target, replaced)?;
         if let Err(error) = durable::fsync_parent(target) {
             if !replace && self.original.is_at_its_path()? {
                 // The source is still there, so the copy can be removed.

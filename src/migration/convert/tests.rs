@@ -76,7 +76,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
         let made = copy(&mut source, 2_000, &metadata, &request, &control);
         let (copy, _) = made.unwrap();
         assert!(listener.0.load(Ordering::Relaxed));
-        let copy = rusqlite::Connection::open(copy.path()).unwrap();
+        let copy = rusqlite::Connection::open(&copy.path).unwrap();
         let select = "SELECT key, value FROM state_machine_kv ORDER BY rowid";
         let mut select = copy.prepare(select).unwrap();
         let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)));
@@ -120,7 +120,7 @@ fn a_copy_holds_its_record_which_counts_no_idempotent_writes_where_there_are_non
     let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_eq!(done.record.idempotency_keys, None);
     // The file itself is locked until it is published.
-    std::fs::copy(done.unpublished.temporary.path(), &target).unwrap();
+    std::fs::copy(&done.unpublished.temporary.path, &target).unwrap();
     let copy = Source::open(&target, Arc::default()).unwrap();
     let record = copy.newest_record().unwrap().unwrap();
     assert!(record.contains(&done.record.id), "{record}");

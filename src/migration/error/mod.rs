@@ -12,6 +12,7 @@ use super::decide::inspect::InspectError;
 use super::decide::plan::StartRefusal;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
+use crate::fs::temporary_file::TemporaryError;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::reader::SourceError;
@@ -118,6 +119,21 @@ pub enum MigrationError {
         /// SQLite's reason.
         source: rusqlite::Error,
     },
+}
+
+impl From<TemporaryError> for MigrationError {
+    fn from(error: TemporaryError) -> Self {
+        match error {
+            TemporaryError::Failed(error) => error.into(),
+            TemporaryError::InUse(path) => Self::Source(match durable::require_file(&path) {
+                // A link, which only a person can have put there.
+                Err(source) if source.kind() == std::io::ErrorKind::PermissionDenied => {
+                    SourceError::Read { path, source }
+                }
+                _ => SourceError::InUse(path),
+            }),
+        }
+    }
 }
 
 impl MigrationError {

@@ -21,7 +21,7 @@ use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
 use crate::migration::convert::Converted;
-use crate::migration::convert::temporary_file::Temporary;
+use crate::migration::convert::{file_for_copy, rename_into_place};
 use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
@@ -194,11 +194,11 @@ fn write_log(
     records: &BTreeMap<String, Vec<u8>>,
     source: &Source,
 ) -> Result<(), MigrationError> {
-    let mut temporary = Temporary::for_copy_of(source, path)?;
-    redb_v2::build_log(temporary.path(), temporary.file(), records)?;
-    temporary.lock()?;
-    durable::fsync(temporary.file(), temporary.path())?;
-    temporary.publish(path, None)?;
+    let temporary = file_for_copy(source, path)?;
+    redb_v2::build_log(&temporary.path, &temporary.file, records)?;
+    temporary.claim()?;
+    durable::fsync(&temporary.file, &temporary.path)?;
+    rename_into_place(&temporary, path, None)?;
     // Remove the log on failure: the next attempt would refuse to replace it.
     Ok(durable::fsync_parent(path).inspect_err(|_| drop(durable::remove(path)))?)
 }

@@ -40,9 +40,9 @@ use super::stored_log::StoredLog;
 use crate::config::settings::BackupKind;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
-use crate::migration::convert::temporary_file::Temporary;
+use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::convert::{
-    NewBackup, Unpublished, fail_on_problems, preflight, redb_open_progress,
+    NewBackup, Unpublished, fail_on_problems, file_for_copy, preflight, redb_open_progress,
 };
 use crate::migration::original_file::Original;
 use crate::migration::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
@@ -213,7 +213,7 @@ impl LegacyLog {
         let backup = NewBackup::new(backup.clone(), original, control);
         let temporary = self.copy(control)?;
         self.verify(&temporary, control)?;
-        durable::fsync(temporary.file(), temporary.path())?;
+        durable::fsync(&temporary.file, &temporary.path)?;
         let unpublished = Unpublished {
             original: Arc::clone(original),
             backup: Some(backup),
@@ -223,12 +223,12 @@ impl LegacyLog {
         Ok(outcome(self.examination_time + began.elapsed()))
     }
 
-    fn copy(&self, control: &Control<'_>) -> Result<Temporary, MigrationError> {
+    fn copy(&self, control: &Control<'_>) -> Result<TemporaryFile, MigrationError> {
         let total = self.tail.contents.entries.rows;
-        let temporary = Temporary::for_copy_of(&self.source, self.path())?;
+        let temporary = file_for_copy(&self.source, self.path())?;
         let mut writer = LogWriter::create(
-            temporary.path(),
-            temporary.file(),
+            &temporary.path,
+            &temporary.file,
             &self.tail.contents.records,
         )?;
         let mut copied = 0;
@@ -242,26 +242,30 @@ impl LegacyLog {
             .scan(&self.source, Phase::LogCopy, total, control, copy_entry)?;
         writer.finish()?;
         // redb released the lock when it closed the file.
-        temporary.lock()?;
+        temporary.claim()?;
         control
             .observer
             .event(&MigrationEvent::Finished(Phase::LogCopy));
         Ok(temporary)
     }
 
-    fn verify(&self, temporary: &Temporary, control: &Control<'_>) -> Result<(), MigrationError> {
+    fn verify(
+        &self,
+        temporary: &TemporaryFile,
+        control: &Control<'_>,
+    ) -> Result<(), MigrationError> {
         let total = self.tail.contents.entries.rows;
         control.observer.work(Phase::LogVerify, 0, total);
         let report = |done| {
             report_or_stop(Phase::LogVerify, done, total, control).map_err(|_| TargetError::Stopped)
         };
         raft_log::verify(
-            temporary.path(),
-            temporary.file(),
+            &temporary.path,
+            &temporary.file,
             &self.tail.contents,
             &report,
         )?;
-        temporary.lock()?;
+        temporary.claim()?;
         control
             .observer
             .event(&MigrationEvent::Finished(Phase::LogVerify));

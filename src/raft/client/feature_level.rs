@@ -43,7 +43,7 @@ fn upgrade_needed(members: &[u64]) -> Refusal {
 
 impl LeaderClient {
     fn has_level(&self, level: u32) -> bool {
-        level == 0 || self.context.gate.state_machine.applied().feature_level >= level
+        level == 0 || self.context.state_machine.applied().feature_level >= level
     }
 
     /// Returns once the cluster has this feature level.

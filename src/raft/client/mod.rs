@@ -252,7 +252,7 @@ impl LeaderClient {
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports
     /// that it can neither write nor lead.
     pub(super) fn disk_state(&self) -> Answer {
-        let keeps_running = !self.context.gate.condition.run.is_about_to_stop();
+        let keeps_running = !self.context.condition.run.is_about_to_stop();
         Answer::Disk {
             writes: keeps_running && self.context.gate.can_follow(),
             leads: keeps_running && self.context.gate.can_lead(),
@@ -262,8 +262,8 @@ impl LeaderClient {
     /// Returns once this node no longer leads and the local disk hangs. Writes that this node
     /// accepted may still be committed, but this node will not learn of that soon.
     async fn until_deposed_and_stalled(&self) {
-        self.until_deposed(self.context.gate.id).await;
-        self.context.gate.condition.until_hung().await;
+        self.until_deposed(self.context.id).await;
+        self.context.condition.until_hung().await;
     }
 
     /// Returns once no forwarded writes are under way here.

@@ -47,18 +47,13 @@ pub(crate) struct Reads {
 impl Reads {
     /// `rounds` is how many rounds of each kind may be under way at once. The queues are
     /// bounded by the number of requests that the API lets in.
-    pub(crate) fn start(
-        leader: &LeaderClient,
-        state_machine: &Arc<dyn StateMachine>,
-        condition: &Arc<ApplyCondition>,
-        rounds: usize,
-    ) -> Self {
+    pub(crate) fn start(leader: &LeaderClient, rounds: usize) -> Self {
         let queue = |confirmation| {
             let (sender, receiver) = mpsc::unbounded_channel();
             let rounds = Arc::new(Semaphore::new(rounds));
             let store = Store {
-                state_machine: Arc::clone(state_machine),
-                condition: Arc::clone(condition),
+                state_machine: Arc::clone(&leader.context.state_machine),
+                condition: Arc::clone(&leader.context.condition),
             };
             tokio::spawn(serve(receiver, rounds, leader.clone(), store, confirmation));
             sender

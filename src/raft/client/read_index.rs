@@ -105,7 +105,7 @@ impl LeaderClient {
     ) -> Result<Option<LogId>, RequestError> {
         if let Some(leader_view) = self.leader_view().await
             && leader_view.is_not_superseded_by(vote)
-            && leader_view.is_majority(&BTreeSet::from([self.context.gate.id, from]))
+            && leader_view.is_majority(&BTreeSet::from([self.context.id, from]))
         {
             return Ok(Some(leader_view.upto));
         }
@@ -114,7 +114,7 @@ impl LeaderClient {
 
     /// The vote that this node gave last.
     pub(crate) fn last_vote(&self) -> Option<Vote> {
-        self.context.gate.log.vote()
+        self.context.log.vote()
     }
 
     async fn confirm_by_heartbeats(
@@ -137,11 +137,11 @@ impl LeaderClient {
         }
         let leader_view = self.leader_view().await?;
         let mut voters: BTreeSet<u64> = leader_view.voters.iter().flatten().copied().collect();
-        voters.remove(&self.context.gate.id);
+        voters.remove(&self.context.id);
         let peers = &self.context.peers;
         let links = voters.into_iter().filter_map(|id| peers.existing_link(id));
         let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
-        let mut agreeing = BTreeSet::from([self.context.gate.id]);
+        let mut agreeing = BTreeSet::from([self.context.id]);
         while !leader_view.is_majority(&agreeing) {
             if let Ok(Some((id, vote))) = answers.next().await?
                 && leader_view.is_not_superseded_by(vote)

@@ -79,8 +79,8 @@ impl LeaderClient {
         // longer leads.
         tokio::select! {
             biased;
-            _ = self.context.gate.condition.unlocked() => {}
-            () = self.until_deposed(self.context.gate.id) => {}
+            _ = self.context.condition.unlocked() => {}
+            () = self.until_deposed(self.context.id) => {}
         }
         if let Some(result) = self.write_refusal() {
             return vec![result; count];
@@ -130,9 +130,9 @@ impl LeaderClient {
         tokio::select! {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
-            _ = self.context.gate.condition.long_locked() => {}
+            _ = self.context.condition.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
-            () = self.context.gate.condition.damage.until_behind() => {}
+            () = self.context.condition.damage.until_behind() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);
         results

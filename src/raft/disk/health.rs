@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::settings::ELECTION_MS;
-use crate::storage::disk_reserve::NoSpace;
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{events, milliseconds};
 
@@ -27,7 +26,7 @@ const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DiskHealth {
     /// Less than the reserve is free.
-    pub(super) low: Option<NoSpace>,
+    pub(super) low: Option<String>,
     /// An operation waits for space; this names what ran out, and the cure.
     pub(crate) exhausted: Option<String>,
     /// The lock that keeps entries from being applied.
@@ -48,8 +47,7 @@ pub(crate) struct DiskHealth {
 impl DiskHealth {
     /// Why writes that add data are refused for lack of space, if they are.
     pub(crate) fn full(&self) -> Option<String> {
-        let low = || self.low.as_ref().map(NoSpace::to_string);
-        self.exhausted.clone().or_else(low)
+        self.exhausted.clone().or_else(|| self.low.clone())
     }
 
     /// Describes the stall, or else a disk that is too slow for votes or reads.

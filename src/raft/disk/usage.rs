@@ -8,12 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::write_gate::WriteGate;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::blocking_pool::SIZES;
-use crate::storage::Sizes;
-use crate::storage::disk_reserve::Free;
+use crate::storage::disk_reserve::{Free, Space};
+use crate::storage::log::Log;
+use crate::storage::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.
@@ -31,22 +31,18 @@ pub(crate) struct DiskUsage {
 }
 
 /// Reads the disk usage, and keeps the last result.
+#[derive(Clone)]
 pub(crate) struct DiskUsageReader {
-    gate: Arc<WriteGate>,
-    last: Arc<Mutex<DiskUsage>>,
+    pub(crate) state_machine: Arc<dyn StateMachine>,
+    pub(crate) log: Log,
+    pub(crate) space: Arc<Space>,
+    pub(crate) last: Arc<Mutex<DiskUsage>>,
 }
 
 impl DiskUsageReader {
-    pub(crate) fn of(gate: &Arc<WriteGate>) -> Self {
-        Self {
-            gate: Arc::clone(gate),
-            last: Arc::default(),
-        }
-    }
-
     /// The engine of the state machine.
     pub(crate) fn backend(&self) -> &'static str {
-        self.gate.state_machine.backend()
+        self.state_machine.backend()
     }
 
     /// The last known values.
@@ -56,19 +52,19 @@ impl DiskUsageReader {
 
     /// Asks the disk, and waits for [`ANSWER_TIME`] at most.
     pub(crate) async fn refresh(&self) {
-        let (gate, last) = (Arc::clone(&self.gate), Arc::clone(&self.last));
+        let (own, last) = (self.clone(), Arc::clone(&self.last));
         let asked = SIZES.run(move || {
-            let copy = durable::metadata(&DataDir::new(gate.space.dir()).copy_path());
+            let copy = durable::metadata(&DataDir::new(own.space.dir()).copy_path());
             let usage = DiskUsage {
-                state_machine: gate.state_machine.sizes(),
+                state_machine: own.state_machine.sizes(),
                 copy: copy.map_or(0, |copy| copy.blocks() * 512),
-                log: gate.log.file_bytes(),
-                free: gate.space.free(),
+                log: own.log.file_bytes(),
+                free: own.space.free(),
                 ..*last.lock()
             };
             *last.lock() = usage;
             // On redb this may take longer than the caller waits.
-            let reclaimable = gate.state_machine.reclaimable();
+            let reclaimable = own.state_machine.reclaimable();
             last.lock().reclaimable = reclaimable;
         });
         // A late answer is stored for the next caller.

@@ -15,7 +15,7 @@ use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
 use crate::raft::RequestError;
 use crate::storage::StateMachine;
-use crate::storage::disk_reserve::{Claim, Demand, Lack, POLL_INTERVAL, Space};
+use crate::storage::disk_reserve::{Claim, Demand, Lack, NoSpace, POLL_INTERVAL, Space};
 use crate::storage::log::Log;
 
 /// How long a write waits for space that the node is about to have. A client's write may take
@@ -25,14 +25,38 @@ pub(crate) const SPACE_TIME: Duration = Duration::from_secs(5);
 /// Decides whether a write may enter the log.
 pub(crate) struct WriteGate {
     /// This node.
-    pub(crate) id: u64,
-    pub(crate) log: Log,
-    pub(crate) state_machine: Arc<dyn StateMachine>,
-    pub(crate) condition: Arc<ApplyCondition>,
-    pub(crate) space: Arc<Space>,
+    id: u64,
+    log: Log,
+    state_machine: Arc<dyn StateMachine>,
+    condition: Arc<ApplyCondition>,
+    space: Arc<Space>,
 }
 
 impl WriteGate {
+    pub(crate) fn new(
+        id: u64,
+        log: &Log,
+        state_machine: &Arc<dyn StateMachine>,
+        condition: &Arc<ApplyCondition>,
+        space: &Arc<Space>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            log: log.clone(),
+            state_machine: Arc::clone(state_machine),
+            condition: Arc::clone(condition),
+            space: Arc::clone(space),
+        })
+    }
+
+    /// The lack of space, with the advice that works in the node's state.
+    fn describe(&self, lack: NoSpace) -> String {
+        match self.state_machine.is_migrating() {
+            true => lack.during_live_migration(),
+            false => lack.to_string(),
+        }
+    }
+
     /// Adds this node's id to a message, because other nodes pass the message on to their clients.
     pub(crate) fn with_node_id(&self, what: impl fmt::Display) -> String {
         format!("on node {}, {what}", self.id)
@@ -42,7 +66,7 @@ impl WriteGate {
     /// them is in a signal handler. So each call collects their reasons first.
     pub(crate) fn health(&self) -> DiskHealth {
         self.condition.health.update(|health| {
-            health.low = self.space.check().err();
+            health.low = self.space.check().err().map(|lack| self.describe(lack));
             let waits = self.log.stalled().or_else(|| self.condition.full());
             health.exhausted = waits.or_else(sigbus::waiting_for_space);
         });
@@ -107,7 +131,9 @@ impl WriteGate {
                     let _ = OPERATORS.run(move || machine.checkpoint()).await;
                 }
                 Err(Lack::Full(full) | Lack::Claimed(full) | Lack::InWal(full)) => {
-                    return Err(WriteResult::DiskFull(self.with_node_id(full)));
+                    return Err(WriteResult::DiskFull(
+                        self.with_node_id(self.describe(full)),
+                    ));
                 }
             }
             sleep(POLL_INTERVAL).await;

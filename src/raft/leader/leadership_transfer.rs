@@ -149,7 +149,9 @@ pub(super) fn why_unavailable(
     let next = matched(metrics, id).map_or(0, |id| id.index() + 1);
     let end = metrics.last_log_index.map_or(0, |last| last + 1);
     let lag = end.saturating_sub(next);
-    (lag > MAX_LAG).then(|| format!("node {id} lacks {lag} entries"))
+    // However few they are, purged entries come only with a snapshot, which may have to wait.
+    let needs_snapshot = metrics.purged.as_ref().is_some_and(|it| next <= it.index());
+    (lag > MAX_LAG || needs_snapshot).then(|| format!("node {id} lacks {lag} entries"))
 }
 
 /// The successor: `to`, or else the voter with the most entries. The nodes in `excluded` were
@@ -259,7 +261,7 @@ pub(crate) async fn try_transfer(context: &Context) -> bool {
     });
     let writable = writable_nodes(context, available).await;
     // A node with a damaged state machine still stores entries.
-    let follows = context.gate.condition.damage.now().is_some() && context.gate.can_follow();
+    let follows = context.condition.damage.now().is_some() && context.gate.can_follow();
     let is_majority = |voters: &BTreeSet<u64>| {
         let writable = writable.iter().filter(|(id, _)| voters.contains(id));
         writable.count() + usize::from(follows && voters.contains(&metrics.id)) > voters.len() / 2

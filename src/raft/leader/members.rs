@@ -217,7 +217,7 @@ pub(crate) async fn set_member(
     if !voter || voters(&metrics).contains(&id) {
         return Ok(());
     }
-    wait_for_catch_up(raft, id, election_timeout).await?;
+    wait_for_catch_up(context, id).await?;
     let mut new_voters = voters(&leader_metrics(raft)?);
     new_voters.insert(id);
     wait_for_quorum(raft, &new_voters, election_timeout).await?;
@@ -264,17 +264,17 @@ pub(crate) fn check_member(
 }
 
 /// Waits until the learner is reachable and has caught up, but at most for `CATCH_UP_TIME`.
-async fn wait_for_catch_up(
-    raft: &Raft,
-    id: u64,
-    election_timeout: Duration,
-) -> Result<(), Refusal> {
+async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let began = Instant::now();
     loop {
-        let Some(why) = why_unavailable(&leader_metrics(raft)?, id, election_timeout) else {
+        let Some(mut why) = why_unavailable(&leader_metrics(raft)?, id, election_timeout) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
+            if context.state_machine.is_migrating() {
+                why += ", and gets no snapshot until the leader's live migration is done (aspenctl wait-migration)";
+            }
             return Err(Refusal::NotYet(format!(
                 "node {id} is a learner and becomes a voter when it has caught up; {why}. Repeat \
                  the request to continue"

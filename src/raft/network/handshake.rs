@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use self::introduction::{InVerdict, Introduced, Introduction};
 use super::LocalNode;
-use super::tcp_transport::Connection;
+use super::transport::tcp::Connection;
 use crate::format::compatibility;
 use crate::format::wire::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::raft::identity::peer_identities::{

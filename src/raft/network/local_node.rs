@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::connector::Connector;
 use super::refusal_log::Refusals;
-use super::tls::PeerCertificates;
+use super::transport::connector::Connector;
+use super::transport::tls::PeerCertificates;
 use crate::config::settings::Protection;
 use crate::format::compatibility;
 use crate::format::wire::peer::Process;

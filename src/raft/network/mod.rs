@@ -28,8 +28,6 @@
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
-mod certificate_from_secret;
-mod connector;
 pub(crate) mod factory;
 pub(super) mod grpc;
 pub(super) mod handshake;
@@ -41,9 +39,7 @@ mod peer_error;
 mod reachability;
 mod refusal_log;
 pub(super) mod snapshot;
-pub(super) mod sound_copy;
-pub(crate) mod tcp_transport;
-pub(super) mod tls;
+pub(super) mod transport;
 
 use std::time::Duration;
 

@@ -21,6 +21,7 @@
 //! - A snapshot that was not received completely and correctly is never installed.
 
 mod send;
+pub(crate) mod sound_copy;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

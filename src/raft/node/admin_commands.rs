@@ -114,7 +114,7 @@ impl Node {
             // The receiver is gone after the timeout.
             let _ = sender.send(());
         });
-        records::save_last_backup(&self.0.context.gate.log, at, done);
+        records::save_last_backup(&self.0.context.log, at, done);
         let _ = timeout(RECORD_TIME, recorded).await;
     }
 
@@ -173,10 +173,10 @@ impl Node {
         backup: BackupKind,
     ) -> Result<Option<LiveDryRun>, RequestError> {
         self.require_switched()?;
-        if self.0.state_machine.backend() != "redb" {
+        if self.0.context.state_machine.backend() != "redb" {
             return Ok(None);
         }
-        let dir = DataDir::new(self.0.context.gate.space.dir());
+        let dir = DataDir::new(self.0.context.space.dir());
         let dry_run = self.run_on(&OPERATORS, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
             let planned = PlannedWrites {

@@ -4,25 +4,31 @@ use std::sync::Arc;
 
 use super::{Node, blocking_step, request_error};
 use crate::format::wire::api::damage::{Repair, Scrubbed};
-use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::store::scrubber::Scrubber;
+use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::{CommandError, Consistency, RequestError};
-use crate::storage::StorageError;
 use crate::storage::log::LogError;
+use crate::storage::{StateMachine, StorageError};
 
 /// Reads what earlier starts have recorded about damage and scrubs.
-pub(super) async fn load(gate: &Arc<WriteGate>, opened: &OpenedLog) -> Result<Digests, StartError> {
-    let (gate, is_alone, found) = (Arc::clone(gate), opened.alone, opened.damage.clone());
+pub(super) async fn load(
+    state_machine: &Arc<dyn StateMachine>,
+    condition: &Arc<ApplyCondition>,
+    opened: &OpenedLog,
+) -> Result<ComparisonState, StartError> {
+    let (state_machine, condition) = (Arc::clone(state_machine), Arc::clone(condition));
+    let (log, is_alone, found) = (opened.log.clone(), opened.alone, opened.damage.clone());
     blocking_step(move || {
-        gate.condition.damage.load(&gate.log, is_alone)?;
+        condition.damage.load(&log, is_alone)?;
         if let Some(cause) = found {
-            gate.condition.damage.found(cause);
+            condition.damage.found(cause);
         }
-        let scrubber = Scrubber::load(&gate.state_machine, &gate.condition, &gate.log)?;
-        Ok(Digests::new(scrubber))
+        let scrubber = Scrubber::load(&state_machine, &condition, &log)?;
+        Ok(ComparisonState::new(Digests::new(scrubber)))
     })
     .await
 }
@@ -30,12 +36,12 @@ pub(super) async fn load(gate: &Arc<WriteGate>, opened: &OpenedLog) -> Result<Di
 impl Node {
     /// Fails if this node must not answer from its own copy.
     pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
-        let gate = &self.0.context.gate;
-        let Some(damage) = gate.condition.damage.now() else {
+        let (gate, condition) = (&self.0.context.gate, &self.0.context.condition);
+        let Some(damage) = condition.damage.now() else {
             return Ok(());
         };
         // Another member may have confirmed the writes that this one has skipped.
-        let is_current = !damage.blocks_writes || gate.condition.damage.is_alone();
+        let is_current = !damage.blocks_writes || condition.damage.is_alone();
         let suffices = is_current || matches!(consistency, Consistency::Stale);
         match damage.repair == Repair::NoSoundMember && suffices {
             true => Ok(()),
@@ -55,19 +61,19 @@ impl Node {
     }
 
     pub(super) fn storage_failed(&self, error: StorageError) -> RequestError {
-        self.0.context.gate.condition.damage.note(&error);
+        self.0.context.condition.damage.note(&error);
         request_error(error)
     }
 
     /// The damage that a read of the Raft log has met, if any.
     pub(crate) fn damage_of_log(&self) -> Option<LogError> {
-        self.0.context.gate.log.damage()
+        self.0.context.log.damage()
     }
 
     /// Scrubs the state machine now. Damage is a result, not an error. With `accept`, the rows get
     /// a new checksum as they are.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
-        let damage = &self.0.context.gate.condition.damage;
+        let damage = &self.0.context.condition.damage;
         let has_no_cure = damage
             .now()
             .is_some_and(|it| it.repair == Repair::NoSoundMember);

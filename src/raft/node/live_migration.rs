@@ -21,12 +21,12 @@ impl Node {
     /// # Errors
     /// When the Raft log cannot be read.
     pub fn read_log(&self, range: Range<u64>, bytes: u64) -> Result<Vec<Entry>, String> {
-        let entries = self.0.context.gate.log.read(range, bytes);
+        let entries = self.0.context.log.read(range, bytes);
         entries.map_err(|error| Chain(&error).to_string())
     }
 
     pub(crate) fn is_migrating(&self) -> bool {
-        self.0.state_machine.is_migrating()
+        self.0.context.state_machine.is_migrating()
     }
 
     pub(super) fn require_switched(&self) -> Result<(), RequestError> {
@@ -43,23 +43,20 @@ impl Node {
             return Ok(());
         }
         let context = &self.0.context;
-        let (log, dir) = (
-            context.gate.log.clone(),
-            DataDir::new(context.gate.space.dir()),
-        );
+        let (log, dir) = (context.log.clone(), DataDir::new(context.space.dir()));
         let identity = blocking(move || records::recorded(&log, &dir.raft_log())).await;
         let failed = |error| CommandError::NotYet(Chain(&error).to_string());
         let identity = identity
             .map_err(|_| RequestError::Stopping)?
             .map_err(failed)?;
-        let (raft, log) = (&context.raft, &context.gate.log);
+        let (raft, log) = (&context.raft, &context.log);
         let purged = log.bounds().last_purged.map(|purged| purged.index);
         let founded = identity.and_then(|identity| identity.since);
         let Some(founded) = founded.filter(|founded| Some(*founded) > purged) else {
             return Ok(());
         };
         self.require_switched()?;
-        if self.0.state_machine.relies_on_log() {
+        if self.0.context.state_machine.relies_on_log() {
             return Ok(());
         }
         purge_old_cluster_entries(raft, log, &context.floor, founded)

@@ -59,7 +59,6 @@ use crate::fs::names::DataDir;
 use crate::net::certificate::TlsError;
 use crate::os::blocking_pool::{Lane, OPERATORS, Worker, blocking};
 use crate::storage::disk_reserve::Space;
-use crate::storage::log::Log;
 use crate::storage::{Checkpoint, StateDigests, StateMachine, StorageError};
 use crate::telemetry::counters;
 
@@ -73,7 +72,6 @@ pub struct Node(Arc<RunningNode>);
 struct RunningNode {
     options: NodeOptions,
     context: Context,
-    state_machine: Arc<dyn StateMachine>,
     client: LeaderClient,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
@@ -134,14 +132,15 @@ impl Node {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
         let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
-        let gate = write_gate(dir, &log, &state_machine, &options).await?;
-        let store = LogStore::new(log, options.id);
+        let (condition, space) = watch_disk(dir, &*state_machine, &options).await?;
+        let gate = WriteGate::new(options.id, &log, &state_machine, &condition, &space);
+        let store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
-        let comparison = ComparisonState::new(integrity::load(&gate, &opened).await?);
-        let adapter = raft_adapter(dir, &store, &gate, &comparison).await?;
+        let comparison = integrity::load(&state_machine, &condition, &opened).await?;
+        let adapter = raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let offered = Arc::clone(&adapter.offered);
-        let files = SnapshotFiles::new(&state_machine, &gate.condition, dir.copy_path());
+        let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path());
         let snapshot_files = Arc::new(files);
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
@@ -162,9 +161,14 @@ impl Node {
         };
         let raft = startup.run_unless_disk_full(&gate).await?;
         let context = Context {
+            id: options.id,
+            log,
+            state_machine,
+            condition,
+            space,
             raft,
             peers,
-            gate: Arc::clone(&gate),
+            gate,
             floor,
             history,
             timers,
@@ -176,10 +180,9 @@ impl Node {
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let change_reporter = report_cluster_changes::start(&context);
-        let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
         let lag = OwnLag::default();
         let maintenance_tasks = [
-            membership_watcher::start(&client, &state_machine),
+            membership_watcher::start(&client),
             log_compaction::start(&context, options.log_keep, files),
             periodic_comparison::start(&context, &comparison, options.compare),
             expire_keys::start(&client),
@@ -188,11 +191,10 @@ impl Node {
             repair::start(&context, files, offered),
         ];
         Ok(Self(Arc::new(RunningNode {
+            reads: Reads::start(&client, options.readers),
             options,
             context,
-            state_machine,
             client,
-            reads,
             snapshot_files,
             recovery,
             maintenance_tasks,
@@ -293,7 +295,7 @@ impl Node {
     /// The last applied entry.
     #[must_use]
     pub fn last_applied(&self) -> Option<LogId> {
-        self.0.state_machine.applied().last_applied
+        self.0.context.state_machine.applied().last_applied
     }
 
     /// This node's incarnation and session.
@@ -361,7 +363,7 @@ impl Node {
         lane: &'static Lane,
         work: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let machine = Arc::clone(&self.0.state_machine);
+        let machine = Arc::clone(&self.0.context.state_machine);
         lane.run(move || work(machine.as_ref()))
             .await
             .map_err(|_| RequestError::Stopping)?
@@ -377,39 +379,33 @@ async fn blocking_step<T: Send + 'static>(
     done.map_err(|_| StartError::raft("a thread ended unexpectedly"))?
 }
 
-/// Creates the write gate, which queries the free disk space.
-async fn write_gate(
+/// Begins to watch the health and the free space of the disk.
+async fn watch_disk(
     dir: &DataDir,
-    log: &Log,
-    state_machine: &Arc<dyn StateMachine>,
+    state_machine: &dyn StateMachine,
     options: &NodeOptions,
-) -> Result<Arc<WriteGate>, StartError> {
+) -> Result<(Arc<ApplyCondition>, Arc<Space>), StartError> {
     let health = HealthChannel::new(options.lock_report.clone(), dir.path());
     let (dir, pages) = (dir.path().to_owned(), state_machine.page_gauge());
     let space = blocking_step(move || Ok(Space::watch_with(&dir, pages)?)).await?;
-    Ok(Arc::new(WriteGate {
-        id: options.id,
-        log: log.clone(),
-        state_machine: Arc::clone(state_machine),
-        condition: Arc::new(ApplyCondition::new(health)),
-        space,
-    }))
+    Ok((Arc::new(ApplyCondition::new(health)), space))
 }
 
 /// Wraps the state machine for openraft, and starts the thread that applies entries.
 async fn raft_adapter(
     dir: &DataDir,
     store: &LogStore,
-    gate: &WriteGate,
+    state_machine: &Arc<dyn StateMachine>,
+    condition: &Arc<ApplyCondition>,
     comparison: &ComparisonState,
 ) -> Result<RaftAdapter, StartError> {
-    let log = gate.log.clone();
+    let log = store.log.clone();
     let saved = blocking_step(move || Ok((WatchHistory::load(&log)?, ExpiryTimers::load(&log)?)));
     let (history, timers) = saved.await?;
     Ok(RaftAdapter {
-        state_machine: Arc::clone(&gate.state_machine),
-        condition: Arc::clone(&gate.condition),
-        log: gate.log.clone(),
+        state_machine: Arc::clone(state_machine),
+        condition: Arc::clone(condition),
+        log: store.log.clone(),
         durable: store.durable(),
         floor: store.floor.clone(),
         history: Arc::new(history),
@@ -432,12 +428,22 @@ fn peer_service(
     votes: &Votes,
 ) -> Arc<Service> {
     let Context {
-        raft, peers, gate, ..
+        raft,
+        peers,
+        log,
+        state_machine,
+        space,
+        ..
     } = client.context.clone();
-    let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&gate.state_machine));
+    let (local, machine) = (Arc::clone(peers.local()), Arc::clone(&state_machine));
     let receiver = Receiver::new(raft.clone(), local, machine, dir.received_path());
     Arc::new(Service {
-        disk_usage: DiskUsageReader::of(&gate),
+        disk_usage: DiskUsageReader {
+            state_machine,
+            log,
+            space,
+            last: Arc::default(),
+        },
         comparison: comparison.clone(),
         raft,
         peers,

@@ -138,7 +138,7 @@ impl Node {
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
-        let level = self.0.state_machine.applied().feature_level;
+        let level = self.0.context.state_machine.applied().feature_level;
         RaftStatus {
             node_id: node.options.id,
             cluster_id: local.cluster.agreed_id().unwrap_or_default(),
@@ -164,7 +164,7 @@ impl Node {
             },
             last_log_index: metrics.last_log_index,
             last_log_term_and_leader: {
-                let last = node.context.gate.log.bounds().last;
+                let last = node.context.log.bounds().last;
                 last.map(|last| (last.term, last.node_id))
             },
             committed: metrics.local_committed.as_ref().map(|id| id.index()),
@@ -177,7 +177,7 @@ impl Node {
                 Some(at) if leads => Some(milliseconds(at.elapsed())),
                 _ => None,
             },
-            backend: node.state_machine.backend(),
+            backend: node.context.state_machine.backend(),
             sizes: disk_usage.state_machine,
             reclaimable_bytes: disk_usage.reclaimable,
             compaction_bytes: node

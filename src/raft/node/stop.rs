@@ -28,7 +28,7 @@ impl Node {
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
         let (raft, election_timeout) = (&node.context.raft, node.options.election_timeout);
-        node.context.gate.condition.prepare_to_stop();
+        node.context.condition.prepare_to_stop();
         node.stall_monitor.stop_acting().await;
         raft.runtime_config().elect(false);
         // An election that this node has already started may still make it the leader.
@@ -76,7 +76,7 @@ impl Node {
         node.peer_server.abort();
         node.change_reporter.abort();
         node.stall_monitor.stop_acting().await;
-        node.context.gate.condition.stop();
+        node.context.condition.stop();
         let closed = tokio::select! {
             biased;
             closed = self.close() => closed,
@@ -88,8 +88,7 @@ impl Node {
 
     /// Returns, with a warning, once the disk hangs and still hangs [`CLOSE_TIME`] later.
     async fn give_up_on_hung_disk(&self) {
-        let gate = &self.0.context.gate;
-        let (condition, dir) = (&gate.condition, gate.space.dir());
+        let (condition, dir) = (&self.0.context.condition, self.0.context.space.dir());
         loop {
             condition.until_hung().await;
             sleep(CLOSE_TIME).await;
@@ -116,12 +115,12 @@ impl Node {
                 "Consensus did not shut down cleanly"
             );
         }
-        let log = node.context.gate.log.clone();
+        let log = node.context.log.clone();
         if node.context.gate.health().exhausted.is_none() {
             node.context.history.save(&log);
             node.context.timers.save(&log);
         }
-        let machine = Arc::clone(&node.state_machine);
+        let machine = Arc::clone(&node.context.state_machine);
         let closed = blocking_step(move || {
             let log = log.close();
             machine.close()?;

@@ -52,7 +52,7 @@ impl Node {
         }
         let (floor, last) = history.span();
         if after.is_some_and(|after| after < floor) {
-            history.backfill(&self.0.context.gate.log).await;
+            history.backfill(&self.0.context.log).await;
         }
         if after > Some(last) {
             return Err(WatchError::Ahead(last));

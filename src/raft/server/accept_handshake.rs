@@ -17,7 +17,7 @@ use crate::raft::network::handshake::introduction::{Introduction, introduced};
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, read_introduced, rejected, sanitize, write,
 };
-use crate::raft::network::tls::{PeerCertificates, name_of};
+use crate::raft::network::transport::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
 use crate::raft::tasks::accidental_cluster;
 

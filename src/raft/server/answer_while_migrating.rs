@@ -16,7 +16,7 @@ use crate::format::compatibility;
 use crate::format::wire::peer::{Hello, MigrationProgress, Verdict};
 use crate::os::blocking_pool::blocking;
 use crate::raft::network::handshake::{self, HandshakeError};
-use crate::raft::network::tcp_transport::{Connection, Listener};
+use crate::raft::network::transport::tcp::{Connection, Listener};
 use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
 use crate::raft::options::NodeOptions;
 use crate::raft::start_error::StartError;

@@ -19,8 +19,8 @@ use super::{Service, accept_handshake};
 use crate::format::wire::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
-use crate::raft::network::tcp_transport::Connection;
-use crate::raft::network::tls::PeerCertificates;
+use crate::raft::network::transport::tcp::Connection;
+use crate::raft::network::transport::tls::PeerCertificates;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of concurrent handshakes. A handful of members need one or two each. A

@@ -27,7 +27,7 @@ pub use self::answer_while_migrating::announce_migration;
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
-use super::network::tcp_transport::Listener;
+use super::network::transport::tcp::Listener;
 use super::network::{LocalNode, has_others};
 use super::{NodeOptions, StartError};
 use crate::net::lingering_close::LingeringClose;

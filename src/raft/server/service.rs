@@ -30,8 +30,9 @@ use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::message_checks::implausible;
+use crate::raft::network::snapshot::sound_copy;
 use crate::raft::network::snapshot::{self, Receiver};
-use crate::raft::network::{LocalNode, Peers, append, sound_copy};
+use crate::raft::network::{LocalNode, Peers, append};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
@@ -95,8 +96,12 @@ impl StreamingService<Bytes> for Rpc {
                     return Err(Status::failed_precondition("only a member gets a copy"));
                 }
                 COPY => {
-                    let gate = &service.leader.context.gate;
-                    sound_copy::answer(gate, &service.snapshot_files, messages).await?
+                    let context = &service.leader.context;
+                    let (machine, damage) = (
+                        Arc::clone(&context.state_machine),
+                        &context.condition.damage,
+                    );
+                    sound_copy::answer(machine, damage, &service.snapshot_files, messages).await?
                 }
                 _ => return Err(Status::unimplemented("no such request")),
             };

@@ -285,18 +285,19 @@ pub(crate) struct Startup {
 impl Startup {
     /// Starts consensus, and forms or finds the cluster. Fails if the disk is full.
     pub(crate) async fn run_unless_disk_full(self, gate: &WriteGate) -> Result<Raft, StartError> {
+        let (log, condition) = (self.opened.log.clone(), Arc::clone(&self.adapter.condition));
         // Start in a separate task: the replay of entries can block its task, and this task must
         // still notice a full disk.
         let mut starting = tokio::spawn(self.run());
         tokio::select! {
             started = &mut starting => {
                 // openraft passes an error of the log on as text.
-                let or_damage = |error| gate.log.damage().map_or(error, StartError::from);
+                let or_damage = |error| log.damage().map_or(error, StartError::from);
                 started.map_err(StartError::raft)?.map_err(or_damage)
             }
             // No client is served yet, so the node has no reason to wait for space.
             why = gate.until_exhausted() => {
-                gate.condition.stop();
+                condition.stop();
                 starting.abort();
                 Err(StartError::Full(why))
             }

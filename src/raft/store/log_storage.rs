@@ -45,7 +45,7 @@ const SMALL_BYTES: u64 = 1 << 20;
 pub(crate) struct LogStore {
     /// This node.
     id: u64,
-    log: Log,
+    pub(crate) log: Log,
     durable: watch::Sender<Durable>,
     votes: Votes,
     pub(crate) floor: PurgeFloor,

@@ -43,7 +43,7 @@ use crate::raft::identity::records;
 use crate::raft::types::{
     RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
 };
-use crate::storage::disk_reserve::key_count;
+use crate::storage::disk_reserve::{Demand, MIN_FLOOR_BYTES, key_count};
 use crate::storage::log::Log;
 use crate::storage::{Applied, Effect, StateMachine};
 use crate::telemetry::counters;
@@ -162,8 +162,25 @@ impl RaftAdapter {
                 // openraft will report the missing entries.
                 return Ok(());
             }
-            self.apply_entries(entries).await?;
+            self.apply_in_little_space(entries).await?;
         }
+    }
+
+    /// A start must get by with the space that the write gate keeps free. Small puts to scattered
+    /// keys take a hundred times their size in a transaction.
+    async fn apply_in_little_space(&mut self, mut entries: Vec<Entry>) -> io::Result<()> {
+        while !entries.is_empty() {
+            let mut bytes = 0;
+            let fitting = entries.iter().take_while(|entry| {
+                bytes += Demand::bytes_of(entry);
+                bytes <= MIN_FLOOR_BYTES
+            });
+            let count = fitting.count().max(1);
+            self.apply_entries(entries.drain(..count).collect()).await?;
+            // If this fails, the write-ahead log only grows.
+            let _ = self.blocking(|it, _| Ok(it.checkpoint_if_due())).await?;
+        }
+        Ok(())
     }
 
     /// Moves the state machine to `position`, beyond the end of the log, as if a snapshot with the

@@ -145,8 +145,8 @@ impl Monitor {
             // disk.
             let passed = (now - last_poll).min(2 * interval);
             last_poll = now;
-            let condition = &gate.condition;
-            log.advance(gate.log.work(), passed);
+            let condition = &self.context.condition;
+            log.advance(self.context.log.work(), passed);
             machine.advance(condition.applying.work(), passed);
             reads.advance(condition.reading.work(), passed);
             let slowest = max_by_key(&machine, &log, |part| part.waited);
@@ -185,7 +185,7 @@ impl Monitor {
     async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
         let context = &self.context;
         let earliest_election = self.vote_lease.earliest_election(context.election_timeout);
-        let (condition, mut next_transfer) = (&context.gate.condition, Instant::now());
+        let (condition, mut next_transfer) = (&context.condition, Instant::now());
         while observations.changed().await.is_ok() {
             let Observation { hangs, is_stalled } = *observations.borrow_and_update();
             let now = Instant::now();

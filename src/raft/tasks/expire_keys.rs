@@ -52,7 +52,7 @@ async fn run_clock(leader: &LeaderClient, (save_at, interval): &mut (Instant, Du
         if has_majority && gate.refusal().is_none() {
             timers.confirm();
             if Instant::now() >= *save_at {
-                timers.save(&gate.log);
+                timers.save(&leader.context.log);
                 *save_at = Instant::now() + *interval;
                 *interval = SAVE_INTERVALS.1.min(*interval * 5 / 4);
             }

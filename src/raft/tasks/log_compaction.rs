@@ -40,18 +40,16 @@ const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 /// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
 /// is low. Nothing is purged while the state machine relies on the log.
 pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>) -> AbortHandle {
-    let Context {
-        raft, gate, floor, ..
-    } = context.clone();
+    let context = context.clone();
     let snapshots = Arc::clone(snapshots);
     let task = tokio::spawn(async move {
-        let mut changes = raft.data_metrics();
+        let mut changes = context.raft.data_metrics();
         loop {
             sleep(BUSY_INTERVAL).await;
             if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
                 return;
             }
-            if gate.state_machine.relies_on_log() {
+            if context.state_machine.relies_on_log() {
                 continue;
             }
             let keep = match snapshots.is_sending() {
@@ -59,12 +57,12 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
                 false => keep,
             };
             let _purging = snapshots.purging.lock().await;
-            let keep = keep.min(gate.space.most_for_log());
+            let keep = keep.min(context.space.most_for_log());
             // No snapshot would reach these entries, and the repair needs `purging`.
             tokio::select! {
                 biased;
-                () = gate.condition.damage.until_behind() => {}
-                () = purge_if_large(&raft, &gate.log, &floor, keep) => {}
+                () = context.condition.damage.until_behind() => {}
+                () = purge_if_large(&context.raft, &context.log, &context.floor, keep) => {}
             }
         }
     });

@@ -15,7 +15,6 @@ use crate::raft::client::LeaderClient;
 use crate::raft::leader::leadership_transfer;
 use crate::raft::network::{CONNECT_TIME, Peers};
 use crate::raft::types::addresses;
-use crate::storage::StateMachine;
 use crate::telemetry::events;
 
 /// The pause before a failed handshake with a member is retried.
@@ -29,8 +28,8 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id, and
 /// announces its feature level.
-pub(crate) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> AbortHandle {
-    let (leader, machine) = (leader.clone(), Arc::clone(machine));
+pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
+    let (leader, machine) = (leader.clone(), Arc::clone(&leader.context.state_machine));
     let task = tokio::spawn(async move {
         tokio::join!(
             watch_membership(&leader),

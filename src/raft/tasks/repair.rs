@@ -25,7 +25,7 @@ use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::damage::Repair;
 use crate::os::blocking_pool::{OPERATORS, blocking};
 use crate::raft::context::Context;
-use crate::raft::network::sound_copy::{self, NoCopy};
+use crate::raft::network::snapshot::sound_copy::{self, NoCopy};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::Offered;
 use crate::raft::types::addresses;
@@ -73,13 +73,13 @@ fn failed(error: impl std::error::Error + 'static) -> String {
 
 impl Repairer {
     async fn run(self) {
-        let damage = &self.context.gate.condition.damage;
+        let damage = &self.context.condition.damage;
         let (mut changes, mut cluster) = (damage.subscribe(), self.context.raft.server_metrics());
         let mut repairs = VecDeque::<Instant>::new();
         loop {
             let mut others = addresses(&cluster.borrow_watched().membership_config);
             let knows_members = !others.is_empty();
-            others.remove(&self.context.gate.id);
+            others.remove(&self.context.id);
             if knows_members {
                 damage.set_alone(others.is_empty());
             }
@@ -104,7 +104,7 @@ impl Repairer {
 
     /// Asks one member after another. Returns whether the node is repaired.
     async fn attempt(&self, others: impl IntoIterator<Item = (u64, String)>) -> bool {
-        let damage = &self.context.gate.condition.damage;
+        let damage = &self.context.condition.damage;
         let mut obstacles = Vec::new();
         for (id, address) in others {
             let turn = self.files.begin_repair().await;
@@ -130,11 +130,14 @@ impl Repairer {
     }
 
     async fn repair_from(&self, id: u64, address: &str, path: &Path) -> Result<(), NoCopy> {
-        let Context { peers, gate, .. } = &self.context;
-        let own = gate.state_machine.applied().last_applied;
+        let peers = &self.context.peers;
+        let own = self.context.state_machine.applied().last_applied;
         let at_least = own.map_or(0, |last| last.index);
         sound_copy::fetch(peers, id, address, at_least, path).await?;
-        gate.condition.damage.set_repair(Repair::Repairing, None);
+        self.context
+            .condition
+            .damage
+            .set_repair(Repair::Repairing, None);
         let copy = path.to_owned();
         let copy = blocking(move || storage::inspect_snapshot(&copy)).await;
         let last = copy.map_err(failed)?.map_err(failed)?.last_applied;
@@ -158,7 +161,7 @@ impl Repairer {
         let (context, path) = (self.context.clone(), path.to_owned());
         // The thread keeps the lock, even if the node stops meanwhile.
         let installing = OPERATORS.run(move || {
-            let (damage, machine) = (&context.gate.condition.damage, &context.gate.state_machine);
+            let (damage, machine) = (&context.condition.damage, &context.state_machine);
             // From here on, no scrub ends the damage: reads would see the state machine go back.
             damage.set_behind(true);
             // A scrub, or a snapshot from the leader, may have come first.
@@ -175,7 +178,7 @@ impl Repairer {
 
 /// Steps 4 and 5. `offered` is the entry that the state machine must reach.
 fn install(context: &Context, copy: &Path, offered: Option<LogId>) -> io::Result<()> {
-    let (machine, condition) = (&context.gate.state_machine, &context.gate.condition);
+    let (machine, condition) = (&context.state_machine, &context.condition);
     let mut last = machine
         .install_snapshot(copy)
         .map_err(io::Error::other)?
@@ -183,7 +186,6 @@ fn install(context: &Context, copy: &Path, offered: Option<LogId>) -> io::Result
     let next_after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
     while last != offered {
         let entries = context
-            .gate
             .log
             .read(next_after(last)..next_after(offered), BATCH_BYTES)?;
         if entries.first().map(|first| first.log_id.index) != Some(next_after(last)) {

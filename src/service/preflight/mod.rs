@@ -10,9 +10,13 @@
 //! the data twice: step 3 if its first change is the conversion, and step 2 if it only opens files of
 //! its own. But once there is an obstacle, it looks for all others.
 //!
+//! - `dry_run`: prints the result.
+//! - `check_manual_start`: a start by hand that would miss the service's data.
 //! - `legacy_settings`: what only a legacy installation can get wrong.
 //! - `peer_addresses`: stored addresses at which no peer listens, and the settings that replace them.
 
+pub(super) mod check_manual_start;
+pub(super) mod dry_run;
 mod legacy_settings;
 mod peer_addresses;
 
@@ -147,13 +151,8 @@ impl Preflight<'_> {
             self.refuse(moved);
             return Ok(None);
         }
-        if !durable::exists(&dir.raft_log()) {
-            let whole =
-                live::require_finished(&dir.redb()).and(live::require_finished(&dir.sqlite()));
-            let log = dir.raft_log();
-            whole.map_err(|why| {
-                NodeError::StateMissing(format!("{} is missing, and {why}", log.display()))
-            })?;
+        if let Some(why) = live::why_log_is_lost(&dir) {
+            return Err(NodeError::StateMissing(why));
         }
         let stop = Arc::clone(&self.stop);
         let beginning = missing_state::decide(&dir, backend, self.node, &self.also_meant(), stop);

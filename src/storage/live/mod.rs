@@ -106,6 +106,11 @@ impl LiveEngine {
         Ok(())
     }
 
+    /// The [work](Tally::work) of all writes since the migration began.
+    pub(crate) fn work_served(&self) -> u64 {
+        self.served.lock().work
+    }
+
     fn catch_up_and_switch(
         &self,
         prepared: &Prepared,
@@ -125,7 +130,9 @@ impl LiveEngine {
         while self.follow(copy, how, began, false)? > SWITCH_WORK {}
         let _between_batches = self.applying.lock();
         self.follow(copy, how, began, true)?;
-        if copy.tally != *self.served.lock() {
+        let served = self.served.lock().clone();
+        // Reported once. Like a restart, the next attempt trusts the verified copy and the log.
+        if std::mem::replace(&mut copy.tally, served) != copy.tally {
             return Err(StorageError::Diverged);
         }
         self.switched.get_or_init(|| Arc::clone(&copy.engine));

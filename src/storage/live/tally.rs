@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::format::entry::{Entry, Payload};
+use crate::format::entry::Entry;
 use crate::storage::apply::MetadataChange;
 use crate::storage::disk_reserve::Demand;
 use crate::storage::{Applied, Effect};
@@ -43,9 +43,7 @@ impl Tally {
             let mut hash = Xxh3Default::new();
             (self.outcomes, entry.log_id.index, outcome).hash(&mut hash);
             self.outcomes = hash.finish();
-            if let Payload::Normal(request) = &entry.payload {
-                self.work += Demand::of(request).bytes;
-            }
+            self.work += Demand::bytes_of(entry);
         }
         if let Some(change) = MetadataChange::of(entries, &self.applied) {
             change.update(&mut self.applied);

@@ -221,9 +221,11 @@ impl SharedDatabase {
         })
     }
 
+    /// For writes that no reserve was kept for. On a full disk, the log gets half of what is free.
     pub(super) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
-        if let Some(checkpointer) = &*self.checkpointer.lock()
-            && self.wal_monitor.bytes() >= self.threshold
+        let free = durable::free_space(durable::parent(&self.path))?.unwrap_or(u64::MAX);
+        if self.wal_monitor.bytes() >= self.threshold.min(free / 2)
+            && let Some(checkpointer) = &*self.checkpointer.lock()
         {
             self.run_checkpoint(checkpointer, RESTART, false)?;
         }

@@ -4,6 +4,7 @@
 mod failures;
 mod interruptions;
 mod ways_back;
+mod ways_out;
 
 use std::net::SocketAddr;
 use std::path::Path;

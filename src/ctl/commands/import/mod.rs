@@ -33,7 +33,7 @@ use crate::config::visible_path;
 use crate::ctl::connection::client::Client;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
-use crate::ctl::files::spool::Spool;
+use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
 use crate::format::limits::InvalidWrite;
 use crate::typed::standard_stream;
@@ -150,7 +150,7 @@ fn surveyed(mut file: File, name: &Path) -> Result<(ImportInput, Option<ImportFo
     let mut found = survey(&start[..]);
     if start.len() == SAMPLE_BYTES && !found.is_plain() {
         if file.stream_position().is_err() {
-            let mut spool = Spool::create(&Spool::temporary_place())?;
+            let mut spool = spool::create(&spool::temporary_place())?;
             let copied = io::copy(&mut file, &mut spool.file).and_then(|_| spool.file.rewind());
             let copy = copied.and_then(|()| spool.file.try_clone());
             file = copy.map_err(CtlError::file("save the input as", &spool.path))?;

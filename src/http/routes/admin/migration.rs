@@ -44,11 +44,14 @@ pub(crate) struct Retried {
     retried: bool,
 }
 
-/// Has a live migration that has failed try again. `/health` shows its progress.
+/// Retries a failed live migration. `/health` shows its progress.
 #[utoipa::path(post, path = "/admin/migration", tag = "storage",
     responses((status = 200, description = "Whether it tries again", body = Retried), CommonErrors))]
 pub(crate) async fn retry(State(app): State<AppState>) -> Result<Response, ApiError> {
     app.node()?;
-    let retried = app.retry_live_migration();
+    let retried = match app.live_handle().get() {
+        Some(live) => live.clone().retry().await,
+        None => false,
+    };
     Ok(build_answer::json(StatusCode::OK, &Retried { retried }))
 }

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use super::*;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::redb::tables;
-use crate::format::sqlite::SCHEMA;
+use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES, SCHEMA};
 use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::{Control, NoObserver};
@@ -63,10 +63,6 @@ fn the_size_of_a_copy_is_close_to_the_estimate_for_any_rows() {
         let percent = size.sqlite_bytes() * 100 / written(rows, key, value);
         let shape = format!("{rows} rows of {key} and {value} bytes: {percent} %");
         assert!((99..130).contains(&percent), "{shape}");
-        assert!(
-            max_redb_bytes(rows, size.content) >= size.content,
-            "{shape}"
-        );
     }
 }
 
@@ -244,7 +240,7 @@ proptest! {
         }
         let source = Source::open(&path, Arc::default()).unwrap();
         let snapshot = crate::statefile::writer::legacy_snapshot::measure(&source).unwrap();
-        let extra_bytes = if for_legacy { 2 * snapshot } else { 0 };
+        let extra_bytes = if for_legacy { 4 * snapshot } else { 0 };
         let planned = PlannedWrites { target: &target, kind, backup: None, extra_bytes, files_to_retire: &[] };
         let measured = measure(&source, planned).unwrap().0 - RESERVE_BYTES;
         prop_assert!(measured <= estimate_written_bytes(&source, planned));
@@ -266,6 +262,9 @@ proptest! {
         // A SQLite copy needs little of the fixed part, which would hide an error in these few rows.
         let unused = if kind == Kind::Sqlite { FIXED_BYTES - (64 << 10) } else { 0 };
         prop_assert!(taken <= measured - unused, "{taken} of {measured}");
+        // Regression: giving up a live migration asked for four times its result.
+        let for_rows = measured.saturating_sub(FIXED_BYTES + FIXED_REDB_BYTES);
+        prop_assert!(for_legacy || key > 100 || for_rows <= taken * 5 / 4, "{taken} of {measured}");
     }
 }
 

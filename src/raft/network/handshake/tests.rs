@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use super::*;
 use crate::config::settings::{Protection, Secret};
 use crate::raft::network::Peers;
-use crate::raft::network::tcp_transport::{Listener, Transport};
+use crate::raft::network::transport::tcp::{Listener, Transport};
 use crate::raft::server::accept_handshake::answer;
 use crate::telemetry::Chain;
 

@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use nix::unistd::{AccessFlags, access};
 
-use super::error::NodeError;
-use super::migration_options;
-use super::preflight::{Findings, Occasion, Preflight};
+use super::{Findings, Occasion, Preflight};
 use crate::config::Loaded;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::{self, LockError};
@@ -20,9 +18,11 @@ use crate::migration::decide::plan::Decision;
 use crate::migration::start_plan::StartPlan;
 use crate::raft::StartError;
 use crate::raft::missing_state::{self, Beginning};
+use crate::service::error::NodeError;
+use crate::service::migration_options;
 
 /// Prints what a start would do. Fails as that start would.
-pub(super) fn run(loaded: &Loaded) -> Result<(), NodeError> {
+pub(in crate::service) fn run(loaded: &Loaded) -> Result<(), NodeError> {
     let found = rehearse(loaded);
     let node = &loaded.settings.node;
     let dir = std::path::absolute(&node.data_dir).unwrap_or_else(|_| node.data_dir.clone());
@@ -79,7 +79,7 @@ pub(super) fn run(loaded: &Loaded) -> Result<(), NodeError> {
 }
 
 /// Adds all other obstacles of a start to the `conflicts` in its configuration.
-pub(super) fn with_other_obstacles(conflicts: NodeError, loaded: &Loaded) -> NodeError {
+pub(in crate::service) fn with_other_obstacles(conflicts: NodeError, loaded: &Loaded) -> NodeError {
     let mut obstacles = rehearse(loaded).obstacles;
     // The address that a conflict concerns need not be free.
     obstacles.retain(|it| {

@@ -6,12 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::migration_messages::log;
-use super::migration_progress::{
-    INSPECT, PhaseProgress, ReporterState, describe, fraction, seconds_left,
-};
-use super::start_watchdog::StartWatchdog;
-use crate::format::wire::api::answers::LiveMigration;
+use super::messages::log;
+use super::progress::{INSPECT, PhaseProgress, ReporterState, describe, fraction, seconds_left};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::{self, AppState};
@@ -19,18 +15,16 @@ use crate::migration::Prepared;
 use crate::migration::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
 use crate::os::systemd_notify::Notify;
+use crate::service::start_watchdog::StartWatchdog;
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The share of the catch-up in a live migration. The true one depends on the load.
-const CATCH_UP_PERCENT: f64 = 10.0;
 
 /// Observes one attempt at a migration.
 pub(super) struct Reporter {
     /// Those who wait for the start; `None` while the node serves.
-    start: Option<(Notify, StartWatchdog)>,
-    app_state: AppState,
+    start: Option<(Notify, StartWatchdog, AppState)>,
     dir: PathBuf,
     redb: PathBuf,
     sqlite: PathBuf,
@@ -48,16 +42,15 @@ impl Reporter {
     ) -> Self {
         watchdog.step(INSPECT);
         Self {
-            start: Some((notify, watchdog)),
-            ..Self::live(app_state, dir)
+            start: Some((notify, watchdog, app_state)),
+            ..Self::live(dir)
         }
     }
 
-    /// For a migration behind a node that serves.
-    pub(super) fn live(app_state: AppState, dir: &DataDir) -> Self {
+    /// For a migration behind a node that serves: it only logs.
+    pub(super) fn live(dir: &DataDir) -> Self {
         Self {
             start: None,
-            app_state,
             dir: dir.path().to_owned(),
             redb: dir.redb(),
             sqlite: dir.sqlite(),
@@ -151,55 +144,38 @@ impl Reporter {
         }
     }
 
-    /// The copy of a live migration has this `part` of the writes that came since it was begun.
-    pub(super) fn catching_up(&self, part: f64) {
-        let mut state = self.state.lock();
-        let since = *state.catching_up.get_or_insert_with(Instant::now);
-        let percent = 100.0 - CATCH_UP_PERCENT * (1.0 - part);
-        self.report_live(
-            state.phase(),
-            percent,
-            seconds_left(since.elapsed(), 100.0 * part),
-        );
+    pub(super) fn catches_up(&self) {
+        self.state.lock().is_catching_up = true;
     }
 
-    /// Publishes the progress of a live migration, and logs each tenth of it.
-    fn report_live(&self, phase: &'static str, percent: f64, seconds_left: Option<u64>) {
-        #[allow(clippy::cast_possible_truncation)] // 0 to 99 after the clamp
-        let now = LiveMigration {
-            phase: phase.into(),
-            percent: percent.clamp(0.0, 99.0) as u8,
-            seconds_left,
-            error: None,
-        };
-        let before = self.app_state.live_migration().unwrap_or_default();
-        if now.percent / 10 > before.percent / 10 && self.began.elapsed() > INTERVAL {
-            tracing::info!(target: "aspen::migration", "Serving, and {now}");
-        }
-        self.app_state.set_live_migration(Some(now));
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// The current phase, the part of it that is done, and the overall progress in percent.
+    pub(super) fn progress(&self) -> Option<(Phase, f64, f64)> {
+        let state = self.state.lock();
+        let (phase, work) = state.current()?;
+        Some((*phase, fraction(work), state.percent()))
     }
 
     fn report_inspecting(&self) {
-        let Some((notify, watchdog)) = &self.start else {
-            return self.report_live(INSPECT, 0.0, None);
+        let Some((notify, watchdog, app_state)) = &self.start else {
+            return;
         };
-        self.app_state
-            .set(http::NodePhase::Migrating(http::Progress {
-                phase: INSPECT,
-                files: self.state.lock().files.clone(),
-                ..http::Progress::default()
-            }));
+        app_state.set(http::NodePhase::Migrating(http::Progress {
+            phase: INSPECT,
+            files: self.state.lock().files.clone(),
+            ..http::Progress::default()
+        }));
         notify.status("Migrating: inspecting the data");
         watchdog.progress(INSPECT);
     }
 
     /// Reports the progress to `/health`, the service manager and the watchdog.
     fn report_progress(&self, state: &ReporterState) {
-        let Some((&phase, work)) = state
-            .work
-            .iter()
-            .find(|(_, work)| work.ended.is_none())
-            .or_else(|| state.work.iter().next_back())
+        let (Some((notify, watchdog, app_state)), Some((&phase, work))) =
+            (&self.start, state.current())
         else {
             return;
         };
@@ -211,20 +187,15 @@ impl Reporter {
         // estimate this phase alone too, and report the larger value.
         let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
         let seconds_left = overall.map(|overall| overall.max(for_phase.unwrap_or_default()));
-        let Some((notify, watchdog)) = &self.start else {
-            let percent = state.percent() * (1.0 - CATCH_UP_PERCENT / 100.0);
-            return self.report_live(phase.name(), percent, seconds_left);
-        };
-        self.app_state
-            .set(http::NodePhase::Migrating(http::Progress {
-                phase: phase.name(),
-                percent,
-                seconds_left,
-                done: work.done,
-                total: work.total,
-                steps: state.steps(),
-                files: state.files.clone(),
-            }));
+        app_state.set(http::NodePhase::Migrating(http::Progress {
+            phase: phase.name(),
+            percent,
+            seconds_left,
+            done: work.done,
+            total: work.total,
+            steps: state.steps(),
+            files: state.files.clone(),
+        }));
         notify.status(&format!("Migrating {percent} %: {}", describe(phase, work)));
         watchdog.progress(state.phase());
     }
@@ -277,7 +248,7 @@ impl Observer for Reporter {
             }
             event => log(event, &self.dir),
         }
-        if let Some((_, watchdog)) = &self.start {
+        if let Some((_, watchdog, _)) = &self.start {
             watchdog.step(self.phase());
         }
     }

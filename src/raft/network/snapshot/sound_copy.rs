@@ -15,12 +15,13 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use tonic::{Code, Status, Streaming};
 
-use super::snapshot::{internal_error, next_message, read_chunk};
-use super::{PeerError, Peers, grpc};
+use super::{internal_error, next_message, read_chunk};
 use crate::fs::durable;
 use crate::os::blocking_pool::blocking;
-use crate::raft::disk::write_gate::WriteGate;
+use crate::raft::disk::damage::DamageState;
+use crate::raft::network::{PeerError, Peers, grpc};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::storage::StateMachine;
 use crate::storage::{self, StorageError, disk_reserve};
 use crate::telemetry::Chain;
 
@@ -72,17 +73,17 @@ fn message(number: u64) -> Bytes {
 
 /// The sending end.
 pub(crate) async fn answer(
-    gate: &WriteGate,
+    machine: Arc<dyn StateMachine>,
+    damage: &DamageState,
     files: &SnapshotFiles,
     mut messages: Streaming<Bytes>,
 ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
     let at_least = number(&next_message(&mut messages).await?)?;
-    let refused = |error: StorageError| match gate.condition.damage.note(&error) {
+    let refused = |error: StorageError| match damage.note(&error) {
         true => Status::data_loss("it is damaged, too"),
         false => internal_error(error),
     };
-    gate.condition.damage.require_sound().map_err(refused)?;
-    let machine = Arc::clone(&gate.state_machine);
+    damage.require_sound().map_err(refused)?;
     if machine
         .applied()
         .last_applied

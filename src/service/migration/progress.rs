@@ -25,8 +25,8 @@ pub(super) struct PhaseProgress {
 pub(super) struct ReporterState {
     pub(super) work: BTreeMap<Phase, PhaseProgress>,
     pub(super) reported_at: Option<Instant>,
-    /// When the catch-up of a live migration began.
-    pub(super) catching_up: Option<Instant>,
+    /// Whether the catch-up of a live migration has begun.
+    pub(super) is_catching_up: bool,
     /// The size of the state machine's redb file; 0 if that file is not being migrated.
     pub(super) redb_bytes: u64,
     /// The size of the Raft log; 0 if the Raft log is not being migrated.
@@ -41,11 +41,17 @@ impl ReporterState {
     pub(super) fn phase(&self) -> &'static str {
         let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
         match unfinished {
-            _ if self.catching_up.is_some() => "catch-up",
+            _ if self.is_catching_up => "catch-up",
             Some((phase, _)) => phase.name(),
             None if self.work.is_empty() => INSPECT,
             None => "publish",
         }
+    }
+
+    /// The earliest phase that is under way, or else the last one.
+    pub(super) fn current(&self) -> Option<(&Phase, &PhaseProgress)> {
+        let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
+        unfinished.or_else(|| self.work.last_key_value())
     }
 
     /// Records that a phase has begun, unless that is already recorded. Returns its progress.

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
-use super::tcp_transport::Connection;
+use super::tcp::Connection;
 use crate::config::settings::{PeerFiles, Protection, Secret};
 use crate::net::certificate::{self, OwnCertificate, SettingNames, TlsError};
 use crate::telemetry::counters;

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::tcp_transport::{Connection, Listener, Tcp, Transport, resolve};
+use super::tcp::{Connection, Listener, Tcp, Transport, resolve};
 use super::tls::{PeerCertificates, PeerTls, Secured};
 use crate::config::settings::Protection;
 use crate::net::certificate::TlsError;

@@ -1,4 +1,14 @@
 //! Step 4 of a start: the migration, on a thread of its own. Other nodes can query its progress.
+//!
+//! - `live`: the rest of a live migration, beside step 7. `advice`: its ways out of a failure.
+//! - `reporter`, `progress`, `messages`, `time_left`: what is reported.
+
+pub(super) mod advice;
+mod live;
+mod messages;
+mod progress;
+mod reporter;
+mod time_left;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,17 +16,17 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
+use self::reporter::Reporter;
 use super::error::NodeError;
 use super::preflight::{Occasion, Preflight};
 use super::signals::{Signal, Signals};
-use super::status_reporter::Reporter;
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::Loaded;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
 use crate::fs::{durable, names};
 use crate::http::NodePhase;
-use crate::migration::live::{self, Begun};
+use crate::migration::live::Begun;
 use crate::migration::progress::Control;
 use crate::migration::{self, MigrationError};
 use crate::os::threads;
@@ -123,7 +133,7 @@ fn prepare(
         );
     }
     let begun = match loaded.settings.migration.mode {
-        MigrationMode::Live => live::begin(locked, &options, node.log_keep, control)?,
+        MigrationMode::Live => migration::live::begin(locked, &options, node.log_keep, control)?,
         MigrationMode::Offline => {
             let prepared = migration::prepare_keeping(locked, &options, node.log_keep, control)?;
             Begun::Prepared(prepared.into())

@@ -1,0 +1,110 @@
+//! A file that is being made. It has a reserved name until it is complete and renamed. If it still
+//! has that name when it is dropped, it is removed together with its SQLite companions.
+//!
+//! Its maker holds a shared lock. So a file of such a name that nobody has locked is the leftover of
+//! a killed program. On a network file system no lock is taken, because it would block SQLite's own.
+//! There, and where locks fail, the later of two makers replaces the file, and the earlier one fails
+//! before its rename.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use super::durable::{self, DurableError};
+use super::{attributes_and_quota, names};
+
+pub(crate) struct TemporaryFile {
+    /// The reserved name.
+    pub(crate) path: PathBuf,
+    /// It holds the lock, and identifies the inode that is to be renamed.
+    pub(crate) file: File,
+}
+
+#[derive(Debug)]
+pub(crate) enum TemporaryError {
+    /// Another program is making a file of this reserved name.
+    InUse(PathBuf),
+    Failed(DurableError),
+}
+
+impl TemporaryFile {
+    /// Makes an empty file beside `target`, in place of a leftover.
+    pub(crate) fn create(target: &Path) -> Result<Self, TemporaryError> {
+        let path = names::temporary(target);
+        remove_leftover(&path)?;
+        let temporary = match durable::create_new(&path) {
+            Ok(file) => Self { path, file },
+            Err(error) if error.io().kind() == ErrorKind::AlreadyExists => {
+                return Err(TemporaryError::InUse(path));
+            }
+            Err(error) => return Err(TemporaryError::Failed(error)),
+        };
+        temporary.claim()?;
+        Ok(temporary)
+    }
+
+    /// Locks the file, and fails if another program has taken it for a leftover. Call this before the
+    /// rename, and after redb had the file open: redb takes the same lock and releases it.
+    pub(crate) fn claim(&self) -> Result<(), TemporaryError> {
+        match !is_held(&self.file, fs2::FileExt::try_lock_shared) && self.has_its_name() {
+            true => Ok(()),
+            false => Err(TemporaryError::InUse(self.path.clone())),
+        }
+    }
+
+    fn has_its_name(&self) -> bool {
+        durable::is_name_of(&self.path, &self.file).unwrap_or(false)
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if self.has_its_name() {
+            // What cannot be removed now is a leftover for the next run.
+            let _ = remove_existing(names::with_companions(&self.path));
+        }
+    }
+}
+
+/// Removes the file with the reserved name `path`, unless its maker is alive.
+pub(crate) fn remove_leftover(path: &Path) -> Result<(), TemporaryError> {
+    match &durable::open_to_write(path) {
+        Ok(file) if is_held(file, fs2::FileExt::try_lock_exclusive) => {
+            Err(TemporaryError::InUse(path.to_owned()))
+        }
+        // Another program may make it at this moment.
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            remove_existing(names::sqlite_companions(path))
+        }
+        _ => remove_existing(names::with_companions(path)),
+    }
+}
+
+/// Tries `lock`, and returns whether another program's lock is in its way.
+fn is_held(file: &File, lock: fn(&File) -> io::Result<()>) -> bool {
+    !attributes_and_quota::is_on_network_fs(file)
+        && lock(file).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+fn remove_existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), TemporaryError> {
+    for path in paths.into_iter().filter(|it| durable::metadata(it).is_ok()) {
+        durable::remove(&path).map_err(TemporaryError::Failed)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_file_that_another_run_is_making_is_not_taken_for_a_leftover() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("state-machine.db");
+        let first = TemporaryFile::create(&target).unwrap();
+        let second = TemporaryFile::create(&target);
+        assert!(matches!(second, Err(TemporaryError::InUse(_))));
+        first.claim().unwrap();
+    }
+}

@@ -1,0 +1,6 @@
+//! Byte streams between nodes: TCP, and TLS over it. Nothing here knows a message of Raft.
+
+mod certificate_from_secret;
+pub(super) mod connector;
+pub(crate) mod tcp;
+pub(crate) mod tls;

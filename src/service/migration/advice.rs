@@ -1,0 +1,52 @@
+//! What an error must say in addition while a live migration is unfinished. The usual advice may then
+//! lose the writes since it began, or leave the node down.
+
+use crate::config::settings::{Backend, MigrationMode, Settings};
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::os::exit::Exit;
+use crate::service::error::NodeError;
+use crate::storage::StorageError;
+use crate::telemetry::{Chain, events};
+
+/// The message of an error after which the node serves on.
+pub(super) fn for_failed_attempt(error: &NodeError) -> String {
+    let text = Chain(error);
+    match error {
+        NodeError::Storage(StorageError::Behind(_)) => {
+            format!("do not stop the node before `aspenctl export` has saved its data; {text}")
+        }
+        NodeError::Storage(full) if full.is_full() => format!(
+            "{text}; {}, or restart the node, which finishes the migration in less space",
+            full.exhausted().cure()
+        ),
+        _ if error.message_id() == events::SOURCE_DAMAGED => {
+            format!("read \"If the source is damaged\" in live-migration.md before you act; {text}")
+        }
+        _ => text.to_string(),
+    }
+}
+
+/// The message of an error that ends the node.
+pub(in crate::service) fn for_ended_node(
+    error: &NodeError,
+    dir: &DataDir,
+    settings: &Settings,
+) -> String {
+    let text = Chain(error).to_string();
+    let is_live = settings.cluster.storage_backend == Backend::Sqlite
+        && settings.migration.mode == MigrationMode::Live;
+    match error.exit() {
+        _ if !durable::exists(&dir.live_migration_unfinished()) => text,
+        Exit::Data if text.contains(&*dir.redb().to_string_lossy()) => text.replace(
+            "restore it from a backup",
+            "only the Raft log has the writes since the live migration began, so keep that, and \
+             follow \"If the source is damaged\" in live-migration.md",
+        ),
+        Exit::Io if !is_live && !durable::exists(&dir.sqlite()) => format!(
+            "{text}. To serve until then, with all writes: set storage_backend = \"sqlite\" and \
+             migration.mode = \"live\", and start the node"
+        ),
+        _ => text,
+    }
+}
