@@ -14,7 +14,7 @@ use super::convert::redb_open_progress;
 use super::decide::plan::Decision;
 use super::hard_links::break_hard_link;
 use super::history::Record;
-use super::legacy::take_over_raft_log;
+use super::legacy::take_over_raft_log::{self, APPLIED_TAIL_BYTES};
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions, MigrationRun, Prepared};
 use crate::fs::durable::{self, DurableError};
@@ -22,10 +22,6 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote;
 use crate::statefile::reader::{CheckedPairs, FileRole, Source, SourceError, identify};
-
-/// Bytes of applied entries that are taken over from a legacy log, for members that stopped a
-/// little earlier. Clients wait while they are copied.
-pub(super) const APPLIED_TAIL_BYTES: u64 = 1 << 20;
 
 /// What a start may open.
 #[derive(Debug)]
@@ -63,13 +59,14 @@ pub fn begin(
     let (redb, log) = (dir.redb(), dir.raft_log());
     let source = redb_open_progress::open_page_by_page(&redb, FileRole::StateMachine, control);
     let source = source.map_err(|error| MigrationError::from(error).normalize(&redb, 0))?;
-    let (pairs, applied) = (CheckedPairs::of(&source)?, source.metadata()?.last_applied);
+    let (pairs, state) = (CheckedPairs::of(&source)?, source.metadata()?);
     durable::watch(&redb)?;
     // An operator may have copied it here a moment ago, and confirmed writes will build on it.
     durable::fsync(source.file(), &redb)?;
     let keep = log_keep.min(APPLIED_TAIL_BYTES);
-    let examine =
-        |log: &Path| take_over_raft_log::examine_end(log, options.backup, keep, applied, control);
+    let examine = |log: &Path, _: &_| {
+        take_over_raft_log::examine_end(log, options.backup, keep, &state, control)
+    };
     if let Some(log) = super::examine_log(&plan, control, examine)? {
         log.require_replaceable()?;
         MigrationRun::new(options, control).take_over(log)?;

@@ -72,7 +72,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::fs::temporary_file::TemporaryFile;
-use crate::statefile::reader::identify;
+use crate::statefile::reader::{FileRole, Metadata, Source, identify};
 use crate::statefile::writer;
 
 pub use self::backup::retention as backup_retention;
@@ -163,8 +163,9 @@ pub fn prepare(
     prepare_keeping(locked, options, u64::MAX, control)
 }
 
-/// Like [`prepare`], but quicker: of a legacy Raft log it takes over only the last `log_keep` bytes,
-/// if the state machine has applied all before them. The log's backup keeps the rest.
+/// Like [`prepare`], but quicker: of a legacy Raft log it takes over only the entries that are not
+/// applied, and `log_keep` bytes before them; at most 1 MiB on a node without other members. The
+/// log's backup keeps the rest.
 ///
 /// # Errors
 /// As [`prepare`].
@@ -218,7 +219,7 @@ fn plan_and_tidy(
 fn examine_log(
     plan: &StartPlan,
     control: &Control<'_>,
-    examine: impl FnOnce(&Path) -> Result<LegacyLog, MigrationError>,
+    examine: impl FnOnce(&Path, &Metadata) -> Result<LegacyLog, MigrationError>,
 ) -> Result<Option<LegacyLog>, MigrationError> {
     let Some(identity) = plan
         .inventory
@@ -230,9 +231,9 @@ fn examine_log(
     };
     let bytes = identity.length;
     control.observer.event(&MigrationEvent::LogFound { bytes });
-    let log = examine(&plan.log)?;
     // The step that needs the state machine reports why it cannot be read.
-    let fitted = log.fitted_to(&plan.metadata().unwrap_or_default(), control);
+    let state = plan.metadata().unwrap_or_default();
+    let fitted = examine(&plan.log, &state)?.fitted_to(&state, control);
     fitted
         .map(Some)
         .map_err(|error| error.normalize(&plan.log, 0))
@@ -254,7 +255,9 @@ fn carry_out(
     {
         control.observer.event(&MigrationEvent::DataMissing(config));
     }
-    let examine = |log: &Path| take_over_raft_log::examine(log, options.backup, log_keep, control);
+    let examine = |log: &Path, state: &_| {
+        take_over_raft_log::examine(log, options.backup, log_keep, state, control)
+    };
     let log = examine_log(plan, control, examine)?;
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
         break_database_hard_links(&dir.sqlite(), control)?;
@@ -451,10 +454,14 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }
-    Ok(
-        take_over_raft_log::examine(path, BackupKind::Auto, DEFAULT_LOG_KEEP, control)?
-            .needed_bytes(),
-    )
+    let state = Source::peek(
+        &DataDir::new(durable::parent(path)).redb(),
+        FileRole::StateMachine,
+    );
+    let state = state.and_then(|it| it.metadata()).unwrap_or_default();
+    let log =
+        take_over_raft_log::examine(path, BackupKind::Auto, DEFAULT_LOG_KEEP, &state, control)?;
+    Ok(log.needed_bytes())
 }
 
 /// Creates an empty state machine.

@@ -6,8 +6,7 @@ use std::path::Path;
 use super::convert::preflight::{self, FreeSpace, Problem, Problems};
 use super::convert::{Conversion, fail_on_problems, survey};
 use super::decide::plan::Decision;
-use super::legacy::take_over_raft_log;
-use super::live::APPLIED_TAIL_BYTES;
+use super::legacy::take_over_raft_log::{self, APPLIED_TAIL_BYTES};
 use super::progress::Control;
 use super::start_plan::StartPlan;
 use super::{MigrationError, MigrationOptions, MigrationRun, backup, examine_log};
@@ -49,7 +48,8 @@ impl Rehearsal<'_> {
             false => self.log_keep,
         };
         let (backup, control) = (self.options.backup, self.control);
-        let examine = |log: &Path| take_over_raft_log::examine(log, backup, keep, control);
+        let examine =
+            |log: &Path, state: &_| take_over_raft_log::examine(log, backup, keep, state, control);
         let (log, mut refused) = match examine_log(self.plan, control, examine) {
             Ok(log) => (log, None),
             Err(error) => (None, Some(error)),

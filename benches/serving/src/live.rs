@@ -53,7 +53,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 }
 
 /// With a snapshot, and not closed.
-fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
+pub(crate) fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
     let mut flags = format!(
         "--value-bytes 1010 --alone-with-log {}",
         keys.min(MANY_KEYS)

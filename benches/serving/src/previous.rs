@@ -3,11 +3,11 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::common::{Result, read_through, sync_disks};
+use crate::common::{Result, drop_caches, read_through, sync_disks};
 use crate::data::Shape;
 use crate::load::{Request, fill, measure};
 use crate::server::{Peer, Programs, Server};
-use crate::{Bench, builder, legacy, pairs, root, start, table};
+use crate::{Bench, builder, legacy, live, pairs, root, start, table};
 
 const LOAD_TIME: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,33 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         Ok([start::start_once(sides[side], &dir)?])
     };
     pairs::compare(bench, ["a start that migrates"], table::time, migrate).await?;
+    cold_starts(bench, sides, shape.keys).await?;
     Ok(dirs.iter().try_for_each(std::fs::remove_dir_all)?)
+}
+
+/// On a whole legacy directory, from an empty page cache.
+async fn cold_starts(bench: &Bench, sides: [&Programs; 2], keys: u64) -> Result<()> {
+    let source = live::make_source(bench, keys)?;
+    let start = |programs: &Programs, has_log: bool| {
+        let dir = legacy::install(bench, &source, "this")?;
+        if !has_log {
+            std::fs::remove_file(dir.join("data").join(legacy::FILES[1]))?;
+        }
+        sync_disks();
+        drop_caches()?;
+        read_through(&programs.node)?;
+        Ok([start::start_once(programs, &dir)?])
+    };
+    let row = ["a cold start on a legacy directory"];
+    pairs::compare(bench, row, table::time, async |side| {
+        start(sides[side], true)
+    })
+    .await?;
+    println!("\n| | with its log | its state machine alone | ratio |\n|---|---|---|---|");
+    pairs::compare(bench, row, table::time, async |side| {
+        start(sides[0], side == 0)
+    })
+    .await
 }
 
 fn build() -> Result<Programs> {

@@ -3,6 +3,7 @@
 
 pub(crate) mod cursor;
 pub mod header;
+pub(crate) mod last_commit;
 pub mod leaves;
 pub(crate) mod page;
 pub mod tables;

@@ -217,37 +217,7 @@ fn walk_trees(
     read: ReadAt<'_>,
     prefetch: &dyn Fn(u64, u64),
 ) -> Result<Option<u64>, TreeError> {
-    require_layout(layout)?;
-    let mut walk = Walk {
-        layout,
-        seen: PageSet::new(layout.file_bytes),
-        pending: Vec::new(),
-        deferred,
-        must_be_own: scope == Scope::OwnTables,
-        tables: 0,
-        damaged: None,
-    };
-    let tables = |follow, is_user_table| Tree {
-        key: None,
-        value: None,
-        value_kind: ValueKind::Tables {
-            follow,
-            is_user_table,
-        },
-    };
-    let freed = Tree {
-        key: Some(16),
-        value: None,
-        value_kind: ValueKind::Rows,
-    };
-    let everything = scope == Scope::Everything;
-    // In the order of `Commit::roots`: the user's tables, redb's own, freed pages (format 2).
-    let trees = [tables(everything, true), tables(true, false), freed];
-    for (root, tree) in commit.roots.iter().zip(trees) {
-        if let Some(root) = root {
-            walk.push_root(root, tree)?;
-        }
-    }
+    let mut walk = Walk::at_roots(commit, layout, scope, deferred)?;
     let mut page = Vec::new();
     while let Some(next) = walk.pending.pop() {
         if walk.defer_if_leaf(&next) {
@@ -268,11 +238,11 @@ fn walk_trees(
     Ok(walk.damaged)
 }
 
-struct Walk<'a> {
+pub(super) struct Walk<'a> {
     layout: Layout,
     /// The pages that something refers to.
     seen: PageSet,
-    pending: Vec<PendingPage>,
+    pub(super) pending: Vec<PendingPage>,
     deferred: Option<&'a mut Leaves>,
     /// Whether the file must be one that Aspen made: [`Scope::OwnTables`].
     must_be_own: bool,
@@ -282,7 +252,47 @@ struct Walk<'a> {
     damaged: Option<u64>,
 }
 
-impl Walk<'_> {
+impl<'a> Walk<'a> {
+    pub(super) fn at_roots(
+        commit: &Commit,
+        layout: Layout,
+        scope: Scope,
+        deferred: Option<&'a mut Leaves>,
+    ) -> Result<Self, TreeError> {
+        require_layout(layout)?;
+        let mut walk = Self {
+            layout,
+            seen: PageSet::new(layout.file_bytes),
+            pending: Vec::new(),
+            deferred,
+            must_be_own: scope == Scope::OwnTables,
+            tables: 0,
+            damaged: None,
+        };
+        let tables = |follow, is_user_table| Tree {
+            key: None,
+            value: None,
+            value_kind: ValueKind::Tables {
+                follow,
+                is_user_table,
+            },
+        };
+        let freed = Tree {
+            key: Some(16),
+            value: None,
+            value_kind: ValueKind::Rows,
+        };
+        let everything = scope == Scope::Everything;
+        // In the order of `Commit::roots`: the user's tables, redb's own, freed pages (format 2).
+        let trees = [tables(everything, true), tables(true, false), freed];
+        for (root, tree) in commit.roots.iter().zip(trees) {
+            if let Some(root) = root {
+                walk.push_root(root, tree)?;
+            }
+        }
+        Ok(walk)
+    }
+
     /// Records the page and returns true if it is a leaf to read later. A page as deep as the first
     /// leaf is assumed to be a leaf; [`Leaves::read`] detects a page that is not a leaf.
     fn defer_if_leaf(&mut self, next: &PendingPage) -> bool {
@@ -339,7 +349,7 @@ impl Walk<'_> {
 
     /// Queues the pages that `page` refers to. The caller has verified the checksum of `page`. Like
     /// redb, this function parses the whole page, though the checksum may cover only a part of it.
-    fn follow(&mut self, page: &[u8], from: &PendingPage) -> Result<(), TreeError> {
+    pub(super) fn follow(&mut self, page: &[u8], from: &PendingPage) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
         if matches!(from.tree.value_kind, ValueKind::SkippedRows) {
             return Ok(());

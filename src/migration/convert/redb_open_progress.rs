@@ -31,7 +31,6 @@ pub(crate) fn open_page_by_page(
 ) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
     if role == FileRole::RaftLog || locked.identity().closed_cleanly {
-        // Reading ahead would only keep the disk from the few pages that are needed.
         return locked.open_page_by_page(role);
     }
     with_progress(ProgressProbe::of(&locked), control, || {
@@ -62,18 +61,17 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Estimates the bytes that are read until the integrity check is done. Aspen's own walk of the
-/// trees is one pass over the pages in use. redb adds two passes if it checks the allocator.
-/// Typically, the pages in use are half of a legacy file's size on disk.
+/// Estimates the bytes that are read until the integrity check is done. Aspen's own check is one pass
+/// over the file. If redb checks the allocator, it reads the pages in use, about half of it, twice.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file.metadata().map_or(identity.length, |metadata| {
         backup::allocated_bytes(&metadata)
     });
     let passes = match identity.has_trusted_allocator() {
-        true => 3,
+        true => 2,
         false => 1,
     };
-    on_disk / 2 * passes
+    on_disk * passes
 }
 
 /// The handles that measure the progress of a long step and interrupt it.
@@ -94,9 +92,8 @@ impl ProgressProbe {
     }
 }
 
-/// Does `work` while another thread reports the bytes that were read, and a third thread asks
-/// the kernel to read the file ahead. For a SQLite source nothing is reported: the other thread
-/// only interrupts SQLite when a stop is requested.
+/// Does `work` while another thread reports the bytes that were read. For a SQLite source nothing
+/// is reported: the other thread only interrupts SQLite when a stop is requested.
 fn with_progress<T: Send>(
     probe: ProgressProbe,
     control: &Control<'_>,
@@ -120,10 +117,6 @@ fn with_progress<T: Send>(
                 std::thread::park_timeout(REPORT_INTERVAL);
             }
         })?;
-        if let Some(overlay) = &probe.overlay {
-            // Read-ahead is optional: without it the work only takes longer.
-            let _ = threads::start_in(scope, "read-ahead", || overlay.read_ahead(&finished));
-        }
         let result = work();
         drop(finish_guard);
         reporter.thread().unpark();

@@ -38,7 +38,6 @@ use std::time::{Duration, Instant};
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
 use super::stored_log::StoredLog;
 use crate::config::settings::BackupKind;
-use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::convert::{
@@ -54,6 +53,9 @@ use crate::statefile::writer::raft_log::{self, LogWriter};
 /// Fixed part of a log's size: an empty log takes 1.6 MB in redb.
 const FIXED_BYTES: u64 = 2 << 20;
 
+/// Bytes of applied entries in a short tail: enough for a member that stopped a little earlier.
+pub(crate) const APPLIED_TAIL_BYTES: u64 = 1 << 20;
+
 /// A legacy log that can be taken over, open and locked.
 pub(crate) struct LegacyLog {
     source: Source,
@@ -63,8 +65,8 @@ pub(crate) struct LegacyLog {
     examination_time: Duration,
 }
 
-/// Does step 1 for the log `path`, which is to be backed up as `backup` says. Its last `keep` bytes
-/// are to be taken over.
+/// Does step 1 for the log `path`, which is to be backed up as `backup` says. The entries that
+/// `state` lacks are to be taken over, and `keep` bytes before them: see [`applied_bytes`].
 ///
 /// # Errors
 /// When the file is in use, damaged or not a Raft log, or `control` says to stop.
@@ -72,32 +74,53 @@ pub(crate) fn examine(
     path: &Path,
     backup: BackupKind,
     keep: u64,
+    state: &Metadata,
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
     examine_with(path, backup, control, |control| {
         let mut source = redb_open_progress::open(path, control)?;
         let original = Original::of(&source)?;
         redb_open_progress::check(&mut source, FileRole::RaftLog, control)?;
-        Ok((read(&source, keep, u64::MAX, control)?, original, source))
+        let applied = state.last_applied.map_or(u64::MAX, |id| id.index);
+        Ok((
+            read(&source, applied_bytes(keep, state), applied, control)?,
+            original,
+            source,
+        ))
     })
 }
 
-/// Like [`examine`], but reads and checks only what is to be taken over: the entries after `applied`,
-/// and `keep` bytes before them.
+/// Like [`examine`], but reads and checks only what is to be taken over.
 pub(crate) fn examine_end(
     path: &Path,
     backup: BackupKind,
     keep: u64,
-    applied: Option<LogId>,
+    state: &Metadata,
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
     let examined = examine_with(path, backup, control, |control| {
         let source = redb_open_progress::open_page_by_page(path, FileRole::RaftLog, control)?;
-        let (original, applied) = (Original::of(&source)?, applied.map_or(0, |id| id.index));
+        let (original, applied) = (
+            Original::of(&source)?,
+            state.last_applied.map_or(0, |id| id.index),
+        );
         Ok((read(&source, keep, applied, control)?, original, source))
     });
     // The full check can tell a torn commit from other damage, and has the advice for it.
-    examined.or_else(|_| examine(path, backup, keep, control))
+    examined.or_else(|_| examine(path, backup, keep, state, control))
+}
+
+/// Applied entries are kept for other members. A node that has none takes only a short tail, unless
+/// the caller asks for the whole log.
+fn applied_bytes(keep: u64, state: &Metadata) -> u64 {
+    let is_alone = state
+        .membership
+        .iter()
+        .any(|it| it.membership.nodes.len() == 1);
+    match is_alone && keep < u64::MAX {
+        true => keep.min(APPLIED_TAIL_BYTES),
+        false => keep,
+    }
 }
 
 fn examine_with(

@@ -8,13 +8,14 @@ use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 
 use super::error::EngineError;
 use super::{FileRole, SourceError};
 use crate::format::redb::header::{Commit, Header, HeaderError};
 use crate::format::redb::leaves::{Leaf, Leaves};
-use crate::format::redb::tables;
 use crate::format::redb::tree::{self, Scope, TreeError};
+use crate::format::redb::{last_commit, tables};
 use crate::fs::durable;
 use crate::os::panics;
 use crate::statefile::read_only_overlay::Overlay;
@@ -33,14 +34,16 @@ pub(super) struct Trees<'a> {
 impl Trees<'_> {
     /// Verifies every checksum, and that the pages form trees.
     pub(super) fn verify(&self, role: FileRole) -> Result<(), SourceError> {
+        let leaves = self.find_leaves(match role {
+            FileRole::StateMachine => tables::KV,
+            FileRole::RaftLog => tables::RAFT_LOG,
+        });
+        let read = leaves.map(|leaves| self.read_leaves(&leaves, &mut |_| Ok(())));
         // A Raft log was written in key order, so the kernel's own read-ahead is enough for it.
-        if role == FileRole::StateMachine && !self.overlay.fits_into_memory() {
-            let leaves = self.find_leaves();
-            let read = leaves.map(|leaves| self.read_leaves(&leaves, &mut |_| Ok(())));
-            self.overlay.read_children_ahead(true);
-            if matches!(read, Ok(Ok(true))) {
-                return Ok(());
-            }
+        let is_scattered = role == FileRole::StateMachine && !self.overlay.fits_into_memory();
+        self.overlay.read_children_ahead(is_scattered);
+        if matches!(read, Ok(Ok(true))) {
+            return Ok(());
         }
         self.verify_in_key_order()
     }
@@ -48,6 +51,7 @@ impl Trees<'_> {
     /// Unlike a pass in file order, this one can tell what is wrong.
     fn verify_in_key_order(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
+        self.overlay.read_ahead(&AtomicBool::new(false));
         let Some(page) = self.first_damaged_page(&header, &commit)? else {
             return Ok(());
         };
@@ -67,8 +71,20 @@ impl Trees<'_> {
     }
 
     /// Whether a crash may have left only a part of the current commit.
-    pub(super) fn may_be_torn(&self) -> bool {
+    fn may_be_torn(&self) -> bool {
         !Header::read(self.file).is_ok_and(|header| header.fallback().is_none())
+    }
+
+    /// Fails if a crash has torn the current commit of a state machine. Usually reads only the pages
+    /// that this commit has changed.
+    pub(super) fn require_not_torn(&self) -> Result<(), SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        let stands = |earlier| last_commit::stands(&commit, &earlier, header.layout(), &mut read);
+        match header.fallback().map(stands) {
+            None | Some(Ok(true)) => Ok(()),
+            Some(_) => self.verify(FileRole::StateMachine),
+        }
     }
 
     /// Tells a torn commit from other damage, if `error` is a failed checksum: the advice differs.
@@ -100,28 +116,30 @@ impl Trees<'_> {
         }
     }
 
-    /// Verifies all pages but the leaves of the pairs, and returns where these are.
-    pub(super) fn find_leaves(&self) -> Result<Leaves, TreeError> {
+    /// Verifies all pages but the leaves of `table`, and returns where these are.
+    pub(super) fn find_leaves(&self, table: &str) -> Result<Leaves, TreeError> {
         let (header, commit) = self.current_commit().map_err(io::Error::other)?;
-        durable::advise_random(self.file);
+        if !self.overlay.fits_into_memory() {
+            durable::advise_random(self.file);
+        }
         let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
         let prefetch = |at, length| durable::read_ahead(self.file, at, length);
-        tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &prefetch)
+        tree::walk_to_leaves(&commit, header.layout(), table, &mut read, &prefetch)
     }
 
-    /// Does [`Leaves::read`] on a file that is larger than memory.
+    /// Does [`Leaves::read`] in large reads. If the file fits into memory, they stay cached.
     pub(super) fn read_leaves(
         &self,
         leaves: &Leaves,
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
         durable::advise_sequential(self.file);
-        let mut dropped_until = 0;
+        let (mut dropped_until, stays_cached) = (0, self.overlay.fits_into_memory());
         let mut read_once = |at: u64, chunk: &mut [u8]| {
             // Drop the data that was read from the page cache, in whole chunks: the kernel does not
             // drop a large page if the range covers only a part of that page.
             let passed = at - at % durable::COPY_CHUNK;
-            if passed > dropped_until {
+            if passed > dropped_until && !stays_cached {
                 durable::drop_cached_range(self.file, dropped_until, passed - dropped_until);
                 dropped_until = passed;
             }

@@ -18,6 +18,7 @@ use super::check_trees::Trees;
 use super::merge_sort::{Sorted, Sorter, require_room};
 use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
 use crate::format::redb::leaves::Leaf;
+use crate::format::redb::tables;
 use crate::fs::durable;
 use crate::statefile::read_only_overlay::Overlay;
 
@@ -146,7 +147,7 @@ impl Source {
 }
 
 fn sorted_leaves(trees: &Trees<'_>, dir: &Path) -> Result<Sorted, Unsortable> {
-    let leaves = trees.find_leaves()?;
+    let leaves = trees.find_leaves(tables::KV)?;
     if leaves.has_oversized() {
         return Err(Unsortable::LongRow);
     }

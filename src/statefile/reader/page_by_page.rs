@@ -13,13 +13,13 @@ impl LockedSource {
     /// Opens a redb file that fits `role`. Whatever is then read from it can be trusted.
     ///
     /// A crash may have torn the last commit, and redb would go back to the one before. That must be
-    /// known before a state machine is served, so all its pages are read if it was not closed. Of a
-    /// Raft log, the caller reads at once all that it needs.
+    /// known before a state machine is served. Of a Raft log, the caller reads at once all that it
+    /// needs.
     pub(crate) fn open_page_by_page(self, role: FileRole) -> Result<Source, SourceError> {
         let mut source = self.open()?;
         if let Some(trees) = source.trees() {
-            if role == FileRole::StateMachine && trees.may_be_torn() {
-                let verified = trees.verify(role);
+            if role == FileRole::StateMachine {
+                let verified = trees.require_not_torn();
                 verified.map_err(|error| unless_stopped(&source.stop, error))?;
             }
             source.engine = Engine::Redb(RedbReader::direct(&source.path, &source.file)?);
