@@ -98,7 +98,9 @@ pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
     // Return the larger of the two numbers, so that the recorded count never decreases, even if
     // another program has set `user_version`.
-    let recorded = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
+    let recorded = connection
+        .prepare_cached("PRAGMA user_version")?
+        .query_row([], |row| row.get::<_, i32>(0))?;
     let recorded = recorded.cast_unsigned();
     Ok(match recorded != 0 && is_at_most(applied, recorded) {
         true => recorded,
