@@ -140,8 +140,7 @@ impl Node {
         let adapter = raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let offered = Arc::clone(&adapter.offered);
-        let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path());
-        let snapshot_files = Arc::new(files);
+        let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path()).into();
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             why = gate.until_exhausted() => return Err(StartError::Full(why)),
@@ -151,7 +150,7 @@ impl Node {
         let startup = Startup {
             network: Network {
                 peers: peers.clone(),
-                snapshot_files: Arc::clone(&snapshot_files),
+                snapshot_files: Arc::clone(&files),
             },
             store,
             adapter,
@@ -159,14 +158,13 @@ impl Node {
             path: dir.raft_log(),
             options: options.clone(),
         };
-        let raft = startup.run_unless_disk_full(&gate).await?;
         let context = Context {
             id: options.id,
             log,
             state_machine,
             condition,
             space,
-            raft,
+            raft: startup.run_unless_disk_full(&gate).await?,
             peers,
             gate,
             floor,
@@ -175,27 +173,26 @@ impl Node {
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
-        let files = &snapshot_files;
-        let service = peer_service(dir, &client, &comparison, files, vote_lease, &votes);
+        let service = peer_service(dir, &client, &comparison, &files, vote_lease, &votes);
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let change_reporter = report_cluster_changes::start(&context);
         let lag = OwnLag::default();
         let maintenance_tasks = [
             membership_watcher::start(&client),
-            log_compaction::start(&context, options.log_keep, files),
+            log_compaction::start(&context, options.log_keep, &files),
             periodic_comparison::start(&context, &comparison, options.compare),
             expire_keys::start(&client),
             lag.watch(&context.raft),
             scrub::start(comparison.digests(), options.compare),
-            repair::start(&context, files, offered),
+            repair::start(&context, &files, offered),
         ];
         Ok(Self(Arc::new(RunningNode {
             reads: Reads::start(&client, options.readers),
             options,
             context,
             client,
-            snapshot_files,
+            snapshot_files: files,
             recovery,
             maintenance_tasks,
             lag,

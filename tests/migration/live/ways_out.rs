@@ -75,10 +75,15 @@ impl Site {
     }
 
     fn stop(&self, mut node: Node) {
+        let is_filled = self.disk.free() == 0;
         node.signal(Signal::SIGTERM);
         node.wait_for_notification("STOPPING=1");
         self.hold.release();
-        node.end().with(0);
+        let ended = node.end();
+        // Another program has left no byte, so the Raft log may lack the space to be closed.
+        if !(is_filled && ended.log.contains("before the node stops; free some space")) {
+            ended.with(0);
+        }
     }
 
     fn follow(&mut self, advice: &str) {
@@ -190,6 +195,9 @@ fn the_advice_leads_out_of_every_mishap_in_every_state() {
             let (node, address) = site.settle(running);
             assert_changed(address);
             assert_eq!(value(address, "later").unwrap().len(), 500_000);
+            site.disk.free_up();
+            let write = || ask(address, "PUT", "/api/kv/last", Some(&json!({"value": ""})));
+            until(write, |answer| answer.status == 200);
             node.stop().with(0);
             assert!(!site.dir.join(MARKER).exists());
         },

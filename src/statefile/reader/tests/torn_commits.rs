@@ -112,3 +112,85 @@ fn the_command_of_the_refusal_gives_the_rows_that_redb_would_recover() {
         assert!(scan(&source).unwrap() == recovered);
     }
 }
+
+/// The bytes of an open file after each commit. A commit sets or removes a range of long keys, so
+/// that trees gain and lose levels.
+macro_rules! after_each_commit {
+    ($redb:ident, $path:expr, $commits:expr) => {{
+        let database = $redb::Database::create($path).unwrap();
+        let commits = $commits.iter().enumerate();
+        Vec::from_iter(commits.map(|(round, &(first, count, sets))| {
+            let write = database.begin_write().unwrap();
+            let table = |name| write.open_table($redb::TableDefinition::<&str, &str>::new(name));
+            let mut pairs = table(tables::KV).unwrap();
+            pairs.insert("round", &*round.to_string()).unwrap();
+            for key in (first..first + count).map(|n: u32| format!("{n:0300}")) {
+                match sets {
+                    true => drop(pairs.insert(&*key, &*format!("{round:500}")).unwrap()),
+                    false => drop(pairs.remove(&*key).unwrap()),
+                }
+            }
+            drop(pairs);
+            let meta = $redb::TableDefinition::<&str, &[u8]>::new(tables::META);
+            write.open_table(meta).unwrap();
+            write.commit().unwrap();
+            std::fs::read($path).unwrap()
+        }))
+    }};
+}
+
+fn open_live(path: &Path) -> Result<Source, SourceError> {
+    LockedSource::lock(path, Arc::default())?.open_page_by_page(FileRole::StateMachine)
+}
+
+proptest::proptest! {
+    #![proptest_config(common::seed::cases(40))]
+
+    /// If the header itself is lost, the commit before is current, and pages of its fallback are
+    /// overwritten.
+    #[test]
+    fn the_changed_pages_tell_whether_redb_would_roll_back(
+        commits in proptest::collection::vec((0..100_u32, 0..150_u32, proptest::bool::weighted(0.7)), 3..6),
+        losses in proptest::collection::vec(proptest::collection::vec(0..1_000_usize, 0..3), 6),
+        is_legacy: bool,
+    ) {
+        let dir = common::fixture::quick_scratch();
+        let path = dir.join("source");
+        let mut files = match is_legacy {
+            true => after_each_commit!(redb2, &path, commits),
+            false => after_each_commit!(redb4, &path, commits),
+        };
+        let (mut after, mut before) = (files.pop().unwrap(), files.pop().unwrap());
+        std::fs::write(&path, &after).unwrap();
+        let newest = by_redb::pairs(&path).unwrap();
+        // A file grows before its commit, and shrinks after it.
+        after.extend(before.get(after.len()..).unwrap_or_default());
+        before.resize(after.len(), 0);
+        let pages = (0..after.len()).step_by(PAGE).map(|at| at..at + PAGE);
+        let written = Vec::from_iter(pages.filter(|it| before[it.clone()] != after[it.clone()]));
+        for lost in losses.into_iter().chain([vec![0]]) {
+            let mut torn = after.clone();
+            for page in lost.iter().map(|n| &written[n % written.len()]) {
+                torn[page.clone()].copy_from_slice(&before[page.clone()]);
+            }
+            std::fs::write(&path, torn).unwrap();
+            let recovered = by_redb::pairs(&path).unwrap();
+            match open_live(&path) {
+                Ok(source) => assert!(scan(&source).unwrap() == recovered),
+                Err(SourceError::LastCommitDamaged { .. }) => assert!(recovered != newest),
+                Err(error) => panic!("{error:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_live_start_reads_few_pages_of_a_source_that_was_not_closed() {
+    let dir = common::fixture::quick_scratch();
+    let path = dir.join("source");
+    let files = after_each_commit!(redb2, &path, [(0, 2_000, true), (700, 1, true)]);
+    std::fs::write(&path, &files[1]).unwrap();
+    let source = open_live(&path).unwrap();
+    assert!(!source.identity().closed_cleanly);
+    assert!(source.overlay().unwrap().bytes_read() < 30 * PAGE as u64);
+}
