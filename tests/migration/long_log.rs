@@ -101,8 +101,7 @@ fn backup_of(dir: &Path, name: &str) -> std::path::PathBuf {
 fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
     for (backend, applied, expected) in [
         ("sqlite", ADDED, KEPT),
-        ("sqlite", ADDED - KEPT + 1, KEPT),
-        ("sqlite", ADDED - KEPT, ALL),
+        ("sqlite", KEPT, ADDED),
         ("sqlite", 0, ALL),
         ("redb", ADDED, KEPT),
         ("memory", ADDED, ALL),
@@ -120,11 +119,11 @@ fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
 }
 
 #[test]
-fn a_live_start_takes_over_all_that_is_not_applied_and_a_short_tail_before_it() {
-    for unapplied in [0, 5] {
+fn a_single_node_takes_over_all_that_is_not_applied_and_a_short_tail_before_it() {
+    for (unapplied, mode) in [(0, "live"), (5, "live"), (0, "offline"), (5, "offline")] {
         let dir = legacy(ADDED - unapplied, 0);
-        let live = node_on(&dir).env("ASPEN_MIGRATION__MODE", "live");
-        let log = live.start().ready_then_stop().log;
+        let launch = node_on(&dir).env("ASPEN_MIGRATION__MODE", mode);
+        let log = launch.start().ready_then_stop().log;
         assert!(
             log.contains(&format!("Took over {} ", KEPT + unapplied)),
             "{log}"

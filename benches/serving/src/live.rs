@@ -114,7 +114,10 @@ impl Case<'_> {
         let is_large = self.shape.keys > MANY_KEYS;
         let loads = [("half load", half), ("full load", None)];
         for (load, rate) in loads.into_iter().take(if is_large { 1 } else { 2 }) {
-            let (server, first) = self.start(&self.fresh_dir()?, "live").await?;
+            let dir = self.fresh_dir()?;
+            let stall = table::time(until_disk_is_calm(&dir)?);
+            println!("| before the start: longest sync of the idle disk | {stall} | |");
+            let (server, first) = self.start(&dir, "live").await?;
             row("live: first write and read", first, offline);
             let began = Instant::now();
             let (puts, gap) = self.put(&server, rate, None).await?;
@@ -221,6 +224,29 @@ impl Case<'_> {
         puts.report_failures("puts");
         Ok((puts, gap))
     }
+}
+
+/// Empties the page cache, and waits until syncs are quick again. A virtual machine may hand the freed
+/// gigabytes to its host, and its disk stalls while it does. Returns the longest sync, in seconds.
+fn until_disk_is_calm(dir: &Path) -> Result<f64> {
+    const SLOW_SYNC: Duration = Duration::from_millis(40);
+    const CALM: Duration = Duration::from_secs(5);
+    const PATIENCE: Duration = Duration::from_secs(60);
+    sync_disks();
+    drop_caches()?;
+    let (probe, began) = (std::fs::File::create(dir.join("probe"))?, Instant::now());
+    let (mut calm_since, mut longest) = (began, Duration::ZERO);
+    while calm_since.elapsed() < CALM && began.elapsed() < PATIENCE {
+        let at = Instant::now();
+        probe.write_all_at(&[1; 4096], 0)?;
+        probe.sync_data()?;
+        longest = longest.max(at.elapsed());
+        if at.elapsed() > SLOW_SYNC {
+            calm_since = Instant::now();
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(longest.as_secs_f64())
 }
 
 async fn until_switched(server: &Server) -> std::result::Result<(), Failure> {

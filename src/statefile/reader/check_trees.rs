@@ -134,7 +134,10 @@ impl Trees<'_> {
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
         durable::advise_sequential(self.file);
-        let (mut dropped_until, stays_cached) = (0, self.overlay.fits_into_memory());
+        // The end of a Raft log is read again at once.
+        let stays_cached =
+            self.overlay.fits_into_memory() || leaves.table() == tables::RAFT_LOG.as_bytes();
+        let mut dropped_until = 0;
         let mut read_once = |at: u64, chunk: &mut [u8]| {
             // Drop the data that was read from the page cache, in whole chunks: the kernel does not
             // drop a large page if the range covers only a part of that page.

@@ -68,8 +68,9 @@ const PAGE: usize = 4096;
 const MAX_RECORD_BYTES: usize = 256 << 10;
 /// A start reads at most this much of a WAL. A real WAL is shorter.
 const MAX_WAL_BYTES: u64 = 128 << 20;
-/// A new WAL is filled with these zeros, one chunk at a time.
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+/// A new WAL is filled with these zeros, a page at a time. The kernel caches a file in units (folios)
+/// as large as the first write, and goes through a whole unit for each later write and sync.
+static ZEROS: [u8; PAGE] = [0; PAGE];
 
 /// What the log's file says about its WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@
 //! Between checkpoints, the log is written to the disk as it grows, so that the sync at the
 //! beginning of a checkpoint has little left to do.
 //!
-//! A manual checkpoint is not urgent. It writes the pages that the first pass has copied piece by
-//! piece, with pauses: thousands of scattered pages, sent to the disk at once, would delay every
-//! sync of the Raft log by 50 ms.
+//! The pages that a pass has copied are written piece by piece: thousands of scattered pages, sent
+//! to the disk at once, would delay every sync of the Raft log by 50 ms. A manual checkpoint is not
+//! urgent, so its first pass also pauses between the pieces.
 //!
 //! A reader of an old state (a snapshot, a `sqlite3` shell) *pins* the log: it keeps step 1 from
 //! finishing. Then step 2 is skipped, and the log grows until that reader is done. A manual
@@ -43,10 +43,9 @@ use crate::telemetry::{counters, events, milliseconds};
 /// The passes end when at most this much of the log remains to be copied. The last step copies and
 /// syncs that amount in a few milliseconds.
 const REST_BYTES: u64 = 1 << 20;
-/// A manual checkpoint writes the database to the disk in this many pieces, with pauses. If a log
-/// of 32 MiB changed pages all over the database, a piece has 128 KiB to write, which
-/// takes a fraction of a millisecond.
-const PIECES: u64 = 256;
+/// A pass writes the database to the disk in this many pieces. If a log of 32 MiB changed pages all
+/// over the database, a piece has 256 KiB to write, which takes about a millisecond.
+const PIECES: u64 = 128;
 /// A piece that took no longer than this had nothing to write, and needs no pause.
 const EMPTY_PIECE_TIME: Duration = Duration::from_micros(50);
 /// How long the last step waits for readers. The writer is blocked during this time.
@@ -170,9 +169,7 @@ impl SharedDatabase {
         // during which the writer waits.
         let round = |paced| {
             let pass = checkpoint(PASSIVE)?;
-            if paced {
-                self.write_paced(&checkpointer.database);
-            }
+            self.write_in_pieces(&checkpointer.database, paced);
             self.sync(&checkpointer.database, &self.path);
             Ok::<_, StorageError>(pass)
         };
@@ -221,7 +218,7 @@ impl SharedDatabase {
         })
     }
 
-    /// For writes that no reserve was kept for. On a full disk, the log gets half of what is free.
+    /// For writes that no reserve was kept for. On a full disk, the log gets a part of what is free.
     pub(super) fn checkpoint_if_due(&self) -> Result<(), StorageError> {
         let free = durable::free_space(durable::parent(&self.path))?.unwrap_or(u64::MAX);
         if self.wal_monitor.bytes() >= self.threshold.min(free / 2)
@@ -310,9 +307,9 @@ impl SharedDatabase {
         bytes
     }
 
-    /// Writes the changed pages of the database to the disk, in pieces. Pauses after each piece for
-    /// as long as that piece took.
-    fn write_paced(&self, database: &File) {
+    /// Writes the changed pages of the database to the disk, in pieces. If `paced`, pauses after each
+    /// piece for as long as that piece took.
+    fn write_in_pieces(&self, database: &File, paced: bool) {
         let length = database.metadata().map_or(0, |metadata| metadata.len());
         let piece = length.div_ceil(PIECES).next_multiple_of(1 << 16);
         for at in (0..PIECES).map(|n| n * piece).take_while(|at| *at < length) {
@@ -321,7 +318,7 @@ impl SharedDatabase {
                 self.end_after_failed_sync(&error);
             }
             let took = began.elapsed();
-            if took > EMPTY_PIECE_TIME && !self.wal_monitor.stopped() {
+            if paced && took > EMPTY_PIECE_TIME && !self.wal_monitor.stopped() {
                 std::thread::sleep(took);
             }
         }

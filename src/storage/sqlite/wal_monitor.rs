@@ -9,8 +9,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::storage::disk_reserve::Pages;
 
 /// How many times the checkpointing thread is woken while the log grows from empty to the
-/// threshold.
-const STEPS: u64 = 8;
+/// threshold. Each time it sends the new part to the disk, ahead of the Raft log's next sync.
+const STEPS: u64 = 64;
 
 /// The length of the write-ahead log as of the last commit.
 #[derive(Default)]
