@@ -50,6 +50,10 @@ pub(crate) fn check(
         total: bytes_to_read(source.identity(), source.file()),
     };
     with_progress(probe, control, || source.check_integrity(role))?;
+    // The last report may be from the very beginning of a quick check.
+    if let Some(read) = source.overlay().map(|it| it.bytes_read()) {
+        control.observer.work(Phase::Check, read, read);
+    }
     control
         .observer
         .event(&MigrationEvent::Finished(Phase::Check));
