@@ -235,7 +235,7 @@ fn a_migration_that_is_killed_anywhere_loses_no_idempotency_key() {
     node.stop().with(0);
     let mut died = 0;
     // Other tests crash at every operation. Few operations affect the idempotency keys.
-    let stride = usize::try_from(times(4, 1)).unwrap();
+    let stride = usize::try_from(times(3, 1)).unwrap();
     for n in (1..).step_by(stride) {
         let dir = scratch();
         for name in listing(&origin) {
