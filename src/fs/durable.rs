@@ -38,6 +38,7 @@ use crate::os::blocking_pool::assert_may_wait;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 
+pub(crate) use self::copy::drop_cached_range_of;
 pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
     has_data, read_ahead, reload_page_cache, start_writeback, write_back_and_wait,

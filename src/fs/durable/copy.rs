@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -233,6 +233,10 @@ pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
 /// Asks the kernel to drop a range from the page cache, because the range is not read again soon.
 /// A `length` of 0 means up to the end of the file. This is only a hint.
 pub fn drop_cached_range(file: &File, offset: u64, length: u64) {
+    drop_cached_range_of(file.as_fd(), offset, length);
+}
+
+pub(crate) fn drop_cached_range_of(file: BorrowedFd<'_>, offset: u64, length: u64) {
     advise(
         file,
         offset,

@@ -19,6 +19,8 @@ use crate::os::buffer;
 const PIECE_BYTES: usize = 1 << 20;
 /// How many pieces a backward scan asks for in advance, so that the disk has several to read.
 const READ_AHEAD_PIECES: i64 = 8;
+/// How many pieces behind its position a scan leaves in the page cache, for a scan that follows it.
+const KEPT_PIECES: i64 = 8;
 /// Maximum distance between two reads that count as a scan, in either direction. A thread that
 /// reads only scattered pages needs no pieces.
 const MAX_SCAN_GAP_BYTES: i64 = 64 << 10;
@@ -32,6 +34,12 @@ thread_local! {
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
 pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
+    with_large_scan(true, work)
+}
+
+/// Like [`with_large_reads`]. Unless the file `stays_cached`, what a scan has passed is dropped from
+/// the page cache. It would displace the pages with which the node serves meanwhile.
+pub(crate) fn with_large_scan<T>(stays_cached: bool, work: impl FnOnce() -> T) -> T {
     /// Drops the piece also after a panic: later work on this thread must not get its old pages.
     struct End;
     impl Drop for End {
@@ -40,7 +48,10 @@ pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
         }
     }
     let _end = End;
-    PIECE.set(Some(Piece::default()));
+    PIECE.set(Some(Piece {
+        drops_passed: !stays_cached,
+        ..Piece::default()
+    }));
     work()
 }
 
@@ -78,6 +89,7 @@ struct Piece {
     bytes: Vec<u8>,
     /// The offset of SQLite's last aligned read.
     last_offset: i64,
+    drops_passed: bool,
 }
 
 impl Piece {
@@ -119,12 +131,19 @@ impl Piece {
         };
         self.bytes.truncate(usize::try_from(read).unwrap_or(0));
         self.file = Some(file);
-        if self.start < previous_start
-            && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length)
-        {
-            // SAFETY: SQLite has the file open.
-            let file = unsafe { BorrowedFd::borrow_raw(file) };
+        // SAFETY: SQLite has the file open.
+        let file = unsafe { BorrowedFd::borrow_raw(file) };
+        let is_backward = self.start < previous_start;
+        if is_backward && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length) {
             durable::read_ahead(file, next, PIECE_BYTES as u64);
+        }
+        // Several pieces, because the kernel keeps a large page that a range covers only in part.
+        let kept = KEPT_PIECES * length;
+        let passed = self.start + if is_backward { kept } else { -2 * kept };
+        if self.drops_passed
+            && let Ok(passed) = u64::try_from(passed)
+        {
+            durable::drop_cached_range_of(file, passed, kept.cast_unsigned());
         }
     }
 }

@@ -10,7 +10,9 @@ use super::{close, error_or_stopped, interrupt_on_stop};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::{self, Access};
-use crate::fs::sqlite_vfs::with_large_reads;
+use crate::fs::durable;
+use crate::fs::sqlite_vfs::with_large_scan;
+use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::statefile::copy_rows::SampledRow;
 use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
@@ -45,10 +47,11 @@ pub(crate) fn verify(
 ) -> Result<(), TargetError> {
     // Opened as the node will open it, so that a copy that the node would refuse fails here.
     let connection = sqlite::open(path, Access::Write)?;
+    let fits = durable::metadata(path).is_ok_and(|copy| memory::can_hold(copy.len()));
     let digests = std::thread::scope(|scope| -> Result<_, TargetError> {
         let (table_progress, wait_for_table) = channel();
         let structure = threads::start_in(scope, "structure", || {
-            with_large_reads(|| quick_check(path, control))
+            with_large_scan(fits, || quick_check(path, control))
         });
         let structure = structure.map_err(SourceError::from)?;
         let index = threads::start_in(scope, "index", move || {
@@ -64,7 +67,7 @@ pub(crate) fn verify(
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
         };
-        let table = with_large_reads(|| scan(path, "table", TABLE, control, report));
+        let table = with_large_scan(fits, || scan(path, "table", TABLE, control, report));
         let index = index
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
