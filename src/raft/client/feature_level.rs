@@ -51,10 +51,8 @@ impl LeaderClient {
         if self.has_level(level) {
             return Ok(());
         }
-        match self
-            .command(Command::RaiseLevel(level), LEADER_WAIT_LIMIT)
-            .await
-        {
+        // Boxed, or each write would copy this large future several times.
+        match Box::pin(self.command(Command::RaiseLevel(level), LEADER_WAIT_LIMIT)).await {
             Ok(_) => Ok(()),
             Err(CommandError::Refused(why)) => Err(RequestError::UpgradeNeeded(why)),
             Err(CommandError::NotYet(why)) => Err(RequestError::Stalled(why)),

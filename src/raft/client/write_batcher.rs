@@ -1,7 +1,6 @@
 //! Groups writes: the waiting writes go to the leader in one message, up to its size limits. Writes
 //! that arrive meanwhile go in the next message.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
@@ -194,7 +193,8 @@ impl LeaderClient {
         let results = match self.known_leader() {
             KnownLeader::Me => self.propose_all(requests).await,
             KnownLeader::Other { id, address } => {
-                let mut forwarded = pin!(self.forward_writes(id, &address, requests));
+                // Boxed, or a leader would copy this large future with each batch.
+                let mut forwarded = Box::pin(self.forward_writes(id, &address, requests));
                 tokio::select! {
                     biased;
                     results = &mut forwarded => results,
