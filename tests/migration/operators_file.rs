@@ -103,6 +103,16 @@ fn the_setting_in_the_warning_is_valid_in_that_file_and_ends_the_warning() {
     }
 }
 
+/// Regression: the node advised to remove `/dev/null`.
+#[test]
+fn a_migration_without_a_file_does_not_warn_of_one() {
+    let operator = Operator::new();
+    let launch = bare_node().config(Path::new("/dev/null"));
+    let log = run(launch.cwd(&operator.path(".")));
+    assert!(log.contains("Migrated "), "{log}");
+    assert!(!log.contains("does not record the migration"), "{log}");
+}
+
 #[test]
 fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
     for node in ["", "[node]\ndata_dir = \"data/node-1\"\n"] {
