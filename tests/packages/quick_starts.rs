@@ -3,7 +3,7 @@
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::host::Host;
 use common::client::{ask, until};
-use common::manual::block;
+use common::manual::{block, steps};
 use common::rig::cluster::{IDS, api};
 use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
@@ -89,10 +89,15 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         }
         let output = run_in_clone(&machines[0], block(CLUSTER, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
-        run_in_clone(&machines[0], block(CLUSTER, "members remove 3"));
-        run_in_clone(&machines[2], block(CLUSTER, "id = 4"));
+        let [remove, restart_empty @ .., add] = &steps(CLUSTER, "Replacing a member")[..] else {
+            panic!("too few steps");
+        };
+        run_in_clone(&machines[0], remove);
+        for step in restart_empty {
+            run_in_clone(&machines[2], step);
+        }
         run_in_clone(&machines[2], "aspen-node --check-config");
-        run_in_clone(&machines[0], block(CLUSTER, "add 4 10.0.0.3"));
+        run_in_clone(&machines[0], add);
         until(
             || ask(api(3), "GET", "/readyz", None),
             |answer| answer.status == 200,

@@ -6,14 +6,7 @@ use common::retrying::clients;
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
 
-/// The shell block of docs/cluster.md that contains `what`.
-fn commands(what: &str) -> String {
-    let page = include_str!("../../docs/cluster.md");
-    common::manual::block(page, what)
-        .lines()
-        .map(|line| format!("{}\n", line.trim_start()))
-        .collect()
-}
+const PAGE: &str = include_str!("../../docs/cluster.md");
 
 #[test]
 fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
@@ -42,15 +35,18 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         let left = ask(api(3), "GET", "/admin/digest", None).json();
         cluster.systemctl("stop", 3);
 
-        cluster[3].ok(&commands("aspenctl new-cluster"));
+        let steps = common::manual::steps(PAGE, "When a majority is lost");
+        let [_status, _stop, found, start, join @ ..] = &steps[..] else {
+            panic!("too few steps");
+        };
+        cluster[3].ok(found);
+        cluster[3].ok(start);
         wait_until_ready(api(3));
         for id in [1, 2] {
-            let join = commands("aspenctl --endpoint");
-            let join = join.replace(
-                "members add 1 10.0.0.1",
-                &format!("members add {id} 10.0.0.{id}"),
-            );
-            cluster[id].ok(&join);
+            let add = format!("members add {id} 10.0.0.{id}");
+            for step in join {
+                cluster[id].ok(&step.replace("members add 1 10.0.0.1", &add));
+            }
         }
         for id in IDS {
             cluster.wait_until_caught_up(id);
