@@ -172,8 +172,8 @@ pub(crate) fn why_log_is_lost(dir: &DataDir) -> Option<String> {
     Some(format!(
         "{} is a legacy file again, but a live migration is unfinished: the writes since it began \
          are only in the Raft log that this file has replaced. Nothing was changed. Put that log \
-         back, and start again; or, in a cluster that still runs, replace this member. Only to give \
-         these writes up: {give_up}",
+         back (the migration's backup of the log lacks them), and start again; or, in a cluster \
+         that still runs, replace this member. Only to give these writes up: {give_up}",
         log.display()
     ))
 }

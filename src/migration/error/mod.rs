@@ -337,7 +337,8 @@ mod tests {
         assert_eq!(
             MigrationError::Preflight(Problems(vec![problem])).to_string(),
             "the migration cannot be done, and no data was changed: not enough disk space in \
-             /data: 2 bytes are needed, 1 are free; free some space (df -h)"
+             /data: 2 bytes are needed, 1 are free; free some space (df -h). To take writes, a \
+             node needs up to 100 MiB more"
         );
     }
 

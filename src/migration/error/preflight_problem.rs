@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::config::settings::BackupKind;
 use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::attributes_and_quota::Obstacle;
-use crate::fs::shell_quote;
+use crate::fs::{ROOM_FOR_WRITES_BYTES, shell_quote};
 use crate::os::exit::Exit;
 
 /// Problems that must be solved before a migration can succeed.
@@ -24,7 +24,8 @@ impl std::fmt::Display for Problems {
 pub enum Problem {
     /// Not enough free space.
     #[error(
-        "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}",
+        "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}. \
+         To take writes, a node needs up to {} MiB more",
         dir.display(),
         match by_quota {
             true => "left of this user's quota; free some space, or raise the quota",
@@ -33,7 +34,8 @@ pub enum Problem {
         match backup {
             Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
             _ => "",
-        }
+        },
+        ROOM_FOR_WRITES_BYTES >> 20
     )]
     Space {
         /// The directory.

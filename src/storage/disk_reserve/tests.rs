@@ -41,6 +41,24 @@ fn the_reserve_is_a_unit_and_what_the_files_can_still_grow_by() {
     assert_eq!(reserve(1 << 40, files, Pages { unused, ..pages }), 76);
 }
 
+/// Regression: an operator freed what the migration asked for, and got a node that refused writes.
+#[test]
+fn the_room_that_a_migration_advises_is_enough_to_take_writes() {
+    let log_wal = 8 * MIB;
+    let left = crate::migration::convert::preflight::RESERVE_BYTES + fs::ROOM_FOR_WRITES_BYTES;
+    let files = Files {
+        log_wal,
+        ..Files::default()
+    };
+    for spare in [None, Some(0)] {
+        let pages = Pages {
+            spare,
+            ..Pages::default()
+        };
+        assert!(!Measurement::of(left - log_wal, 1 << 40, files, pages).is_full());
+    }
+}
+
 #[test]
 fn a_full_disk_refuses_a_put_and_takes_the_largest_batch_of_deletes() {
     let space = small_volume(12 * MIB - 1, Files::default(), Pages::default());
