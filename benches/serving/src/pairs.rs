@@ -3,16 +3,21 @@
 use crate::Bench;
 use crate::common::{Result, Runs};
 
-/// Calls `measure` for side 0 and side 1, 21 times by default. Prints a row for each of its
+/// How many pairs are measured, unless `--rounds` says otherwise: of about a second, and of longer.
+pub(crate) const SHORT: usize = 21;
+pub(crate) const LONG: usize = 5;
+
+/// Calls `measure` for side 0 and side 1, `rounds` times by default. Prints a row for each of its
 /// figures: both medians, and the median and the range of side 0 by side 1, pair by pair.
 pub(crate) async fn compare<const N: usize>(
     bench: &Bench,
+    rounds: usize,
     rows: [&str; N],
     show: fn(f64) -> String,
     measure: impl AsyncFn(usize) -> Result<[f64; N]>,
 ) -> Result<()> {
     let mut pairs = Vec::new();
-    for round in 0..bench.rounds.unwrap_or(if bench.quick { 1 } else { 21 }) {
+    for round in 0..bench.rounds.unwrap_or(if bench.quick { 1 } else { rounds }) {
         let mut pair = [[0.0; N]; 2];
         for side in [round % 2, 1 - round % 2] {
             pair[side] = measure(side).await?;

@@ -1,4 +1,4 @@
-//! Durable puts and the offline migration, beside the previous release.
+//! Durable puts, gets and the offline migration, beside the previous release.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -32,14 +32,20 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let rows = [
         "puts a second, 64 connections",
         "puts a second, 1 connection",
+        "gets a second, 64 connections",
     ];
-    let puts = async |side: usize| {
+    let rates = async |side: usize| {
         sync_disks();
         let all = [&servers[side]];
-        let put = |connections| measure(&all, &all, shape, Request::Put, connections, LOAD_TIME);
-        Ok([put(64).await?.rate(), put(1).await?.rate()])
+        let ask =
+            |request, connections| measure(&all, &all, shape, request, connections, LOAD_TIME);
+        Ok([
+            ask(Request::Put, 64).await?.rate(),
+            ask(Request::Put, 1).await?.rate(),
+            ask(Request::Get, 64).await?.rate(),
+        ])
     };
-    pairs::compare(bench, rows, table::rate, puts).await?;
+    pairs::compare(bench, pairs::SHORT, rows, table::rate, rates).await?;
     servers.into_iter().try_for_each(Server::stop)?;
 
     // Without a snapshot and a long log, so that the work on the rows is what counts.
@@ -58,7 +64,14 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         let dir = legacy::install(bench, &source, "this")?;
         Ok([start::start_once(sides[side], &dir)?])
     };
-    pairs::compare(bench, ["a start that migrates"], table::time, migrate).await?;
+    pairs::compare(
+        bench,
+        pairs::LONG,
+        ["a start that migrates"],
+        table::time,
+        migrate,
+    )
+    .await?;
     cold_starts(bench, sides, shape.keys).await?;
     Ok(dirs.iter().try_for_each(std::fs::remove_dir_all)?)
 }
@@ -77,12 +90,12 @@ async fn cold_starts(bench: &Bench, sides: [&Programs; 2], keys: u64) -> Result<
         Ok([start::start_once(programs, &dir)?])
     };
     let row = ["a cold start on a legacy directory"];
-    pairs::compare(bench, row, table::time, async |side| {
+    pairs::compare(bench, pairs::LONG, row, table::time, async |side| {
         start(sides[side], true)
     })
     .await?;
     println!("\n| | with its log | its state machine alone | ratio |\n|---|---|---|---|");
-    pairs::compare(bench, row, table::time, async |side| {
+    pairs::compare(bench, pairs::LONG, row, table::time, async |side| {
         start(sides[0], side == 0)
     })
     .await

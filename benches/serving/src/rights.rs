@@ -56,6 +56,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     };
     pairs::compare(
         bench,
+        pairs::SHORT,
         ["gets a second", "puts a second"],
         table::rate,
         rates,
