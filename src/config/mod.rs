@@ -50,6 +50,7 @@ pub(crate) use self::sources::credentials::CREDENTIAL_STORES;
 use self::sources::fragments::{self, Fragment};
 pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;
+use crate::fs::durable;
 use crate::os::exit::Exit;
 use crate::os::system_resources::cure;
 
@@ -150,6 +151,14 @@ pub struct Loaded {
 impl Loaded {
     pub(crate) fn legacy(&self) -> &LegacySettings {
         &self.legacy
+    }
+
+    /// The file that was read, unless it is a device or a pipe: these cannot record a migration.
+    pub(crate) fn regular_file(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|file| {
+            let found = durable::follow(file).and_then(|file| durable::metadata(&file));
+            found.map_or(true, |it| it.is_file())
+        })
     }
 
     /// The setting that chooses SQLite, as it is written in the source that now chooses the backend.

@@ -103,14 +103,23 @@ fn the_setting_in_the_warning_is_valid_in_that_file_and_ends_the_warning() {
     }
 }
 
-/// Regression: the node advised to remove `/dev/null`.
+/// Regression: the node advised to remove them.
 #[test]
-fn a_migration_without_a_file_does_not_warn_of_one() {
-    let operator = Operator::new();
-    let launch = bare_node().config(Path::new("/dev/null"));
-    let log = run(launch.cwd(&operator.path(".")));
-    assert!(log.contains("Migrated "), "{log}");
-    assert!(!log.contains("does not record the migration"), "{log}");
+fn a_device_or_a_pipe_as_configuration_records_no_migration() {
+    for name in ["/dev/null", "pipe"] {
+        let operator = Operator::new();
+        let file = operator.path(name);
+        if name == "pipe" {
+            operator.run_ok("mkfifo pipe");
+            let pipe = file.clone();
+            std::thread::spawn(move || write(pipe, ON_SQLITE).unwrap());
+        }
+        let log = run(bare_node().config(&file).cwd(&operator.path(".")));
+        assert!(log.contains("Migrated "), "{log}");
+        assert!(!log.contains("does not record the migration"), "{log}");
+        assert!(!log.contains("names other data"), "{log}");
+        assert!(!listing(&operator.data()).concat().contains("pending"));
+    }
 }
 
 #[test]

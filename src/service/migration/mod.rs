@@ -148,8 +148,7 @@ fn prepare(
     }
     let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
     if let Some(file) = loaded
-        .file
-        .as_ref()
+        .regular_file()
         .filter(|_| migrates && options.config_file.is_none())
     {
         let file = file.display();

@@ -33,12 +33,9 @@ pub(in crate::service) fn require_data_of_service(loaded: &Loaded) -> Result<(),
 }
 
 /// The configuration file, unless it names other data than this node's: a rehearsal on a copy must
-/// not switch the backend of the original. `/dev/null` stands for no file.
+/// not switch the backend of the original.
 pub(in crate::service) fn file_that_names_own_data(loaded: &Loaded) -> Option<&Path> {
-    let file = loaded
-        .file
-        .as_deref()
-        .filter(|file| *file != Path::new("/dev/null"))?;
+    let file = loaded.regular_file()?;
     let is_own = |dir: &Path| durable::is_same_dir(dir, &loaded.settings.node.data_dir);
     let mut may_name = Vec::new();
     match loaded.data_dir_in_file() {
