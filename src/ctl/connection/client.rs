@@ -244,7 +244,7 @@ impl Client {
         let limit = self.sender.timeout.unwrap_or(RETRY_TIMEOUT);
         let (began, mut notice_printed) = (Instant::now(), false);
         let left = || limit.saturating_sub(began.elapsed());
-        let (mut refusal, mut check_wait) = (None, Wait::Brief);
+        let (mut refusal, mut check_wait, mut is_in_doubt) = (None, Wait::Brief, false);
         loop {
             let (order, mut failures) = (self.seen.lock().order.clone(), Vec::new());
             for endpoint in &order {
@@ -255,17 +255,19 @@ impl Client {
                     _ => self.check(&sender, endpoint, check_wait),
                 };
                 let wait = std::mem::replace(&mut wait, usual);
+                let is_write = checked.is_ok() && idempotency_key.is_some();
                 match checked.and_then(|()| sender.ask(endpoint, request, idempotency_key, wait)) {
                     Err(error) if is_retryable(&error) || cannot_watch(request, &error) => {
                         if matches!(error, CtlError::NoAnswer(_)) {
                             self.seen.lock().checked.remove(endpoint);
                         }
+                        is_in_doubt |= is_write && is_unconfirmed(&error);
                         failures.push(error);
                     }
                     Err(error @ CtlError::Clusters(_)) => return Err(error),
                     answered => {
                         self.prefer(endpoint);
-                        return answered;
+                        return answered.map_err(|error| with_doubt(error, is_in_doubt));
                     }
                 }
             }
@@ -275,7 +277,7 @@ impl Client {
             let error = CtlError::most_informative(failures);
             let is_late = began.elapsed() > RETRY_NOTICE_DELAY;
             if !may_be_temporary(&error, is_late, idempotency_key.is_some()) || left() < PAUSE {
-                return Err(error);
+                return Err(with_doubt(error, is_in_doubt));
             }
             if !notice_printed && is_late {
                 notice_printed = true;
@@ -360,6 +362,28 @@ fn is_retryable(error: &CtlError) -> bool {
         CtlError::NoAnswer(_) | CtlError::Protocol { .. } | CtlError::Certificate(_) => true,
         _ => false,
     }
+}
+
+/// Whether a write that has ended with `error` may take effect all the same.
+fn is_unconfirmed(error: &CtlError) -> bool {
+    match error {
+        CtlError::Refused { status, .. } => matches!(status, 502 | 504),
+        error => matches!(error, CtlError::NoAnswer(_)),
+    }
+}
+
+/// A node that says "nothing was done" speaks only of the attempt that it refuses.
+fn with_doubt(mut error: CtlError, is_in_doubt: bool) -> CtlError {
+    if let CtlError::Refused {
+        status: 503 | 507,
+        message,
+        ..
+    } = &mut error
+        && is_in_doubt
+    {
+        message.push_str("; an earlier attempt was not confirmed, and may still take effect");
+    }
+    error
 }
 
 /// Whether to ask all nodes again, after a round has ended with `error`.

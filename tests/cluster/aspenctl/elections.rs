@@ -116,3 +116,28 @@ fn status(role: &str) -> Value {
         "storage": { "backend": "sqlite", "database_bytes": 0, "log_bytes": 0 },
     })
 }
+
+/// Regression: the last word was "nothing was done", which held only for the last attempt.
+#[test]
+fn a_refused_write_is_in_doubt_only_after_an_unconfirmed_attempt() {
+    for (first, later, is_in_doubt) in [
+        ("504 Gateway Timeout", "503 Service Unavailable", true),
+        ("504 Gateway Timeout", "507 Insufficient Storage", true),
+        ("504 Gateway Timeout", "409 Conflict", false),
+        ("503 Service Unavailable", "507 Insufficient Storage", false),
+    ] {
+        let mut statuses = std::iter::once(first).chain(std::iter::repeat(later));
+        let node = fake_node(move |_| http_answer(statuses.next().unwrap(), &json!({})));
+        let said = text(&offline(&[&node, "--timeout=2", "put", "key", "value"]));
+        let last = said.lines().last().unwrap();
+        assert!(
+            last.contains(&format!("answered {}", &later[..3])),
+            "{said}"
+        );
+        assert_eq!(
+            last.contains("may still take effect"),
+            is_in_doubt,
+            "{said}"
+        );
+    }
+}
