@@ -158,7 +158,18 @@ impl Configuration {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return Ok(false);
         }
-        match self.access.reload_with_clients(newer, &loaded.clients) {
+        let were_keys_open = self.access.auth().are_keys_open();
+        let reloaded = self.access.reload_with_clients(newer, &loaded.clients);
+        if !were_keys_open && self.access.auth().are_keys_open() {
+            tracing::warn!(
+                target: "aspen::service::reload",
+                MESSAGE_ID = events::CONFIG_DOUBTFUL,
+                ASPEN_SETTING = "http.token",
+                "Configuration: no client and no http.token is left, so everyone who reaches the \
+                 node may now read and write all keys; set http.token to prevent that"
+            );
+        }
+        match reloaded {
             Ok(warnings) => {
                 warn_of_certificate(newer, &warnings);
                 Ok(true)

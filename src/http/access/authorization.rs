@@ -77,6 +77,11 @@ impl Auth {
         });
     }
 
+    /// Whether a request without a token may read and write all keys.
+    pub(crate) fn are_keys_open(&self) -> bool {
+        self.0.borrow().anybody.is_some()
+    }
+
     /// Refuses a request whose token does not suffice for the `need` of its path.
     pub(crate) fn admit(
         &self,

@@ -234,3 +234,26 @@ fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_o
         assert_eq!(events.next(), None);
     }
 }
+
+#[test]
+fn a_reload_warns_when_it_opens_the_keys_to_everyone() {
+    let mut cluster = started(1);
+    let lines = Vec::from_iter(SETTINGS.lines());
+    let (admin, shop) = (lines[1], lines[2]);
+    for (reloads, (settings, warnings, status)) in [
+        (format!("{admin}\n{shop}\n"), 0, 401),
+        (format!("{admin}\n"), 1, 200),
+        (format!("{admin}\n"), 1, 200),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        cluster.settings[1] = settings;
+        cluster.configure(1, &cluster.members());
+        cluster.reload(1);
+        eventually("the reload", || cluster.logged(1, "Reloaded: ") > reloads);
+        assert_eq!(cluster.logged(1, "read and write all keys"), warnings);
+        let listing = ask(cluster.address(1), "", "GET /api/kv", &Value::Null);
+        assert_eq!(listing.status, status);
+    }
+}
