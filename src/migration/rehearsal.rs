@@ -13,7 +13,7 @@ use super::{MigrationError, MigrationOptions, MigrationRun, backup, examine_log}
 use crate::config::settings::MigrationMode;
 use crate::format::Kind;
 use crate::fs::durable;
-use crate::fs::names::DataDir;
+use crate::fs::names::{self, DataDir};
 use crate::statefile::reader::{FileRole, Source};
 
 /// The start that is rehearsed.
@@ -68,7 +68,13 @@ impl Rehearsal<'_> {
 
     /// Checks only permissions and disk space, which is possible beside a running node.
     pub(crate) fn beside_a_node(&self) -> Rehearsed {
-        let surveyed = self.convert(0, |request| {
+        // Giving up a live migration applies its writes to redb, which rounds a row up to a power of two.
+        let changes = names::with_companions(&self.dir.changes_path());
+        let new_bytes = match self.plan.decision {
+            Decision::UpgradeRedb => 2 * allocated_bytes(changes),
+            _ => 0,
+        };
+        let surveyed = self.convert(new_bytes, |request| {
             let mut source = Source::peek(request.source, FileRole::StateMachine)?;
             let (space, mut problems) = preflight::check(&source, request.planned_writes())?;
             if space == FreeSpace::Tight {
@@ -115,13 +121,23 @@ impl Rehearsal<'_> {
             return Some(error);
         };
         let leftovers = &self.plan.inventory.leftovers;
-        let sizes = leftovers.iter().filter_map(|it| durable::metadata(it).ok());
-        let freed: u64 = sizes.map(|file| backup::allocated_bytes(&file)).sum();
-        problems.retain(|problem| match problem {
+        let freed = allocated_bytes(leftovers);
+        problems.retain_mut(|problem| match problem {
             Problem::InTheWay(path) => !leftovers.contains(path),
-            Problem::Space { needed, found, .. } => *needed > found + freed,
+            Problem::Space { needed, found, .. } => {
+                *needed = needed.saturating_sub(freed);
+                needed > found
+            }
             _ => true,
         });
         fail_on_problems(problems).err()
     }
+}
+
+/// Of those `files` that exist.
+fn allocated_bytes(files: impl IntoIterator<Item = impl AsRef<Path>>) -> u64 {
+    let found = files
+        .into_iter()
+        .filter_map(|it| durable::metadata(it.as_ref()).ok());
+    found.map(|it| backup::allocated_bytes(&it)).sum()
 }

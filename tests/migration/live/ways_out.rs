@@ -236,6 +236,36 @@ fn a_node_that_scattered_updates_have_filled_stops_and_starts() {
     assert_eq!(value(address, "05999").as_deref(), Some("small"));
 }
 
+/// Regression: the dry run left out the new writes, so the operator had to guess their size.
+#[test]
+fn the_space_that_the_dry_run_asks_for_is_enough_to_give_up() {
+    if !is_root("giving up a live migration with many new writes") {
+        return;
+    }
+    let mut site = Site::new(FAILED);
+    let (node, address) = site.start().unwrap();
+    // redb rounds such a value up to twice its size.
+    let large = "x".repeat(132_000);
+    for n in 0..200 {
+        put(address, &format!("new-{n}"), &large);
+    }
+    site.disk.leave_free(4 << 20);
+    site.backend = "redb";
+    let dry_run = || {
+        let launch = node_on(&site.dir).config(&site.configure());
+        launch.arguments(["--dry-run"]).start().end().with(75).log
+    };
+    let advice = dry_run();
+    let bytes = needed(&advice).expect(&advice);
+    for (free, is_enough) in [(bytes - (1 << 20), false), (bytes + (64 << 10), true)] {
+        site.disk.leave_free(free);
+        assert_eq!(needed(&dry_run()).is_none(), is_enough);
+    }
+    site.stop(node);
+    let (_node, address) = site.start().unwrap();
+    assert_eq!(value(address, "new-199"), Some(large));
+}
+
 #[test]
 fn a_retry_takes_the_setting_that_the_failure_has_advised() {
     if !is_root("a live migration without room for its backup") {
