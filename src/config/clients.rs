@@ -1,30 +1,14 @@
-//! `[http.clients]`: applications with a token and rights of their own.
+//! The checks of `[http.clients]`: applications with a token and rights of their own.
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-
 use super::SettingsConflict;
-use super::settings::{HttpSettings, Secret};
+use super::sections::HttpSection;
 
 pub(super) const TABLE: &str = "http.clients";
 
-/// By name.
-pub(crate) type ClientTable = BTreeMap<String, ClientSettings>;
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ClientSettings {
-    pub(crate) token: Option<Secret>,
-    pub(crate) second_token: Option<Secret>,
-    /// Prefixes of keys.
-    pub(crate) read: Vec<String>,
-    pub(crate) write: Vec<String>,
-    pub(crate) monitor: bool,
-}
-
 /// Every client needs a token, and a token must tell whose it is.
-pub(super) fn conflicts(http: &HttpSettings, clients: &ClientTable) -> Vec<SettingsConflict> {
+pub(super) fn conflicts(http: &HttpSection) -> Vec<SettingsConflict> {
     let (mut found, mut owners) = (Vec::new(), BTreeMap::new());
     for (key, token) in [
         ("http.token", &http.token),
@@ -34,7 +18,7 @@ pub(super) fn conflicts(http: &HttpSettings, clients: &ClientTable) -> Vec<Setti
     ] {
         owners.extend(token.as_ref().map(|it| (it.reveal(), key.to_owned())));
     }
-    for (name, client) in clients {
+    for (name, client) in &http.clients {
         let table = format!("{TABLE}.{name}");
         if client.token.is_none() {
             found.push(SettingsConflict {

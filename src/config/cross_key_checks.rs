@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::SettingsConflict;
-use super::clients::{self, ClientTable};
-use super::settings::{ClusterSettings, Settings};
+use super::clients;
+use super::sections::{ClusterSection, Sections};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
 /// in a row can be lost without an election.
@@ -19,15 +19,11 @@ const PEER_TLS: [&str; 3] = [
 ];
 
 /// Runs the checks that involve more than one value. `consent` ends the refusal of an open HTTP port.
-pub(super) fn conflicts(
-    settings: &Settings,
-    clients: &ClientTable,
-    consent: &str,
-) -> Vec<SettingsConflict> {
-    let mut found = clients::conflicts(&settings.http, clients);
+pub(super) fn conflicts(settings: &Sections, consent: &str) -> Vec<SettingsConflict> {
+    let mut found = clients::conflicts(&settings.http);
     found.extend(incomplete_http_tls(settings));
     found.extend(second_secret_without_main(settings));
-    found.extend(unprotected_http_listener(settings, clients, consent));
+    found.extend(unprotected_http_listener(settings, consent));
     found.extend(slow_heartbeat(settings));
     found.extend(incomplete_peer_tls(&settings.cluster));
     found.extend(both_secret_and_certificates(&settings.cluster));
@@ -41,7 +37,7 @@ pub(super) fn conflicts(
 
 /// Detects a configuration that was copied to another machine with its id unchanged: two nodes
 /// would have the same id.
-fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
+fn address_of_another_member(settings: &Sections) -> Option<SettingsConflict> {
     if settings.cluster.join {
         // A joining node can replace an initial member, and reuse its address with a new id.
         return None;
@@ -66,7 +62,7 @@ fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
     })
 }
 
-fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
+fn incomplete_http_tls(settings: &Sections) -> Option<SettingsConflict> {
     let (certificate, key) = ("http.tls_certificate", "http.tls_key");
     let http = &settings.http;
     let (present, missing) = match (&http.tls_certificate, &http.tls_key) {
@@ -83,7 +79,7 @@ fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
 
 /// Refuses a `second_*` token or secret, which is used during a rotation, if the main one is not
 /// set. The operator could wrongly believe that the listener is properly protected.
-fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
+fn second_secret_without_main(settings: &Sections) -> impl Iterator<Item = SettingsConflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
     let pairs = [
         (
@@ -115,17 +111,13 @@ fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = Setti
     })
 }
 
-fn unprotected_http_listener(
-    settings: &Settings,
-    clients: &ClientTable,
-    consent: &str,
-) -> Option<SettingsConflict> {
+fn unprotected_http_listener(settings: &Sections, consent: &str) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
         return None;
     }
-    let has_token = http.token.is_some() || !clients.is_empty();
+    let has_token = http.token.is_some() || !http.clients.is_empty();
     let missing = match (http.tls().is_some(), has_token) {
         (true, true) => return None,
         (true, false) => "http.token",
@@ -155,7 +147,7 @@ fn unprotected_http_listener(
     })
 }
 
-fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
+fn slow_heartbeat(settings: &Sections) -> Option<SettingsConflict> {
     let (election_timeout, heartbeat) = (settings.raft.election_timeout, settings.raft.heartbeat);
     (heartbeat * HEARTBEATS_PER_ELECTION_TIMEOUT >= election_timeout).then(|| SettingsConflict {
         key: "raft.heartbeat_ms".into(),
@@ -171,7 +163,7 @@ fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
 /// TLS between nodes is mutual: each node presents a certificate and checks the other's. So it
 /// needs all files of [`PEER_TLS`]. A revocation list alone is refused too: it protects nothing,
 /// but the operator could believe that it does.
-fn incomplete_peer_tls(cluster: &ClusterSettings) -> Option<SettingsConflict> {
+fn incomplete_peer_tls(cluster: &ClusterSection) -> Option<SettingsConflict> {
     let files = [
         &cluster.tls_certificate,
         &cluster.tls_key,
@@ -194,7 +186,7 @@ fn incomplete_peer_tls(cluster: &ClusterSettings) -> Option<SettingsConflict> {
 
 /// Refuses a secret together with certificates. A node that accepted both would let in peers that
 /// have no certificate.
-fn both_secret_and_certificates(cluster: &ClusterSettings) -> Option<SettingsConflict> {
+fn both_secret_and_certificates(cluster: &ClusterSection) -> Option<SettingsConflict> {
     (cluster.tls().is_some() && cluster.secret.is_some()).then(|| SettingsConflict {
         key: "cluster.secret".into(),
         related_keys: PEER_TLS.map(str::to_owned).to_vec(),
@@ -204,7 +196,7 @@ fn both_secret_and_certificates(cluster: &ClusterSettings) -> Option<SettingsCon
     })
 }
 
-fn unprotected_peer_listener(cluster: &ClusterSettings) -> Option<SettingsConflict> {
+fn unprotected_peer_listener(cluster: &ClusterSection) -> Option<SettingsConflict> {
     let listen = cluster.peer_listen;
     if cluster.protection().is_some() || listen.ip().to_canonical().is_loopback() {
         return None;
@@ -223,7 +215,7 @@ fn unprotected_peer_listener(cluster: &ClusterSettings) -> Option<SettingsConfli
     })
 }
 
-fn same_listener(settings: &Settings) -> Option<SettingsConflict> {
+fn same_listener(settings: &Sections) -> Option<SettingsConflict> {
     let (http, peers) = (settings.http.listen, settings.cluster.peer_listen);
     // The wildcard address of IPv6, `[::]`, covers all IPv4 addresses too.
     let covers = |all: SocketAddr, one: SocketAddr| {
@@ -240,7 +232,7 @@ fn same_listener(settings: &Settings) -> Option<SettingsConflict> {
     })
 }
 
-fn incomplete_members(settings: &Settings) -> Vec<SettingsConflict> {
+fn incomplete_members(settings: &Sections) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     for (id, member) in &settings.cluster.initial_members {
         let peer = format!("cluster.initial_members.{id}.peer");
@@ -259,7 +251,7 @@ fn incomplete_members(settings: &Settings) -> Vec<SettingsConflict> {
     found
 }
 
-fn shared_addresses(settings: &Settings) -> Vec<SettingsConflict> {
+fn shared_addresses(settings: &Sections) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     let mut owners = BTreeMap::new();
     for (id, member) in &settings.cluster.initial_members {

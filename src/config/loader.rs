@@ -7,14 +7,16 @@ use figment::providers::Serialized;
 use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::clients::{self, ClientTable};
 use super::legacy_rules::{consent_to_open_port, disagreements, fit_heartbeat};
-use super::settings::{MIN_NODE_ID, Settings};
+use super::sections::Sections;
 use super::sources::credentials::credential_prefixes;
 use super::sources::fragments::{self, ConfigSource, Fragment};
 use super::sources::legacy::LegacyFlags;
 use super::sources::{self, config_file};
-use super::{ConfigError, ConfigProblem, Loaded, Overrides, ReadBy, cross_key_checks, origin_of};
+use super::values::MIN_NODE_ID;
+use super::{
+    ConfigError, ConfigProblem, LoadedConfig, Overrides, ReadBy, cross_key_checks, origin_of,
+};
 
 /// Where a configuration is loaded from, apart from the environment.
 pub(crate) struct Loader<'a> {
@@ -34,7 +36,7 @@ impl Loader<'_> {
     pub(crate) fn load(
         &self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<(Loaded, Vec<ConfigProblem>), ConfigError> {
+    ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
         let (default_file, reader) = (self.default_file, self.reader);
         let variables: Vec<_> = environment.into_iter().collect();
         let file = config_file::read_file(self.overrides, &variables, default_file)?;
@@ -87,12 +89,10 @@ impl Loader<'_> {
         let unreadable = credentials.unreadable_secrets;
         let file = file.map(|(path, _)| path);
         let consent = consent_to_open_port(file.as_deref(), legacy.has_file, &given);
-        let (settings, clients, conflicts) =
-            settings_of(&figment, problems, unreadable, reader, &consent)?;
-        let loaded = Loaded {
+        let (settings, conflicts) = settings_of(&figment, problems, unreadable, reader, &consent)?;
+        let loaded = LoadedConfig {
             settings,
             file,
-            clients,
             figment,
             given,
             members_origin: environment.members_origin,
@@ -115,8 +115,8 @@ impl Loader<'_> {
 
 /// Turns the conflicts that [`Loader::load`] returns into an error.
 pub(crate) fn without_conflicts(
-    (loaded, conflicts): (Loaded, Vec<ConfigProblem>),
-) -> Result<Loaded, ConfigError> {
+    (loaded, conflicts): (LoadedConfig, Vec<ConfigProblem>),
+) -> Result<LoadedConfig, ConfigError> {
     match conflicts.is_empty() {
         true => Ok(loaded),
         false => Err(ConfigError::Invalid(conflicts)),
@@ -136,6 +136,19 @@ impl Provider for AdoptedId {
     }
 }
 
+/// Why the merged values do not fit the settings' types. Every fragment was checked, so this should
+/// not happen; it is reported instead of a panic.
+pub(super) fn extraction_problems(errors: figment::Error) -> Vec<ConfigProblem> {
+    let problems = errors.into_iter().map(|error| ConfigProblem {
+        place: error
+            .metadata
+            .map_or_else(|| "default".into(), |m| m.name.into_owned()),
+        key: Some(error.path.join(".")),
+        message: error.kind.to_string(),
+    });
+    problems.collect()
+}
+
 /// The settings and their conflicts, unless something is wrong with a value.
 fn settings_of(
     figment: &Figment,
@@ -143,21 +156,11 @@ fn settings_of(
     unreadable_secrets: Vec<String>,
     reader: ReadBy,
     consent: &str,
-) -> Result<(Settings, ClientTable, Vec<ConfigProblem>), ConfigError> {
-    let clients = figment.focus(clients::TABLE).extract::<ClientTable>();
-    let (settings, clients) = match (figment.extract::<Settings>(), clients) {
-        (Ok(settings), Ok(clients)) => (settings, clients),
-        // Every fragment was checked, so this should not happen. Report it instead of panicking.
-        (Err(errors), _) | (_, Err(errors)) => {
-            problems.extend(errors.into_iter().map(|error| {
-                ConfigProblem {
-                    place: error
-                        .metadata
-                        .map_or_else(|| "default".into(), |m| m.name.into_owned()),
-                    key: Some(error.path.join(".")),
-                    message: error.kind.to_string(),
-                }
-            }));
+) -> Result<(Sections, Vec<ConfigProblem>), ConfigError> {
+    let settings: Sections = match figment.extract() {
+        Ok(settings) => settings,
+        Err(errors) => {
+            problems.extend(extraction_problems(errors));
             return Err(ConfigError::Invalid(problems));
         }
     };
@@ -169,7 +172,7 @@ fn settings_of(
     unavailable_keys.retain(|key| figment.find_value(key).is_err());
     unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     let conflicts = match reader {
-        ReadBy::Node => cross_key_checks::conflicts(&settings, &clients, consent),
+        ReadBy::Node => cross_key_checks::conflicts(&settings, consent),
         ReadBy::Client => Vec::new(),
     };
     let are_values_valid = problems.is_empty();
@@ -188,7 +191,7 @@ fn settings_of(
         }
     }
     if are_values_valid {
-        Ok((settings, clients, problems))
+        Ok((settings, problems))
     } else {
         Err(ConfigError::Invalid(problems))
     }

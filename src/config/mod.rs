@@ -7,9 +7,10 @@
 //! - `keys` has the table of what may be set.
 //! - `sources` reads the values, checks each alone, and merges them by precedence.
 //! - `legacy_rules` reconciles the legacy release's settings; `legacy` has those that set no key.
-//! - `cross_key_checks` finds conflicts between values.
+//! - `cross_key_checks` and `clients` find conflicts between values.
 //! - `loader` runs these steps.
-//! - [`settings`] and `clients` have the types that the rest of the program sees.
+//! - `sections` and `values` have the types that the rest of the program sees.
+//! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
 //! - [`rewrite`] records a migration in the file.
 
 use std::ffi::OsString;
@@ -19,24 +20,27 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
-pub(crate) mod clients;
+mod clients;
 mod cross_key_checks;
 mod keys;
 pub(crate) mod legacy;
 mod legacy_rules;
 mod loader;
 pub mod log_filter;
+mod released;
 mod report;
 pub mod rewrite;
+pub(crate) mod sections;
 pub mod settings;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
+mod values;
 
+pub use self::released::{Loaded, Settings, load, load_as_service, of_local_node};
 pub use self::sources::command_line::Overrides;
 pub use self::sources::config_file::DEFAULT_FILE;
 pub use self::sources::fragments::{ConfigProblem, Origin};
-pub use settings::Settings;
 
 pub use crate::typed::address::is_address;
 pub use crate::typed::invisible::Invisible;
@@ -46,6 +50,7 @@ pub use self::keys::keys_and_defaults;
 use self::keys::value_types::Doubt;
 use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
+use self::sections::Sections;
 pub(crate) use self::sources::credentials::CREDENTIAL_STORES;
 use self::sources::fragments::{self, Fragment};
 pub(crate) use self::sources::legacy::LegacyFlags;
@@ -127,12 +132,11 @@ impl ConfigError {
 
 /// Settings, and where each of them came from.
 #[derive(Debug)]
-pub struct Loaded {
+pub(crate) struct LoadedConfig {
     /// The validated settings.
-    pub settings: Settings,
+    pub(crate) settings: Sections,
     /// The file that was read. `None` if no file was named and the default file does not exist.
-    pub file: Option<PathBuf>,
-    pub(crate) clients: clients::ClientTable,
+    pub(crate) file: Option<PathBuf>,
     figment: Figment,
     /// All values from the file, the credentials, the environment and the command line, lowest
     /// precedence first.
@@ -148,7 +152,23 @@ pub struct Loaded {
     pub(crate) adopted_id: Option<u64>,
 }
 
-impl Loaded {
+impl LoadedConfig {
+    /// The configuration of the node on this machine, for a client: see [`of_local_node`].
+    pub(crate) fn of_local_node(
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+        default_file: &Path,
+    ) -> Result<Self, ConfigError> {
+        let overrides = Overrides::default();
+        let stores = CREDENTIAL_STORES.map(Path::new);
+        load_with(
+            &overrides,
+            environment,
+            default_file,
+            &stores,
+            ReadBy::Client,
+        )
+    }
+
     pub(crate) fn legacy(&self) -> &LegacySettings {
         &self.legacy
     }
@@ -186,62 +206,13 @@ impl Loaded {
     }
 }
 
-/// Loads the configuration. `environment` is that of the process
-/// ([`std::env::vars_os`]) and `default_file` is [`DEFAULT_FILE`], except in tests.
-///
-/// # Errors
-/// When a file cannot be read, or the configuration is invalid. The error then lists all problems.
-pub fn load(
-    overrides: &Overrides,
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-    default_file: &Path,
-) -> Result<Loaded, ConfigError> {
-    load_with(overrides, environment, default_file, &[], ReadBy::Node)
-}
-
-/// Like [`load`], but gives the configuration that the service would see: includes the secrets that
-/// the service manager would pass, as far as this user may read them.
-///
-/// # Errors
-/// As [`load`].
-pub fn load_as_service(
-    overrides: &Overrides,
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-    default_file: &Path,
-) -> Result<Loaded, ConfigError> {
-    let stores = CREDENTIAL_STORES.map(Path::new);
-    load_with(overrides, environment, default_file, &stores, ReadBy::Node)
-}
-
-/// The settings of the node on this machine, for a client that only needs to find the node's API.
-/// Conflicts between values are not checked: the node may get secrets from the service manager that
-/// this process cannot read, and these secrets would seem to be missing.
-///
-/// # Errors
-/// When a file cannot be read, or a key or value in any source is wrong.
-pub fn of_local_node(
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-    default_file: &Path,
-) -> Result<Settings, ConfigError> {
-    let overrides = Overrides::default();
-    let stores = CREDENTIAL_STORES.map(Path::new);
-    let loaded = load_with(
-        &overrides,
-        environment,
-        default_file,
-        &stores,
-        ReadBy::Client,
-    )?;
-    Ok(loaded.settings)
-}
-
 fn load_with(
     overrides: &Overrides,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
     credential_stores: &[&Path],
     reader: ReadBy,
-) -> Result<Loaded, ConfigError> {
+) -> Result<LoadedConfig, ConfigError> {
     let loader = Loader {
         overrides,
         legacy_flags: &LegacyFlags::default(),
@@ -287,10 +258,9 @@ impl fmt::Display for Contradiction {
     }
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Whether the file sets any key. The record of a migration does not count.
-    #[must_use]
-    pub fn has_file_values(&self) -> bool {
+    pub(crate) fn has_file_values(&self) -> bool {
         let mut given = self.given.iter();
         given.any(|fragment| matches!(fragment.origin, Origin::File { .. }))
     }
@@ -315,7 +285,8 @@ impl Loaded {
             };
             Some((key.as_str(), sentence))
         });
-        let lacks_admin = !self.clients.is_empty() && self.settings.http.admin_token.is_none();
+        let http = &self.settings.http;
+        let lacks_admin = !http.clients.is_empty() && http.admin_token.is_none();
         let no_admin = "there are clients, but no http.admin_token, so nobody can make a backup";
         doubtful
             .chain(unset)
@@ -323,8 +294,7 @@ impl Loaded {
     }
 
     /// The values that one source gives and another overrides with a different value.
-    #[must_use]
-    pub fn contradictions(&self) -> Vec<Contradiction> {
+    pub(crate) fn contradictions(&self) -> Vec<Contradiction> {
         let overridden = self.given.iter().filter_map(|fragment| {
             let value = self.figment.find_value(&fragment.path).ok();
             let origin = match (&value, &self.members_origin) {
@@ -344,11 +314,8 @@ impl Loaded {
         overridden.collect()
     }
 
-    /// Where the value of a key such as `cluster.storage_backend` comes from:
-    /// `file /etc/aspen/config.toml line 3`, `environment ASPEN_STORAGE_BACKEND`,
-    /// `command line --node-id` or `default`.
-    #[must_use]
-    pub fn origin(&self, key: &str) -> String {
+    /// Where the value of a key such as `cluster.storage_backend` comes from: see [`Loaded::origin`].
+    pub(crate) fn origin(&self, key: &str) -> String {
         origin_of(&self.figment, key)
     }
 }

@@ -6,7 +6,7 @@ use figment::value::Value;
 
 use super::keys::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
 use super::sources::fragments::effective;
-use super::{Loaded, clients};
+use super::{LoadedConfig, clients};
 
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
@@ -29,11 +29,10 @@ pub(super) fn shown(key: &Key, value: &Value) -> String {
     }
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Lists every effective value and its origin, in aligned columns. The text is TOML: saved to a
     /// file, it gives this configuration, except that each secret is replaced by a placeholder.
-    #[must_use]
-    pub fn report(&self) -> String {
+    pub(crate) fn report(&self) -> String {
         let rows = self.rows();
         let width = |column: fn(&(String, String, String)) -> &String| {
             rows.iter()

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::settings::{Backend, BackupKind, InitialMember, LogFormat, Secret, Verify};
+use super::sections::MemberSection;
 use super::sources::fragments::ConfigSource;
+use super::values::{Backend, BackupKind, LogFormat, Secret, Verify};
 use super::*;
 
 mod as_typed;
@@ -11,6 +12,7 @@ mod client_tables;
 mod legacy_settings;
 mod problems;
 mod protection;
+mod released;
 
 /// Runs `work` as a user without privileges, in a thread of its own; `None`
 /// where this process may not change users. Root passes every check of permissions.
@@ -62,11 +64,18 @@ impl Given {
         self
     }
 
-    fn load(&self) -> Result<Loaded, ConfigError> {
-        load(&self.overrides, self.environment.clone(), &self.path())
+    fn load(&self) -> Result<LoadedConfig, ConfigError> {
+        let environment = self.environment.clone();
+        load_with(
+            &self.overrides,
+            environment,
+            &self.path(),
+            &[],
+            ReadBy::Node,
+        )
     }
 
-    fn settings(&self) -> Settings {
+    fn settings(&self) -> Sections {
         self.load().unwrap().settings
     }
 
@@ -165,7 +174,7 @@ fn every_key_can_be_set_in_the_file() {
     assert_eq!(settings.cluster.storage_backend, Backend::Redb);
     assert_eq!(settings.cluster.sqlite.pool_size, 1024);
     assert_eq!(settings.cluster.peer_listen, "[::1]:7001".parse().unwrap());
-    let last = InitialMember {
+    let last = MemberSection {
         peer: "node-3.example.org:7000".into(),
         http: "[fe80::3]:8080".into(),
     };

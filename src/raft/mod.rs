@@ -5,7 +5,7 @@
 //! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
 //! 2. `disk`, `identity`, `store`, `network`.
 //! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `server`, `start`, `node`.
+//! 4. `leader`, `client`, `tasks`, `server`, `start`, `node`, `released`.
 //!
 //! Invariants:
 //!
@@ -31,6 +31,7 @@ mod member_count_limits;
 mod network;
 mod node;
 mod options;
+mod released;
 mod requests;
 mod run_state;
 mod server;
@@ -51,13 +52,13 @@ pub use self::network::transport::tcp::{Connection, Listener, Tcp, Transport};
 pub use self::network::transport::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
 pub use self::node::{Watch, WatchError};
-pub use self::options::NodeOptions;
-pub(crate) use self::options::Presence;
+pub(crate) use self::options::Options;
+pub use self::released::{NodeOptions, announce_migration};
 pub(crate) use self::requests::KeyAt;
 pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
-pub use self::server::announce_migration;
+pub(crate) use self::server::answer_while_migrating::answer_while_migrating;
 pub(crate) use self::start::checks::{missing_state, stored};
 pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Parser;
 
 use crate::config::{
-    self, ConfigError, ConfigProblem, LegacyFlags, Loaded, Loader, Overrides, ReadBy,
+    self, ConfigError, ConfigProblem, LegacyFlags, LoadedConfig, Loader, Overrides, ReadBy,
 };
 
 /// One node of an Aspen cluster: a Raft key-value store run by systemd.
@@ -56,7 +56,7 @@ Exit status:
 
 impl NodeArguments {
     /// Loads a configuration that has no problem. `adopted_id` counts if no source gives an id.
-    pub(super) fn load(&self, adopted_id: Option<u64>) -> Result<Loaded, ConfigError> {
+    pub(super) fn load(&self, adopted_id: Option<u64>) -> Result<LoadedConfig, ConfigError> {
         config::without_conflicts(self.load_for_start(&|_| adopted_id)?)
     }
 
@@ -65,7 +65,7 @@ impl NodeArguments {
     pub(super) fn load_for_start(
         &self,
         stored_id: &dyn Fn(&Path) -> Option<u64>,
-    ) -> Result<(Loaded, Vec<ConfigProblem>), ConfigError> {
+    ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
         let stores = config::CREDENTIAL_STORES.map(Path::new);
         let is_check = self.check_config || self.dry_run;
         let loader = Loader {

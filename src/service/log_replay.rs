@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Lifecycle;
 use crate::http::NodePhase;
-use crate::raft::{LockReport, NodeOptions};
+use crate::raft::{LockReport, Options};
 use crate::storage::StateMachine;
 
 /// How often progress is checked.
@@ -28,7 +28,7 @@ impl<'a> ReplayProgress<'a> {
     pub(super) fn new(
         service: &'a Lifecycle,
         state_machine: Arc<dyn StateMachine>,
-        options: &NodeOptions,
+        options: &Options,
     ) -> Self {
         service.watchdog.step("replay");
         Self {

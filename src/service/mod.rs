@@ -33,8 +33,8 @@ use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
-use crate::config::Loaded;
-use crate::config::settings::Settings;
+use crate::config::LoadedConfig;
+use crate::config::sections::Sections;
 use crate::http::AppState;
 use crate::migration::MigrationOptions;
 use crate::os::blocking_pool::blocking;
@@ -71,7 +71,7 @@ impl Lifecycle {
         }
     }
 
-    fn settings(&self) -> &Settings {
+    fn settings(&self) -> &Sections {
         &self.configuration.loaded.settings
     }
 
@@ -94,9 +94,10 @@ impl Lifecycle {
     }
 }
 
-fn node_options(settings: &Settings) -> raft::NodeOptions {
+fn node_options(loaded: &LoadedConfig) -> raft::Options {
+    let settings = &loaded.settings;
     let members = settings.cluster.initial_members.iter();
-    raft::NodeOptions {
+    raft::Options {
         id: settings.node.id,
         members: members
             .map(|(id, member)| (*id, member.peer.clone()))
@@ -112,10 +113,12 @@ fn node_options(settings: &Settings) -> raft::NodeOptions {
         transport: Arc::new(raft::Tcp),
         lock_report: raft::LockReport::default(),
         disk: None,
+        http: None,
+        expects_peers: loaded.provides_for_peers(),
     }
 }
 
-fn migration_options(loaded: &Loaded) -> MigrationOptions {
+fn migration_options(loaded: &LoadedConfig) -> MigrationOptions {
     let settings = &loaded.settings;
     MigrationOptions {
         backend: settings.cluster.storage_backend,

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::NodeArguments;
-use crate::config::Loaded;
-use crate::config::settings::MigrationSettings;
-use crate::config::settings::{ClusterSettings, HttpSettings, Protection, Settings};
+use crate::config::LoadedConfig;
+use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
+use crate::config::settings::Protection;
 use crate::http::ListenerAccess;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
@@ -19,7 +19,7 @@ use crate::telemetry::{self, Chain, counters, events};
 /// The arguments and configuration of the start, and the components that a reload updates.
 pub(super) struct Configuration {
     pub(super) arguments: NodeArguments,
-    pub(super) loaded: Loaded,
+    pub(super) loaded: LoadedConfig,
     pub(super) access: ListenerAccess,
     pub(super) log: telemetry::LoggingHandle,
     /// Of a live migration.
@@ -102,7 +102,7 @@ impl Configuration {
     }
 
     /// `[migration]` as a restart would find it; as it was, if the configuration is now invalid.
-    pub(super) fn current_migration(&self) -> MigrationSettings {
+    pub(super) fn current_migration(&self) -> MigrationSection {
         let now = self.load_current(&mut self.file_had_values.lock());
         now.as_ref()
             .unwrap_or(&self.loaded)
@@ -115,7 +115,7 @@ impl Configuration {
     /// was read at the start is gone, or no longer sets any value. Probably an editor is saving the
     /// file, or it was removed by mistake. Using the defaults instead would remove the file's
     /// tokens from the running node.
-    fn load_current(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
+    fn load_current(&self, file_had_values: &mut bool) -> Result<LoadedConfig, String> {
         let newer = self.arguments.load(self.loaded.adopted_id);
         let newer = newer.map_err(|error| Chain(&error).to_string())?;
         match (&self.loaded.file, &newer.file) {
@@ -153,13 +153,13 @@ impl Configuration {
 
     /// Applies the new certificate, tokens and limits, unless another change in `[http]` needs a
     /// restart. Returns whether they were applied, or the error message.
-    fn reload_tls_and_auth(&self, loaded: &Loaded) -> Result<bool, String> {
+    fn reload_tls_and_auth(&self, loaded: &LoadedConfig) -> Result<bool, String> {
         let newer = &loaded.settings.http;
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return Ok(false);
         }
         let were_keys_open = self.access.auth().are_keys_open();
-        let reloaded = self.access.reload_with_clients(newer, &loaded.clients);
+        let reloaded = self.access.reload_section(newer);
         if !were_keys_open && self.access.auth().are_keys_open() {
             tracing::warn!(
                 target: "aspen::service::reload",
@@ -192,7 +192,7 @@ impl Configuration {
     fn reload_peer_credentials(
         &self,
         node: Option<&Node>,
-        newer: &ClusterSettings,
+        newer: &ClusterSection,
     ) -> Result<bool, String> {
         let old = self.loaded.settings.cluster.protection();
         let (node, newer) = match (node, old, newer.protection()) {
@@ -224,7 +224,7 @@ impl Configuration {
 }
 
 /// Warns about certificates in use that have come close to expiry while the node ran.
-pub(super) fn warn_of_expiry(settings: &Settings) {
+pub(super) fn warn_of_expiry(settings: &Sections) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
     let http_certificate =
         http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));
@@ -244,7 +244,7 @@ pub(super) fn warn_of_expiry(settings: &Settings) {
 }
 
 /// Logs the warnings of [`ListenerAccess`](crate::http::ListenerAccess).
-pub(super) fn warn_of_certificate(http: &HttpSettings, warnings: &[String]) {
+pub(super) fn warn_of_certificate(http: &HttpSection, warnings: &[String]) {
     for warning in warnings {
         tracing::warn!(
             target: "aspen::service::reload",

@@ -48,7 +48,7 @@ use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
 use crate::os::throttle::Throttle;
 use crate::os::{system_resources, threads};
-use crate::raft::{self, Node, Presence};
+use crate::raft::{self, Node};
 use crate::storage::{self, LiveEngine, StateMachine};
 use crate::telemetry::{self, Chain, TelemetryError, events};
 
@@ -94,7 +94,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
             },
         ));
     }
-    let (access, warnings) = ListenerAccess::with_clients(&loaded.settings.http, &loaded.clients)
+    let (access, warnings) = ListenerAccess::from_section(&loaded.settings.http)
         .map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
         let peer_warnings = match loaded.settings.cluster.protection() {
@@ -116,7 +116,8 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         return Ok(Exit::Ok);
     }
     watchdog.step("log");
-    let log = telemetry::init(&loaded.settings.log).map_err(early_failure(TelemetryError::exit))?;
+    let log = telemetry::init_section(&loaded.settings.log)
+        .map_err(early_failure(TelemetryError::exit))?;
     let dir = DataDir::new(loaded.settings.node.data_dir.clone());
     reload::warn_of_certificate(&loaded.settings.http, &warnings);
     let configuration = Configuration {
@@ -391,16 +392,12 @@ impl Lifecycle {
         listening: std::net::SocketAddr,
         signals: &mut Signals,
     ) -> Result<Option<Node>, NodeError> {
-        let options = node_options(self.settings());
+        let mut options = node_options(&self.configuration.loaded);
         let configured = self.settings().cluster.initial_members.get(&options.id);
-        let http = configured.map_or(listening.to_string(), |own| own.http.clone());
+        options.http = Some(configured.map_or(listening.to_string(), |own| own.http.clone()));
         let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
-        let presence = Presence {
-            http: Some(http),
-            expects_peers: self.configuration.loaded.provides_for_peers(),
-        };
-        let starting = Node::start_with(dir, Arc::clone(&state_machine), options, presence);
+        let starting = Node::start_with(dir, Arc::clone(&state_machine), options);
         let mut starting = std::pin::pin!(starting);
         let result = loop {
             tokio::select! {

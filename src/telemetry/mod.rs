@@ -20,6 +20,7 @@ pub mod recent_events;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
+use crate::config::sections::LogSection;
 use crate::config::settings::{LogFormat, LogSettings};
 use crate::os::exit::Exit;
 use crate::os::panics;
@@ -226,7 +227,7 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 
 /// Whether the log is text on standard error. That folds each message into one line, from which no
 /// setting or command can be copied.
-pub(crate) fn folds_lines(settings: &LogSettings) -> bool {
+pub(crate) fn folds_lines(settings: &LogSection) -> bool {
     let (main, _) = main_output(settings.format, journal::is_stderr, journal::check_socket);
     matches!(main, MainOutput::Text)
 }
@@ -241,6 +242,10 @@ pub(crate) fn folds_lines(settings: &LogSettings) -> bool {
 ///
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
 pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
+    init_section(&settings.into())
+}
+
+pub(crate) fn init_section(settings: &LogSection) -> Result<LoggingHandle, TelemetryError> {
     let filter = log_filter::parse(&settings.filter)?;
     let (main, journal_error) =
         main_output(settings.format, journal::is_stderr, journal::check_socket);

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 pub use super::value_types::SettingKind;
-use crate::config::settings::{
+use crate::config::values::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
     MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, MigrationMode, Verify,
 };

@@ -1,5 +1,5 @@
 //! Which keys exist, how they may be spelt, and which values they take.
-//! It uses `settings` and `log_filter`, and reads no source.
+//! It uses `values` and `log_filter`, and reads no source.
 
 pub(crate) mod key_names;
 pub mod keys_and_defaults;

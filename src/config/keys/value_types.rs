@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use figment::value::Value;
 
-use crate::config::settings::{MAX_TOKEN, MIN_DISTINCT_CHARS, MIN_SECRET, MIN_TOKEN};
+use crate::config::values::{MAX_TOKEN, MIN_DISTINCT_CHARS, MIN_SECRET, MIN_TOKEN};
 use crate::typed::path::{self, TypedPath};
 use crate::typed::words::{self, Misread};
 use crate::typed::{address, quantity, secret};

@@ -15,9 +15,9 @@ use std::path::Path;
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
 use super::{Migrated, RewriteFailure};
-use crate::config::settings::Backend;
 use crate::config::sources::fragments::{ConfigSource, Origin};
 use crate::config::sources::legacy;
+use crate::config::values::Backend;
 use crate::typed::words;
 
 const CLUSTER: &str = "cluster";

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Gid, Uid};
 use xattr::FileExt as _;
 
-use super::settings::Backend;
 use super::sources::config_file::MAX_FILE;
 use super::sources::near_toml::repaired;
+use super::values::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
 use crate::typed::encoding::decode;

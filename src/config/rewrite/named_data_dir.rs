@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use figment::value::Value;
 
-use crate::config::settings::MIN_NODE_ID;
 use crate::config::sources::fragments::ConfigSource;
-use crate::config::{Loaded, Origin};
+use crate::config::values::MIN_NODE_ID;
+use crate::config::{LoadedConfig, Origin};
 
-impl Loaded {
+impl LoadedConfig {
     /// The data directory that the file sets.
     pub(crate) fn data_dir_in_file(&self) -> Option<PathBuf> {
         self.value_in_file("node.data_dir")?.deserialize().ok()

@@ -198,7 +198,7 @@ fn a_doubtful_secret_is_used_with_a_warning_that_does_not_show_it() {
         ("ASPEN_CLUSTER__SECRET", &quoted, "quotes"),
     ] {
         let given = with(name, value);
-        let Settings { http, cluster, .. } = given.settings();
+        let Sections { http, cluster, .. } = given.settings();
         assert_eq!(http.token.or(cluster.secret), Some(Secret::new(value)));
         let report = given.load().unwrap().report();
         assert!(doubts(&given)[0].contains(doubt), "{report}");

@@ -15,7 +15,7 @@ fn a_client_is_merged_from_file_and_environment_and_its_token_is_never_shown() {
         .env("ASPEN_HTTP__CLIENTS__SHOP__READ", r#"["a/", "b/"]"#)
         .load()
         .unwrap();
-    let (shop, report) = (&loaded.clients["shop"], loaded.report());
+    let (shop, report) = (&loaded.settings.http.clients["shop"], loaded.report());
     assert_eq!(shop.read, ["a/", "b/"]);
     assert_eq!(
         shop.second_token,

@@ -26,7 +26,7 @@ fn assert_refused(given: &Given, words: &str) {
 }
 
 /// Loads as a start does on a data directory of node 7.
-fn for_start(given: &Given) -> Result<(Loaded, Vec<ConfigProblem>), ConfigError> {
+fn for_start(given: &Given) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
     let loader = Loader {
         overrides: &given.overrides,
         legacy_flags: &LegacyFlags::default(),

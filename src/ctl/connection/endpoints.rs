@@ -105,7 +105,7 @@ fn is_url(text: &str) -> bool {
 /// The node that the configuration on this machine describes.
 fn local_node() -> Result<Endpoints, CtlError> {
     let file = Path::new(config::DEFAULT_FILE);
-    let settings = config::of_local_node(std::env::vars_os(), file)?;
+    let settings = config::LoadedConfig::of_local_node(std::env::vars_os(), file)?.settings;
     let http = settings.http;
     let mut address = http.listen;
     if address.ip().is_unspecified() {

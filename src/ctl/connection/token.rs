@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::config::settings::HttpSettings;
+use crate::config::sections::HttpSection;
 use crate::config::{self, Invisible};
 use crate::ctl::error::CtlError;
 use crate::typed::standard_stream::{self, or_standard_input};
@@ -37,7 +37,7 @@ impl BearerToken {
         Ok(Self { source, current })
     }
 
-    pub(super) fn of_local_node(http: &HttpSettings) -> Self {
+    pub(super) fn of_local_node(http: &HttpSection) -> Self {
         let token = http.admin_token.as_ref().or(http.token.as_ref());
         Self {
             source: TokenSource::LocalNode,
@@ -55,9 +55,9 @@ impl BearerToken {
             TokenSource::Nothing => return None,
             TokenSource::File(path) => read_token(path).ok()?,
             TokenSource::LocalNode => {
-                let settings =
-                    config::of_local_node(std::env::vars_os(), config::DEFAULT_FILE.as_ref());
-                Self::of_local_node(&settings.ok()?.http).current()?
+                let file = config::DEFAULT_FILE.as_ref();
+                let loaded = config::LoadedConfig::of_local_node(std::env::vars_os(), file).ok()?;
+                Self::of_local_node(&loaded.settings.http).current()?
             }
         };
         *self.current.lock() = Some(token.clone());

@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use super::refusals;
 use super::rights::{Need, TokenRole};
-use crate::config::clients::ClientTable;
-use crate::config::settings::{HttpSettings, Secret};
+use crate::config::sections::HttpSection;
+use crate::config::settings::Secret;
 use crate::http::messages::error::{ApiError, Code};
 
 type Sha256 = [u8; SHA256_OUTPUT_LEN];
@@ -43,7 +43,7 @@ pub(crate) struct Auth(watch::Sender<Tokens>);
 
 impl Auth {
     /// Replaces the tokens, also for requests under way.
-    pub(crate) fn set(&self, http: &HttpSettings, clients: &ClientTable) {
+    pub(crate) fn set(&self, http: &HttpSection) {
         let mut roles = HashMap::new();
         let mut add = |tokens: [&Option<Secret>; 2], role: TokenRole| {
             let role = Arc::new(role);
@@ -52,7 +52,7 @@ impl Auth {
                 roles.insert(sha256(token.reveal().as_bytes()), Arc::clone(&role));
             }
         };
-        for (name, it) in clients {
+        for (name, it) in &http.clients {
             add(
                 [&it.token, &it.second_token],
                 TokenRole::Client(name.clone(), it.clone()),
@@ -66,7 +66,7 @@ impl Auth {
         refusals::register(refusals::UNKNOWN);
         // Not told from `roles`: both settings may have the same token.
         let has_token = http.token.is_some() || http.second_token.is_some();
-        let are_keys_open = !has_token && clients.is_empty();
+        let are_keys_open = !has_token && http.clients.is_empty();
         self.0.send_replace(Tokens {
             anybody: match roles.is_empty() {
                 true => Some(TokenRole::Admin),
@@ -209,7 +209,7 @@ mod tests {
         let mut http = json!({"listen": "127.0.0.1:1", "insecure": false, "max_connections": 1});
         set.iter().for_each(|key| http[*key] = json!(key));
         let (auth, mut headers) = (Auth::default(), HeaderMap::new());
-        auth.set(&serde_json::from_value(http).unwrap(), &ClientTable::new());
+        auth.set(&serde_json::from_value(http).unwrap());
         headers.insert(
             header::AUTHORIZATION,
             format!("Bearer {shown}").parse().unwrap(),
@@ -244,7 +244,7 @@ mod tests {
             "token": "same", "admin_token": "same",
         });
         let (auth, mut headers) = (Auth::default(), HeaderMap::new());
-        auth.set(&serde_json::from_value(http).unwrap(), &ClientTable::new());
+        auth.set(&serde_json::from_value(http).unwrap());
         headers.insert(header::AUTHORIZATION, "Bearer same".parse().unwrap());
         for need in [Need::SomeKeys, Need::Monitor, Need::Admin] {
             assert!(auth.admit(Some(need), &HeaderMap::new()).is_err());

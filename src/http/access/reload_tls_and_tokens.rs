@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
-use crate::config::clients::ClientTable;
+use crate::config::sections::HttpSection;
 use crate::config::settings::HttpSettings;
 
 /// TLS, tokens and the connection limit of one listener. Clones share them.
@@ -25,13 +25,10 @@ impl ListenerAccess {
     /// # Errors
     /// When the certificate or its key cannot be used.
     pub fn new(settings: &HttpSettings) -> Result<(Self, Vec<String>), TlsError> {
-        Self::with_clients(settings, &ClientTable::new())
+        Self::from_section(&settings.into())
     }
 
-    pub(crate) fn with_clients(
-        settings: &HttpSettings,
-        clients: &ClientTable,
-    ) -> Result<(Self, Vec<String>), TlsError> {
+    pub(crate) fn from_section(settings: &HttpSection) -> Result<(Self, Vec<String>), TlsError> {
         let (tls, warnings) = match settings.tls() {
             Some((certificate, key)) => {
                 let (tls, warnings) = ListenerTls::load(certificate, key)?;
@@ -44,7 +41,7 @@ impl ListenerAccess {
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
         }));
-        access.set_tokens_and_limit(settings, clients);
+        access.set_tokens_and_limit(settings);
         Ok((access, warnings))
     }
 
@@ -56,23 +53,19 @@ impl ListenerAccess {
     /// When the certificate or its key cannot be used; the current certificate then stays in use,
     /// and the other settings are applied.
     pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
-        self.reload_with_clients(settings, &ClientTable::new())
+        self.reload_section(&settings.into())
     }
 
-    pub(crate) fn reload_with_clients(
-        &self,
-        settings: &HttpSettings,
-        clients: &ClientTable,
-    ) -> Result<Vec<String>, TlsError> {
-        self.set_tokens_and_limit(settings, clients);
+    pub(crate) fn reload_section(&self, settings: &HttpSection) -> Result<Vec<String>, TlsError> {
+        self.set_tokens_and_limit(settings);
         match (&self.0.tls, settings.tls()) {
             (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
             _ => Ok(Vec::new()),
         }
     }
 
-    fn set_tokens_and_limit(&self, settings: &HttpSettings, clients: &ClientTable) {
-        self.0.auth.set(settings, clients);
+    fn set_tokens_and_limit(&self, settings: &HttpSection) {
+        self.0.auth.set(settings);
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         self.0.max_connections.store(limit, Ordering::Relaxed);

@@ -7,14 +7,14 @@
 //! | `/admin` and below, legacy commands | no | no | yes |
 //! | any other path, known or not | no | yes | yes |
 
-use crate::config::clients::ClientSettings;
+use crate::config::sections::ClientSection;
 use crate::format::entry::Plain;
 
 pub(super) enum TokenRole {
     Admin,
     /// Of `http.token`.
     AllKeys,
-    Client(String, ClientSettings),
+    Client(String, ClientSection),
 }
 
 /// What a request needs.
@@ -72,12 +72,12 @@ impl TokenRole {
     }
 }
 
-fn may_read(client: &ClientSettings, key: &str) -> bool {
+fn may_read(client: &ClientSection, key: &str) -> bool {
     let mut prefixes = client.write.iter().chain(&client.read);
     prefixes.any(|prefix| key.starts_with(prefix))
 }
 
-fn may_write(client: &ClientSettings, change: &Plain) -> bool {
+fn may_write(client: &ClientSection, change: &Plain) -> bool {
     let writes = |key: &String| client.write.iter().any(|prefix| key.starts_with(prefix));
     match change {
         Plain::Set { key, .. } | Plain::CompareAndSet { key, .. } | Plain::Delete { key } => {

@@ -34,7 +34,7 @@ use super::identity::records;
 use super::leader::vote_lease::VoteLease;
 use super::network::factory::Network;
 use super::network::{self, Receiver};
-use super::options::{NodeOptions, Presence};
+use super::options::Options;
 use super::server::{self, Service};
 use super::start::consensus::{self, OpenedLog, Startup, open_log};
 use super::start_error::StartError;
@@ -70,7 +70,7 @@ const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Node(Arc<RunningNode>);
 
 struct RunningNode {
-    options: NodeOptions,
+    options: Options,
     context: Context,
     client: LeaderClient,
     reads: Reads,
@@ -92,30 +92,16 @@ impl Node {
         &self.0.client
     }
 
-    /// Opens the log, checks it against the state machine, and starts consensus.
-    /// A node that is its cluster's only voter leads when this returns.
-    ///
-    /// # Errors
-    /// When log, state machine and configuration do not match, or a file or the peer port fails.
-    pub async fn start(
-        dir: &DataDir,
-        state_machine: Arc<dyn StateMachine>,
-        options: NodeOptions,
-    ) -> Result<Self, StartError> {
-        Self::start_with(dir, state_machine, options, Presence::default()).await
-    }
-
-    /// Like [`Self::start`], with what the configuration says beyond the options.
+    /// [`Self::start`] on the private options.
     pub(crate) async fn start_with(
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
-        options: NodeOptions,
-        presence: Presence,
+        options: Options,
     ) -> Result<Self, StartError> {
         let opened = open(dir, &state_machine, &options).await?;
         let is_empty_founder = opened.alone && !opened.has_keys && opened.recovery.is_none();
-        let may_be_member = presence.expects_peers && is_empty_founder && !options.names_peers();
-        let node = Self::start_on(opened, dir, state_machine, options, presence).await?;
+        let may_be_member = options.expects_peers && is_empty_founder && !options.names_peers();
+        let node = Self::start_on(opened, dir, state_machine, options).await?;
         if may_be_member {
             accidental_cluster::wait_for_former_peers(&node.0.context).await;
         }
@@ -126,8 +112,7 @@ impl Node {
         mut opened: OpenedLog,
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
-        options: NodeOptions,
-        presence: Presence,
+        options: Options,
     ) -> Result<Self, StartError> {
         let recovery = opened.recovery.take();
         let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
@@ -145,8 +130,8 @@ impl Node {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
             why = gate.until_exhausted() => return Err(StartError::Full(why)),
         };
-        peers.local().http.set(options.id, presence.http);
-        let listener = server::listen(peers.local(), &options, presence.expects_peers).await?;
+        peers.local().http.set(options.id, options.http.clone());
+        let listener = server::listen(peers.local(), &options).await?;
         let startup = Startup {
             network: Network {
                 peers: peers.clone(),
@@ -380,7 +365,7 @@ async fn blocking_step<T: Send + 'static>(
 async fn watch_disk(
     dir: &DataDir,
     state_machine: &dyn StateMachine,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<(Arc<ApplyCondition>, Arc<Space>), StartError> {
     let health = HealthChannel::new(options.lock_report.clone(), dir.path());
     let (dir, pages) = (dir.path().to_owned(), state_machine.page_gauge());
@@ -457,7 +442,7 @@ fn peer_service(
 async fn open(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<OpenedLog, StartError> {
     let options = options.clone();
     let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));

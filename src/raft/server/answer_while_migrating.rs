@@ -18,7 +18,7 @@ use crate::os::blocking_pool::blocking;
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::transport::tcp::{Connection, Listener};
 use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::telemetry::Chain;
 
@@ -32,8 +32,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Reports this node's migration progress to other nodes, once `progress` returns a value. Listens
 /// at the node's peer address until the future is dropped.
-pub async fn announce_migration(
-    options: NodeOptions,
+pub(crate) async fn answer_while_migrating(
+    options: Options,
     progress: impl Fn() -> Option<MigrationProgress>,
 ) -> Infallible {
     while progress().is_none() {
@@ -75,7 +75,7 @@ pub async fn announce_migration(
     }
 }
 
-async fn listen(options: &NodeOptions) -> Result<(Arc<LocalNode>, Box<dyn Listener>), StartError> {
+async fn listen(options: &Options) -> Result<(Arc<LocalNode>, Box<dyn Listener>), StartError> {
     let mut local = LocalNode::new(options.id);
     local
         .connector

@@ -8,7 +8,7 @@
 //! Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
 
 pub(super) mod accept_handshake;
-mod answer_while_migrating;
+pub(super) mod answer_while_migrating;
 mod handshake_queue;
 mod service;
 
@@ -23,13 +23,12 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub use self::answer_while_migrating::announce_migration;
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
 use super::network::transport::tcp::Listener;
 use super::network::{LocalNode, has_others};
-use super::{NodeOptions, StartError};
+use super::{Options, StartError};
 use crate::net::lingering_close::LingeringClose;
 use crate::telemetry::{Chain, events};
 
@@ -51,10 +50,9 @@ const RETRY: Duration = Duration::from_secs(5);
 /// address is taken.
 pub(super) async fn listen(
     local: &LocalNode,
-    options: &NodeOptions,
-    expects_peers: bool,
+    options: &Options,
 ) -> Result<Option<Box<dyn Listener>>, StartError> {
-    match (options.names_peers(), expects_peers) {
+    match (options.names_peers(), options.expects_peers) {
         (true, _) => local.connector.listen(options.peer_listen).await.map(Some),
         (false, true) => Ok(local.connector.listen(options.peer_listen).await.ok()),
         (false, false) => Ok(None),

@@ -21,7 +21,7 @@ use crate::fs::{durable, names, shell_quote};
 use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::identity::records::NodeIdentity;
 use crate::raft::member_count_limits::MAX_VOTERS;
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::storage::Applied;
 use crate::storage::log::Bounds;
@@ -98,7 +98,7 @@ pub(crate) fn check_member(
 /// both in `membership` and in its configuration, and is not configured to join a cluster.
 pub(super) fn orphan_reason(
     membership: &Membership,
-    options: &NodeOptions,
+    options: &Options,
     log: &Path,
     restore: &dyn Fn() -> String,
 ) -> Option<String> {
@@ -148,7 +148,7 @@ fn check_cluster(
 
 /// The commands that begin a new cluster with the state machine beside `log`. They move nothing
 /// until the restore has succeeded: otherwise the next start could find no data and begin empty.
-pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) -> String {
+pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
     let file = match backend {
         "sqlite" => names::STATE_MACHINE_SQLITE,
@@ -160,7 +160,7 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
 
 /// The commands that replace the files in `dir` by a new cluster with the state machine `from`.
 /// The directory itself stays: it may be a mount point, or a link to another disk.
-fn restore_in_place_of(dir: &Path, from: &Path, options: &NodeOptions) -> String {
+fn restore_in_place_of(dir: &Path, from: &Path, options: &Options) -> String {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let [old, new] = ["set-aside", "restored"].map(|name| durable::unused_name(dir.join(name)));
     let restore = restore_into(&new, from, options);
@@ -177,7 +177,7 @@ fn set_aside(dir: &Path, to: &Path) -> String {
 }
 
 /// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.
-fn restore_into(dir: &Path, from: &Path, options: &NodeOptions) -> String {
+fn restore_into(dir: &Path, from: &Path, options: &Options) -> String {
     // The address at which peers reach this node, if known. The listen address may be a wildcard.
     let listen = options.peer_listen.to_string();
     let configured = options.members.get(&options.id);
@@ -243,7 +243,7 @@ pub(super) fn check_together<E: From<StartError>>(
     input: &LogAndState<'_>,
     contents: &ContentReader<'_, E>,
     recorded: Option<&NodeIdentity>,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<(), E> {
     if !contents.has_keys && input.applied.last_applied.is_none() && input.backend != "memory" {
         missing_state::check_empty(input.log, input.bounds.last_purged, options)?;

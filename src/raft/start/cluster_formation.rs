@@ -11,7 +11,7 @@ use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::network::Peers;
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::raft::store::log_storage::LogStore;
 use crate::raft::store::state_machine::Raft;
@@ -23,7 +23,7 @@ use crate::telemetry::events;
 /// leader.
 pub(crate) async fn form(
     store: &LogStore,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<BTreeMap<u64, String>, StartError> {
     let mut members = options.members.clone();
     if members.is_empty() {

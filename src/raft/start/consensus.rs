@@ -22,7 +22,7 @@ use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::network::factory::Network;
 use crate::raft::network::{self, LocalNode, Peers};
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::raft::store::log_storage::LogStore;
 use crate::raft::store::state_machine::{Raft, RaftAdapter};
@@ -60,7 +60,7 @@ pub(crate) struct OpenedLog {
 pub(crate) fn open_log(
     path: &Path,
     machine: &dyn StateMachine,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied());
     let restore = || checks::restore_command(path, machine.backend(), options);
@@ -210,7 +210,7 @@ fn is_unwritten(log: &Log, applied: &Applied) -> Result<bool, StartError> {
     Ok(is_complete && !entries.iter().any(is_write))
 }
 
-fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
+fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
     let election_timeout = options.election_timeout;
     let shortest_heartbeat = SHORTEST_HEARTBEAT.of(election_timeout);
     Config {
@@ -245,7 +245,7 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
 
 /// Sets up the connections to other nodes: TLS, and the identity of this node.
 pub(crate) async fn peers(
-    options: &NodeOptions,
+    options: &Options,
     opened: &OpenedLog,
     path: PathBuf,
 ) -> Result<Peers, StartError> {
@@ -279,7 +279,7 @@ pub(crate) struct Startup {
     pub(crate) adapter: RaftAdapter,
     pub(crate) opened: OpenedLog,
     pub(crate) path: PathBuf,
-    pub(crate) options: NodeOptions,
+    pub(crate) options: Options,
 }
 
 impl Startup {
@@ -367,7 +367,7 @@ async fn establish_identity(
     opened: &OpenedLog,
     path: &Path,
     formed: Option<BTreeMap<u64, String>>,
-    options: &NodeOptions,
+    options: &Options,
     forming: &Formation,
 ) -> Result<bool, StartError> {
     let (raft, peers) = (&forming.raft, &forming.peers);

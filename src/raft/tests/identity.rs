@@ -182,7 +182,9 @@ async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next(
         members: BTreeMap::new(),
         ..cluster.options(1)
     };
-    form(&LogStore::new(log.clone(), 1), &alone).await.unwrap();
+    form(&LogStore::new(log.clone(), 1), &alone.into())
+        .await
+        .unwrap();
     log.close().unwrap();
     let mut ids = BTreeSet::new();
     for _ in 0..2 {

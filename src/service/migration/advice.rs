@@ -1,7 +1,8 @@
 //! What an error must say in addition while a live migration is unfinished. The usual advice may then
 //! lose the writes since it began, or leave the node down.
 
-use crate::config::settings::{Backend, MigrationMode, Settings};
+use crate::config::sections::Sections;
+use crate::config::settings::{Backend, MigrationMode};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
@@ -31,7 +32,7 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
 pub(in crate::service) fn for_ended_node(
     error: &NodeError,
     dir: &DataDir,
-    settings: &Settings,
+    settings: &Sections,
 ) -> String {
     let text = Chain(error).to_string();
     let is_live = settings.cluster.storage_backend == Backend::Sqlite

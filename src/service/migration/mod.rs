@@ -21,7 +21,7 @@ use super::error::NodeError;
 use super::preflight::{Occasion, Preflight};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
 use crate::fs::{durable, names};
@@ -31,7 +31,7 @@ use crate::migration::progress::Control;
 use crate::migration::{self, MigrationError};
 use crate::os::threads;
 use crate::raft::missing_state::{self, Beginning};
-use crate::raft::{self, MigrationProgress, NodeOptions};
+use crate::raft::{self, MigrationProgress, Options};
 use crate::telemetry::events;
 
 impl Lifecycle {
@@ -44,7 +44,7 @@ impl Lifecycle {
     ) -> Result<Option<Begun>, NodeError> {
         let (configuration, node) = (
             Arc::clone(&self.configuration),
-            node_options(self.settings()),
+            node_options(&self.configuration.loaded),
         );
         let reporter = Arc::new(Reporter::new(
             self.notify.clone(),
@@ -73,8 +73,8 @@ impl Lifecycle {
         };
         // Answers other nodes on the peer address with the progress. It is dropped when this
         // function returns, which frees the address for the node's own listener.
-        let mut announcing = std::pin::pin!(raft::announce_migration(
-            node_options(self.settings()),
+        let mut announcing = std::pin::pin!(raft::answer_while_migrating(
+            node_options(&self.configuration.loaded),
             progress
         ));
         let result = loop {
@@ -111,8 +111,8 @@ impl Lifecycle {
 /// Runs the preflight, and then [`migration::prepare`].
 fn prepare(
     locked: &LockedDir,
-    loaded: &Loaded,
-    node: &NodeOptions,
+    loaded: &LoadedConfig,
+    node: &Options,
     control: &Control<'_>,
 ) -> Result<Begun, NodeError> {
     let (dir, options) = (locked.dir(), migration_options(loaded));

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::{self, Loaded, Origin};
+use crate::config::{self, LoadedConfig, Origin};
 use crate::fs::durable::{self, has_node_data};
 use crate::service::error::NodeError;
 
@@ -15,7 +15,7 @@ const STATE: &str = "/var/lib";
 
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.
-pub(in crate::service) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> {
+pub(in crate::service) fn require_data_of_service(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let service = loaded.file.as_deref().and_then(service_that_uses);
     let is_explicit = loaded.origin("node.data_dir") != Origin::Default.to_string();
     let Some((unit, data)) = service.filter(|_| !is_explicit) else {
@@ -34,7 +34,7 @@ pub(in crate::service) fn require_data_of_service(loaded: &Loaded) -> Result<(),
 
 /// The configuration file, unless it names other data than this node's: a rehearsal on a copy must
 /// not switch the backend of the original.
-pub(in crate::service) fn file_that_names_own_data(loaded: &Loaded) -> Option<&Path> {
+pub(in crate::service) fn file_that_names_own_data(loaded: &LoadedConfig) -> Option<&Path> {
     let file = loaded.regular_file()?;
     let is_own = |dir: &Path| durable::is_same_dir(dir, &loaded.settings.node.data_dir);
     let mut may_name = Vec::new();

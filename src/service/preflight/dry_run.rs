@@ -9,7 +9,7 @@ use std::sync::Arc;
 use nix::unistd::{AccessFlags, access};
 
 use super::{Findings, Occasion, Preflight};
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::{self, LockError};
 use crate::fs::names::DataDir;
@@ -22,7 +22,7 @@ use crate::service::error::NodeError;
 use crate::service::migration_options;
 
 /// Prints what a start would do. Fails as that start would.
-pub(in crate::service) fn run(loaded: &Loaded) -> Result<(), NodeError> {
+pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let found = rehearse(loaded);
     let node = &loaded.settings.node;
     let dir = std::path::absolute(&node.data_dir).unwrap_or_else(|_| node.data_dir.clone());
@@ -79,7 +79,10 @@ pub(in crate::service) fn run(loaded: &Loaded) -> Result<(), NodeError> {
 }
 
 /// Adds all other obstacles of a start to the `conflicts` in its configuration.
-pub(in crate::service) fn with_other_obstacles(conflicts: NodeError, loaded: &Loaded) -> NodeError {
+pub(in crate::service) fn with_other_obstacles(
+    conflicts: NodeError,
+    loaded: &LoadedConfig,
+) -> NodeError {
     let mut obstacles = rehearse(loaded).obstacles;
     // The address that a conflict concerns need not be free.
     obstacles.retain(|it| {
@@ -96,7 +99,7 @@ pub(in crate::service) fn with_other_obstacles(conflicts: NodeError, loaded: &Lo
 }
 
 /// The obstacles are in the order in which a start would meet them.
-fn rehearse(loaded: &Loaded) -> Findings {
+fn rehearse(loaded: &LoadedConfig) -> Findings {
     sqlite_vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
@@ -143,7 +146,7 @@ fn try_lock(dir: &DataDir) -> Option<NodeError> {
         .map(|source| LockError::Io { path, source }.into())
 }
 
-fn steps(loaded: &Loaded, plan: &StartPlan, found: &Findings) -> Vec<String> {
+fn steps(loaded: &LoadedConfig, plan: &StartPlan, found: &Findings) -> Vec<String> {
     let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
     let leftovers = plan.inventory.leftovers.iter();
     let mut steps: Vec<_> = leftovers

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 use crate::config::legacy::NamedFile;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -13,7 +13,7 @@ use crate::service::error::NodeError;
 use crate::statefile::reader::legacy_node_ids;
 
 /// Refuses each file that a legacy setting has put outside its usual place.
-pub(super) fn moved_files(loaded: &Loaded, dir: &DataDir) -> Vec<NodeError> {
+pub(super) fn moved_files(loaded: &LoadedConfig, dir: &DataDir) -> Vec<NodeError> {
     let mut files: Vec<_> = loaded.legacy().files.iter().collect();
     files.retain(|file| {
         let is_in_dir = durable::is_same_dir(durable::parent(&file.path), dir.path());
@@ -68,7 +68,7 @@ fn moved_file(file: &NamedFile, dir: &DataDir) -> NodeError {
 
 /// Where the legacy release kept the data by default, unless a setting names the directory. Under
 /// systemd, Aspen's default is another one.
-pub(super) fn default_dirs(loaded: &Loaded) -> Vec<PathBuf> {
+pub(super) fn default_dirs(loaded: &LoadedConfig) -> Vec<PathBuf> {
     let data = Path::new("data");
     if loaded.is_given("node.data_dir") {
         return Vec::new();
@@ -86,7 +86,7 @@ pub(super) fn default_dirs(loaded: &Loaded) -> Vec<PathBuf> {
 
 /// Refuses an id under which the legacy node never ran, until Aspen has recorded an id of its own.
 pub(super) fn other_id(
-    loaded: &Loaded,
+    loaded: &LoadedConfig,
     dir: &DataDir,
     plan: &StartPlan,
     data: &StoredData<'_>,
@@ -109,7 +109,7 @@ pub(super) fn other_id(
 }
 
 /// Whether the node would form a cluster of its own.
-fn would_found(loaded: &Loaded, data: &StoredData<'_>) -> bool {
+fn would_found(loaded: &LoadedConfig, data: &StoredData<'_>) -> bool {
     let cluster = &loaded.settings.cluster;
     data.is_new() && !cluster.join && cluster.initial_members.is_empty()
 }
@@ -118,7 +118,7 @@ const WAYS_TO_A_CLUSTER: &str = "to form a cluster with others, list them all in
     cluster.initial_members; to join one that exists, set cluster.join = true";
 
 /// Refuses to form a cluster alone where a legacy node would have looked for its peers.
-pub(super) fn lost_discovery(loaded: &Loaded, data: &StoredData<'_>) -> Option<NodeError> {
+pub(super) fn lost_discovery(loaded: &LoadedConfig, data: &StoredData<'_>) -> Option<NodeError> {
     let setting = loaded
         .legacy()
         .discovery
@@ -132,7 +132,7 @@ pub(super) fn lost_discovery(loaded: &Loaded, data: &StoredData<'_>) -> Option<N
 
 /// The warning that the node forms a cluster, where the legacy node was waiting for one.
 pub(super) fn never_formed(
-    loaded: &Loaded,
+    loaded: &LoadedConfig,
     dir: &DataDir,
     plan: &StartPlan,
     data: &StoredData<'_>,

@@ -26,7 +26,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::error::NodeError;
 use super::{migration_options, node_options};
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::decide::plan::Decision;
@@ -38,7 +38,7 @@ use crate::migration::{MigrationError, live};
 use crate::os::exit::Exit;
 use crate::raft::missing_state::{self, Beginning};
 use crate::raft::stored::{StoredData, StoredError};
-use crate::raft::{self, NodeOptions, StartError};
+use crate::raft::{self, Options, StartError};
 use crate::statefile::reader::sqlite::hot_journal;
 use crate::telemetry::Chain;
 
@@ -72,20 +72,24 @@ pub(super) struct Findings {
 
 /// A preflight that is under way.
 pub(super) struct Preflight<'a> {
-    loaded: &'a Loaded,
+    loaded: &'a LoadedConfig,
     dir: DataDir,
-    node: &'a NodeOptions,
+    node: &'a Options,
     occasion: Occasion,
     stop: Arc<AtomicBool>,
     found: Findings,
 }
 
 impl Preflight<'_> {
-    pub(super) fn run(loaded: &Loaded, occasion: Occasion, stop: Arc<AtomicBool>) -> Findings {
+    pub(super) fn run(
+        loaded: &LoadedConfig,
+        occasion: Occasion,
+        stop: Arc<AtomicBool>,
+    ) -> Findings {
         let mut preflight = Preflight {
             loaded,
             dir: DataDir::new(&loaded.settings.node.data_dir),
-            node: &node_options(&loaded.settings),
+            node: &node_options(loaded),
             occasion,
             stop,
             found: Findings {

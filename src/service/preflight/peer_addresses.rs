@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 use crate::format::raft_metadata::Membership;
 use crate::fs::names::DataDir;
 use crate::raft::missing_state::is_legacy_node;
@@ -58,7 +58,11 @@ fn ip_of(host: &str) -> Option<IpAddr> {
 }
 
 /// `None` if the node is alone, or can reach its peers as it is configured.
-pub(super) fn advise(loaded: &Loaded, dir: &DataDir, members: &Membership) -> Option<PeerAdvice> {
+pub(super) fn advise(
+    loaded: &LoadedConfig,
+    dir: &DataDir,
+    members: &Membership,
+) -> Option<PeerAdvice> {
     let (id, cluster) = (loaded.settings.node.id, &loaded.settings.cluster);
     let text = &members.nodes.get(&id)?.addr;
     let is_listed = |id| cluster.initial_members.contains_key(id);
@@ -112,7 +116,11 @@ fn suggest(members: &Membership, keeps_stored: bool) -> BTreeMap<u64, (String, S
 }
 
 /// The lines of the file, or the variables, for the node with the address `peer`.
-fn settings(loaded: &Loaded, peer: &str, members: &BTreeMap<u64, (String, String)>) -> String {
+fn settings(
+    loaded: &LoadedConfig,
+    peer: &str,
+    members: &BTreeMap<u64, (String, String)>,
+) -> String {
     let peer = Stored::of(peer);
     let ip = peer
         .host

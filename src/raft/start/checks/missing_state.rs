@@ -25,7 +25,7 @@ use crate::format::raft_metadata::{self, LogId};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir, START_EMPTY};
 use crate::fs::shell_quote::{self, COPY};
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::statefile::reader::{Source, SourceError};
 
@@ -49,7 +49,7 @@ pub(crate) enum Beginning {
 pub(crate) fn decide(
     dir: &DataDir,
     backend: Backend,
-    options: &NodeOptions,
+    options: &Options,
     also_meant: &[PathBuf],
     stop: Arc<AtomicBool>,
 ) -> Result<Beginning, SourceError> {
@@ -154,7 +154,7 @@ fn absolute(dir: &Path) -> DataDir {
 pub(crate) fn check_empty(
     log: &Path,
     purged: Option<LogId>,
-    options: &NodeOptions,
+    options: &Options,
 ) -> Result<(), StartError> {
     let Some(purged) = purged else {
         return Ok(());
@@ -164,7 +164,7 @@ pub(crate) fn check_empty(
     Err(purged_log(&dir, problem, purged, options))
 }
 
-fn purged_log(dir: &DataDir, problem: &str, purged: LogId, options: &NodeOptions) -> StartError {
+fn purged_log(dir: &DataDir, problem: &str, purged: LogId, options: &Options) -> StartError {
     let signs = Signs::around(dir, options.id, &[]);
     let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let files = signs.state_files();
@@ -194,7 +194,7 @@ fn purged_log(dir: &DataDir, problem: &str, purged: LogId, options: &NodeOptions
 const NOTHING_TO_USE: &str = "To get the data back, put its files back, correct node.data_dir, or \
                               restore a backup with aspenctl";
 
-fn advice_without_log(dir: &DataDir, signs: &Signs, options: &NodeOptions) -> String {
+fn advice_without_log(dir: &DataDir, signs: &Signs, options: &Options) -> String {
     let files = signs.state_files();
     // A whole data directory comes before any single file.
     let is_elsewhere = |file: &&StateFile| durable::parent(&file.path) != dir.path();

@@ -17,7 +17,7 @@ use crate::migration::legacy::stored_log::{Disorder, StoredLog, after};
 use crate::migration::start_plan::StartPlan;
 use crate::raft::disk::damage::{ACCEPTED, DAMAGE, accepted_index};
 use crate::raft::identity::records::{self, NodeIdentity};
-use crate::raft::options::NodeOptions;
+use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError, legacy_node_ids};
 use crate::storage::Applied;
@@ -41,7 +41,7 @@ impl From<SourceError> for StoredError {
 /// The state machine and the log of a start.
 pub(crate) struct StoredData<'a> {
     plan: &'a StartPlan,
-    options: &'a NodeOptions,
+    options: &'a Options,
     state: Option<Source>,
     pub(crate) metadata: Metadata,
     log: Option<StoredLog>,
@@ -64,7 +64,7 @@ pub(crate) fn legacy_id(dir: &DataDir) -> Option<u64> {
 }
 
 impl<'a> StoredData<'a> {
-    pub(crate) fn read(plan: &'a StartPlan, options: &'a NodeOptions) -> Result<Self, StoredError> {
+    pub(crate) fn read(plan: &'a StartPlan, options: &'a Options) -> Result<Self, StoredError> {
         let log = plan
             .inventory
             .log
@@ -128,7 +128,7 @@ impl<'a> StoredData<'a> {
 
     /// Refuses data of another node, and initial members that lack this node.
     pub(crate) fn check_id(&self) -> Result<(), StartError> {
-        let NodeOptions {
+        let Options {
             id, members, join, ..
         } = self.options;
         if self.is_new() && !join && !members.is_empty() {
@@ -203,7 +203,7 @@ impl<'a> StoredData<'a> {
         }
     }
 
-    fn restore_command(&self, options: &NodeOptions) -> String {
+    fn restore_command(&self, options: &Options) -> String {
         let dir = durable::parent(&self.plan.log);
         let state = self.plan.state.as_deref().unwrap_or(Path::new("BACKUP"));
         restore_in_place_of(

@@ -90,7 +90,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let command = |listen: &str, member: Option<&str>| {
-        let options = NodeOptions {
+        let options = Options::from(crate::raft::NodeOptions {
             id: 2,
             members: member
                 .map(|address| (2, address.to_owned()))
@@ -107,7 +107,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
             transport: Arc::new(Tcp),
             lock_report: crate::raft::LockReport::default(),
             disk: None,
-        };
+        });
         restore_command(&dir.join("raft-log.redb"), "sqlite", &options)
     };
     let at = dir.display();
