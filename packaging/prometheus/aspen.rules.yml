@@ -128,7 +128,7 @@ groups:
           severity: warning
         annotations:
           summary: "The data of Aspen on {{ $labels.instance }} was last checked {{ $value | humanizeDuration }} ago"
-          description: "Damage could go unnoticed. Run aspenctl scrub, and check raft.compare_seconds."
+          description: "Damage could go unnoticed. Run aspenctl scrub, and check raft.scrub_seconds and raft.compare_seconds."
 
       - alert: AspenStorageLocked
         expr: aspen_storage_locked{job="aspen"} == 1

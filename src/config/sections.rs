@@ -140,6 +140,14 @@ pub(crate) struct RaftSection {
     /// How often members compare their data; zero for never.
     #[serde(rename = "compare_seconds", deserialize_with = "seconds")]
     pub(crate) compare: Duration,
+    scrub_seconds: Option<u64>,
+}
+
+impl RaftSection {
+    /// How often the node scrubs its data; zero for never.
+    pub(crate) fn scrub(&self) -> Duration {
+        self.scrub_seconds.map_or(self.compare, Duration::from_secs)
+    }
 }
 
 /// `[cluster]`

@@ -42,7 +42,7 @@ pub const DEFAULT_LOG_KEEP: u64 = 256 << 20;
 pub const ELECTION_MS: RangeInclusive<u64> = 50..=60_000;
 /// The shortest and the longest interval of heartbeats in milliseconds.
 pub const HEARTBEAT_MS: RangeInclusive<u64> = 10..=20_000;
-/// The range of the interval between comparisons of the members, in seconds: 0 (never) to a year.
+/// The range of the interval between comparisons or scrubs, in seconds: 0 (never) to a year.
 pub const COMPARE_SECONDS: RangeInclusive<u64> = 0..=365 * 24 * 60 * 60;
 
 /// Defines an enum whose variants have names in the configuration.

@@ -31,6 +31,8 @@ pub(crate) struct Options {
     pub(crate) heartbeat: Duration,
     /// The minimum interval between comparisons of the members' data; zero for never.
     pub(crate) compare: Duration,
+    /// The minimum interval between scrubs of this node's data; zero for never.
+    pub(crate) scrub: Duration,
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
     pub(crate) log_keep: u64,

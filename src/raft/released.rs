@@ -36,7 +36,8 @@ pub struct NodeOptions {
     pub election_timeout: Duration,
     /// How often a leader sends heartbeats.
     pub heartbeat: Duration,
-    /// The minimum interval between comparisons of the members' data; zero for never.
+    /// The minimum interval between scrubs, and between comparisons of the members' data;
+    /// zero for never.
     pub compare: Duration,
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
@@ -62,6 +63,7 @@ impl From<NodeOptions> for Options {
             election_timeout: options.election_timeout,
             heartbeat: options.heartbeat,
             compare: options.compare,
+            scrub: options.compare,
             log_keep: options.log_keep,
             readers: options.readers,
             transport: options.transport,

@@ -108,6 +108,7 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         election_timeout: settings.raft.election_timeout,
         heartbeat: settings.raft.heartbeat,
         compare: settings.raft.compare,
+        scrub: settings.raft.scrub(),
         log_keep: settings.raft.log_keep,
         readers: usize::try_from(settings.cluster.sqlite.pool_size).unwrap_or(1),
         transport: Arc::new(raft::Tcp),

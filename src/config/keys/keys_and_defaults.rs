@@ -34,8 +34,8 @@ pub struct Key {
     pub more: &'static str,
     /// The value that the packaged file shows, if the key has no default.
     pub example: Option<&'static str>,
-    /// Its default value, as text. `None` if it has none, and for `node.data_dir`, whose default
-    /// is computed.
+    /// Its default value, as text. `None` if it has none, or if the default depends on another
+    /// key, as that of `node.data_dir` does.
     pub default: Option<&'static str>,
     /// Its short name in the environment; the long name wins over it.
     pub short: Option<&'static str>,
@@ -293,10 +293,17 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "raft.compare_seconds",
         SettingKind::Integer(COMPARE_SECONDS),
-        "Seconds between scrubs and comparisons of the members, which read all data. 0 means never.",
+        "Seconds between comparisons of the members, which read all data. 0 means never.",
     )
-    .more("See [Damaged data](damage.md) and [When members differ](troubleshooting.md#when-members-differ).")
+    .more("See [When members differ](troubleshooting.md#when-members-differ).")
     .with_default("86400"),
+    Key::new(
+        "raft.scrub_seconds",
+        SettingKind::Integer(COMPARE_SECONDS),
+        "Seconds between scrubs of this node's data; by default raft.compare_seconds. 0 means never.",
+    )
+    .more("A comparison counts as a scrub. See [Damaged data](damage.md#checking-the-data).")
+    .example("86400"),
     Key::new(
         "migration.mode",
         SettingKind::Choice(MigrationMode::NAMES),

@@ -232,3 +232,19 @@ fn an_empty_variable_gets_a_warning_if_it_leaves_a_secret_or_the_data_directory_
         assert_eq!(is_named, is_doubted, "{name}");
     }
 }
+
+#[test]
+fn the_scrub_has_the_interval_of_the_comparison_unless_it_is_given_its_own() {
+    for (raft, compare, scrub) in [
+        ("", 86400, 86400),
+        ("compare_seconds = 60", 60, 60),
+        ("compare_seconds = 0", 0, 0),
+        ("scrub_seconds = '6h'", 86400, 21600),
+        ("scrub_seconds = 'never'", 86400, 0),
+        ("compare_seconds = 0\nscrub_seconds = 60", 0, 60),
+    ] {
+        let found = Given::file(format!("[raft]\n{raft}")).settings().raft;
+        assert_eq!(found.compare.as_secs(), compare, "{raft}");
+        assert_eq!(found.scrub().as_secs(), scrub, "{raft}");
+    }
+}

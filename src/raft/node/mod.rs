@@ -169,7 +169,7 @@ impl Node {
             periodic_comparison::start(&context, &comparison, options.compare),
             expire_keys::start(&client),
             lag.watch(&context.raft),
-            scrub::start(comparison.digests(), options.compare),
+            scrub::start(comparison.digests(), options.scrub),
             repair::start(&context, &files, offered),
         ];
         Ok(Self(Arc::new(RunningNode {

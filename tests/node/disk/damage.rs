@@ -128,6 +128,18 @@ fn the_regular_scrub_finds_an_edit_and_the_operator_accepts_it() {
 }
 
 #[test]
+fn a_node_that_never_compares_scrubs_at_an_interval_of_its_own() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    let mut node = launch(&dir, "sqlite")
+        .env("ASPEN_RAFT__COMPARE_SECONDS", "0")
+        .env("ASPEN_RAFT__SCRUB_SECONDS", "1")
+        .start();
+    node.ready();
+    assert!(node.wait_for_notification("STATUS=Degraded: the state machine is damaged"));
+}
+
+#[test]
 fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_good() {
     let dir = filled("sqlite");
     let edit = "UPDATE state_machine_kv SET value = 'edited' WHERE key = 'z299'";
