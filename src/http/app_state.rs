@@ -180,7 +180,7 @@ impl AppState {
 
     /// The live migration, until it is done.
     pub(crate) fn live_migration(&self) -> Option<LiveMigration> {
-        self.live_handle().get()?.state.borrow().report()
+        self.live_handle().get()?.state.borrow().clone()
     }
 
     /// Sets how a migration would back up its source, for `/admin/migration`. Only the first call

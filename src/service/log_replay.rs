@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
+use super::progress::{Progress, Stage};
 use crate::http::NodePhase;
 use crate::raft::{LockReport, Options};
 use crate::storage::StateMachine;
@@ -14,26 +15,28 @@ use crate::storage::StateMachine;
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether entries of the log are being applied.
-pub(super) struct ReplayProgress<'a> {
+pub(super) struct ReplayWatcher<'a> {
     service: &'a Lifecycle,
     state_machine: Arc<dyn StateMachine>,
     lock: LockReport,
     was_locked: bool,
-    /// The index of the last applied entry, at the previous check.
-    last_applied: Option<u64>,
+    /// As of the previous check.
+    progress: Progress,
 }
 
-impl<'a> ReplayProgress<'a> {
+impl<'a> ReplayWatcher<'a> {
     /// Tells the start's watchdog that the replay begins, for a node that starts with `options`.
     pub(super) fn new(
         service: &'a Lifecycle,
         state_machine: Arc<dyn StateMachine>,
         options: &Options,
     ) -> Self {
-        service.watchdog.step("replay");
+        service.watchdog.step(Stage::Replay.name());
+        let mut progress = Progress::default();
+        progress.replayed = applied_index(state_machine.as_ref());
         Self {
             service,
-            last_applied: applied_index(state_machine.as_ref()),
+            progress,
             state_machine,
             lock: options.lock_report.clone(),
             was_locked: false,
@@ -52,17 +55,13 @@ impl<'a> ReplayProgress<'a> {
             return;
         }
         if std::mem::take(&mut self.was_locked) {
-            service.watchdog.step("replay");
+            service.watchdog.step(Stage::Replay.name());
             service.app_state.set(NodePhase::Starting);
         }
         let current = applied_index(self.state_machine.as_ref());
-        if let Some(index) = current
-            && std::mem::replace(&mut self.last_applied, current) != current
-        {
-            service
-                .notify
-                .status(&format!("Applying the Raft log: at entry {index}"));
-            service.watchdog.progress("replay");
+        if current.is_some() && current != self.progress.replayed {
+            self.progress.replayed = current;
+            service.audience().report(&self.progress);
         }
     }
 }

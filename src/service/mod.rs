@@ -3,6 +3,7 @@
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
 //! - `http_socket`, `migration`, `log_replay`, `serve`, `stop`: steps 3, 4, 6, 7 and 8.
 //! - `preflight`: all checks before the first change, and the dry run that prints their result.
+//! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
@@ -15,6 +16,7 @@ mod http_socket;
 mod log_replay;
 mod migration;
 mod preflight;
+mod progress;
 mod reload;
 mod serve;
 mod signals;
@@ -29,6 +31,7 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::preflight::check_manual_start;
+use self::progress::{Stage, StartAudience};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
@@ -54,8 +57,8 @@ struct Lifecycle {
     /// Set when a stop is requested. The migration polls it.
     stop: Arc<AtomicBool>,
     began: Instant,
-    /// The phase in which a migration failed.
-    failed_in: Option<&'static str>,
+    /// The stage in which a migration failed.
+    failed_in: Option<Stage>,
 }
 
 impl Lifecycle {
@@ -73,6 +76,14 @@ impl Lifecycle {
 
     fn settings(&self) -> &Sections {
         &self.configuration.loaded.settings
+    }
+
+    fn audience(&self) -> StartAudience {
+        StartAudience {
+            notify: self.notify.clone(),
+            watchdog: self.watchdog.clone(),
+            app_state: self.app_state.clone(),
+        }
     }
 
     /// Sets the stop flag, and tells the journal and the service manager that the node stops.

@@ -29,9 +29,10 @@ use tokio::sync::oneshot;
 
 use super::error::NodeError;
 use super::http_socket::{self, HttpSocket};
-use super::log_replay::{self, ReplayProgress};
+use super::log_replay::{self, ReplayWatcher};
 use super::migration::advice;
 use super::preflight::{check_manual_start, dry_run};
+use super::progress::Stage;
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
@@ -187,7 +188,7 @@ impl Lifecycle {
             ASPEN_EXIT = error.exit().code(),
             ASPEN_DATA_DIR = %dir.path().display(),
             ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
-            ASPEN_PHASE = self.failed_in,
+            ASPEN_PHASE = self.failed_in.map(Stage::name),
             "{message}"
         );
         if is_printed {
@@ -395,14 +396,14 @@ impl Lifecycle {
         let mut options = node_options(&self.configuration.loaded);
         let configured = self.settings().cluster.initial_members.get(&options.id);
         options.http = Some(configured.map_or(listening.to_string(), |own| own.http.clone()));
-        let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
+        let mut replay = ReplayWatcher::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
         let starting = Node::start_with(dir, Arc::clone(&state_machine), options);
         let mut starting = std::pin::pin!(starting);
         let result = loop {
             tokio::select! {
                 started = &mut starting => break started.map(Some),
-                _ = polls.tick() => progress.report_progress(),
+                _ = polls.tick() => replay.report_progress(),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
                         self.begin_stop(cause);

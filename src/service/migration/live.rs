@@ -1,12 +1,12 @@
 //! The owner of a live migration: a thread behind a node that serves. It makes all transitions of
-//! the [`LiveState`]:
+//! its state:
 //!
 //! | from | on | to |
 //! |---|---|---|
-//! | `Running` | progress | `Running`: it inspects, converts, and then catches up |
-//! | `Running` | the switch | `Switched`, and the thread ends |
-//! | `Running` | an error | `Failed` |
-//! | `Failed` | [`LiveCommand::Retry`] | `Running`. A published copy is not made again |
+//! | running | progress | running: it inspects, converts, and then catches up |
+//! | running | the switch | no state, and the thread ends |
+//! | running | an error | failed |
+//! | failed | [`LiveCommand::Retry`] | running. A published copy is not made again |
 //! | either | a stop | the thread ends; the next start goes on from the files |
 
 use std::sync::Arc;
@@ -14,36 +14,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::advice;
 use super::reporter::Reporter;
-use super::time_left::TimeLeft;
+use crate::format::wire::api::answers::LiveMigration;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
-use crate::migration::live_state::{LiveCommand, LiveHandle, LiveStage, LiveState};
+use crate::migration::live_state::{LiveCommand, LiveHandle};
 use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use crate::migration::{MigrationError, Prepared, live};
 use crate::os::blocking_pool::blocking;
 use crate::os::{panics, threads};
 use crate::raft::Node;
 use crate::service::error::NodeError;
+use crate::service::progress::Progress;
 use crate::service::reload::Configuration;
 use crate::service::{Lifecycle, migration_options};
 use crate::storage::{CatchUp, LiveEngine, StateMachine};
 use crate::telemetry::events;
 
-/// The share of the catch-up in the progress. The true one depends on the load.
-const CATCH_UP_PERCENT: f64 = 10.0;
 /// A migration that is done within this time logs no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-const BEGUN: LiveState = LiveState::Running {
-    stage: LiveStage::Inspect,
-    percent: 0,
-    seconds_left: None,
-};
 
 impl Lifecycle {
     /// Call it once the log is replayed, and before clients are served. Without an `engine`, the
@@ -65,9 +58,8 @@ impl Lifecycle {
             return Ok(());
         };
         let owner = LiveOwner {
-            state: watch::Sender::new(BEGUN),
-            reporter: Reporter::live(locked.dir()),
-            time_left: Mutex::default(),
+            state: watch::Sender::new(Some(Progress::default().for_serving_node())),
+            reporter: Reporter::new(None, locked.dir()),
             configuration: Arc::clone(&self.configuration),
             locked: Arc::clone(locked),
             node: node.clone(),
@@ -99,7 +91,6 @@ impl Lifecycle {
 struct LiveOwner {
     /// Of the current attempt.
     reporter: Reporter,
-    time_left: Mutex<TimeLeft>,
     configuration: Arc<Configuration>,
     locked: Arc<LockedDir>,
     node: Node,
@@ -107,7 +98,7 @@ struct LiveOwner {
     app_state: AppState,
     stop: Arc<AtomicBool>,
     /// Dropped last, since that tells a stop that the other handles are released.
-    state: watch::Sender<LiveState>,
+    state: watch::Sender<Option<LiveMigration>>,
 }
 
 impl LiveOwner {
@@ -116,16 +107,16 @@ impl LiveOwner {
         let (mut published, mut is_retry) = (None, false);
         loop {
             match panics::contained(|| self.attempt(is_retry, &mut published)) {
-                Ok(Ok(())) => return drop(self.state.send_replace(LiveState::Switched)),
+                Ok(Ok(())) => return drop(self.state.send_replace(None)),
                 _ if self.stop.load(Ordering::Relaxed) => return self.reporter.interrupted(),
                 Ok(Err(error)) => self.fail(advice::for_failed_attempt(&error)),
                 Err(panic) => self.fail(format!("a bug: {panic}")),
             }
-            match inbox.recv() {
-                Ok(LiveCommand::Retry) => self.state.send_replace(BEGUN),
-                Ok(LiveCommand::Stop) | Err(_) => return,
+            let Ok(LiveCommand::Retry) = inbox.recv() else {
+                return;
             };
-            (self.reporter, self.time_left) = (Reporter::live(self.locked.dir()), Mutex::default());
+            self.reporter = Reporter::new(None, self.locked.dir());
+            self.publish();
             is_retry = true;
         }
     }
@@ -147,13 +138,9 @@ impl LiveOwner {
             }
             None => published.insert(live::convert(&self.locked, &options, &control)?),
         };
-        self.reporter.catches_up();
         let advance = |part| {
-            self.advance(
-                LiveStage::CatchUp,
-                part,
-                100.0 - CATCH_UP_PERCENT * (1.0 - part),
-            )
+            self.reporter.progress.lock().caught_up = Some(part);
+            self.publish();
         };
         advance(0.0);
         let how = CatchUp {
@@ -174,43 +161,26 @@ impl LiveOwner {
         Ok(())
     }
 
-    /// This `part` of `stage` is done. Logs each tenth of the whole.
-    fn advance(&self, stage: LiveStage, part: f64, percent: f64) {
-        let (elapsed, share) = (
-            self.reporter.elapsed(),
-            self.configuration.throttle.percent(),
-        );
-        let seconds_left = (self.time_left.lock()).estimate(
-            (stage, share),
-            elapsed,
-            part,
-            self.engine.work_served(),
-        );
-        #[allow(clippy::cast_possible_truncation)] // 0 to 99 after the clamp
-        let percent = percent.clamp(0.0, 99.0) as u8;
-        let now = LiveState::Running {
-            stage,
-            percent,
-            seconds_left,
-        };
-        if let (Some(now), Some(before)) = (now.report(), self.state.send_replace(now).report())
-            && now.percent / 10 > before.percent / 10
-            && elapsed > QUIET_TIME
-        {
+    /// Makes the progress the state. Logs each tenth of the whole.
+    fn publish(&self) {
+        let elapsed = self.reporter.began.elapsed();
+        let share = self.configuration.throttle.percent();
+        let client_work = self.engine.work_served();
+        let mut progress = self.reporter.progress.lock();
+        progress.estimate(elapsed, share, client_work);
+        let now = progress.for_serving_node();
+        let before = self.state.send_replace(Some(now.clone()));
+        if before.is_some_and(|it| now.percent / 10 > it.percent / 10) && elapsed > QUIET_TIME {
             tracing::info!(target: "aspen::migration", "Serving, and {now}");
         }
     }
 
     fn fail(&self, cause: String) {
-        let LiveState::Running { stage, percent, .. } = *self.state.borrow() else {
-            return;
+        let failed = LiveMigration {
+            seconds_left: None,
+            error: Some(cause),
+            ..self.state.borrow().clone().unwrap_or_default()
         };
-        let state = LiveState::Failed {
-            stage,
-            percent,
-            cause,
-        };
-        let failed = state.report().unwrap_or_default();
         tracing::error!(
             target: "aspen::migration",
             MESSAGE_ID = events::LIVE_MIGRATION_FAILED,
@@ -219,7 +189,7 @@ impl LiveOwner {
             "In the phase {}, {failed}",
             failed.phase
         );
-        self.state.send_replace(state);
+        self.state.send_replace(Some(failed));
     }
 }
 
@@ -230,9 +200,6 @@ impl Observer for LiveOwner {
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
         self.reporter.work(phase, done, total);
-        if let Some((phase, part, percent)) = self.reporter.progress() {
-            let percent = percent * (1.0 - CATCH_UP_PERCENT / 100.0);
-            self.advance(LiveStage::Convert(phase), part, percent);
-        }
+        self.publish();
     }
 }

@@ -1,14 +1,12 @@
 //! Step 4 of a start: the migration, on a thread of its own. Other nodes can query its progress.
 //!
 //! - `live`: the rest of a live migration, beside step 7. `advice`: its ways out of a failure.
-//! - `reporter`, `progress`, `messages`, `time_left`: what is reported.
+//! - `reporter`, `messages`: what is reported.
 
 pub(super) mod advice;
 mod live;
 mod messages;
-mod progress;
 mod reporter;
-mod time_left;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,19 +17,19 @@ use tokio::sync::oneshot;
 use self::reporter::Reporter;
 use super::error::NodeError;
 use super::preflight::{Occasion, Preflight};
+use super::progress::{Stage, for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
 use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
 use crate::fs::{durable, names};
-use crate::http::NodePhase;
 use crate::migration::live::Begun;
 use crate::migration::progress::Control;
 use crate::migration::{self, MigrationError};
 use crate::os::threads;
 use crate::raft::missing_state::{self, Beginning};
-use crate::raft::{self, MigrationProgress, Options};
+use crate::raft::{self, Options};
 use crate::telemetry::events;
 
 impl Lifecycle {
@@ -46,12 +44,8 @@ impl Lifecycle {
             Arc::clone(&self.configuration),
             node_options(&self.configuration.loaded),
         );
-        let reporter = Arc::new(Reporter::new(
-            self.notify.clone(),
-            self.watchdog.clone(),
-            self.app_state.clone(),
-            locked.dir(),
-        ));
+        self.watchdog.step(Stage::Inspect.name());
+        let reporter = Arc::new(Reporter::new(Some(self.audience()), locked.dir()));
         let (locked, stop) = (Arc::clone(locked), Arc::clone(&self.stop));
         let observer = Arc::clone(&reporter);
         let (done, mut finished) = oneshot::channel();
@@ -64,18 +58,11 @@ impl Lifecycle {
             let _ = done.send(prepare(&locked, &configuration.loaded, &node, &control));
         })?;
         let app_state = self.app_state.clone();
-        let progress = move || match app_state.phase() {
-            NodePhase::Migrating(progress) => Some(MigrationProgress {
-                percent: progress.percent,
-                seconds_left: progress.seconds_left,
-            }),
-            _ => None,
-        };
         // Answers other nodes on the peer address with the progress. It is dropped when this
         // function returns, which frees the address for the node's own listener.
         let mut announcing = std::pin::pin!(raft::answer_while_migrating(
             node_options(&self.configuration.loaded),
-            progress
+            move || for_peers(&app_state)
         ));
         let result = loop {
             tokio::select! {
@@ -101,7 +88,7 @@ impl Lifecycle {
                 Ok(None)
             }
             Err(error) => {
-                self.failed_in = Some(reporter.phase());
+                self.failed_in = Some(reporter.stage());
                 Err(error)
             }
         }

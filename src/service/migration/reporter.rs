@@ -1,21 +1,18 @@
-//! Reports a migration's progress to the service manager, the start's watchdog, `/health` and
-//! `/metrics`, and the journal or the text log.
+//! Turns the reports of a migration into its [`Progress`], and into messages of the journal.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::messages::log;
-use super::progress::{INSPECT, PhaseProgress, ReporterState, describe, fraction, seconds_left};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::http::{self, AppState};
+use crate::http::KeptFile;
 use crate::migration::Prepared;
 use crate::migration::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::os::systemd_notify::Notify;
-use crate::service::start_watchdog::StartWatchdog;
+use crate::service::progress::{Progress, Stage, StartAudience, Work};
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.
@@ -23,55 +20,39 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Observes one attempt at a migration.
 pub(super) struct Reporter {
-    /// Those who wait for the start; `None` while the node serves.
-    start: Option<(Notify, StartWatchdog, AppState)>,
-    dir: PathBuf,
-    redb: PathBuf,
-    sqlite: PathBuf,
-    log: PathBuf,
-    began: Instant,
-    state: Mutex<ReporterState>,
+    /// `None` while the node serves.
+    audience: Option<StartAudience>,
+    dir: DataDir,
+    pub(super) began: Instant,
+    pub(super) progress: Mutex<Progress>,
+    reported_at: Mutex<Option<Instant>>,
 }
 
 impl Reporter {
-    pub(super) fn new(
-        notify: Notify,
-        watchdog: StartWatchdog,
-        app_state: AppState,
-        dir: &DataDir,
-    ) -> Self {
-        watchdog.step(INSPECT);
+    /// Without an `audience`, the migration is a live one, and this only logs.
+    pub(super) fn new(audience: Option<StartAudience>, dir: &DataDir) -> Self {
+        let mut progress = Progress::default();
+        progress.is_live = audience.is_none();
         Self {
-            start: Some((notify, watchdog, app_state)),
-            ..Self::live(dir)
-        }
-    }
-
-    /// For a migration behind a node that serves: it only logs.
-    pub(super) fn live(dir: &DataDir) -> Self {
-        Self {
-            start: None,
-            dir: dir.path().to_owned(),
-            redb: dir.redb(),
-            sqlite: dir.sqlite(),
-            log: dir.raft_log(),
+            audience,
+            dir: dir.clone(),
             began: Instant::now(),
-            state: Mutex::default(),
+            progress: Mutex::new(progress),
+            reported_at: Mutex::default(),
         }
     }
 
-    /// The phase that a migration is in.
-    pub(super) fn phase(&self) -> &'static str {
-        self.state.lock().phase()
+    pub(super) fn stage(&self) -> Stage {
+        self.progress.lock().stage()
     }
 
     /// Logs that the migration was stopped on request.
     pub(super) fn interrupted(&self) {
-        let source = match self.state.lock().redb_bytes {
-            0 if self.start.is_some() => &self.log,
-            _ => &self.redb,
+        let source = match self.progress.lock().redb_bytes {
+            0 if self.audience.is_some() => self.dir.raft_log(),
+            _ => self.dir.redb(),
         };
-        let outlook = match self.start {
+        let outlook = match self.audience {
             Some(_) => "the data is as it was, and the next start begins again",
             None => "the Raft log has every write, and the next start finishes the migration",
         };
@@ -79,7 +60,7 @@ impl Reporter {
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_INTERRUPTED,
             ASPEN_SOURCE = %source.display(),
-            ASPEN_PHASE = self.phase(),
+            ASPEN_PHASE = self.stage().name(),
             "The migration of {} was stopped; {outlook}",
             source.display()
         );
@@ -98,8 +79,8 @@ impl Reporter {
         tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_COMPLETED,
-            ASPEN_SOURCE = %self.redb.display(),
-            ASPEN_TARGET = %self.sqlite.display(),
+            ASPEN_SOURCE = %self.dir.redb().display(),
+            ASPEN_TARGET = %self.dir.sqlite().display(),
             ASPEN_BACKUP = backup,
             ASPEN_KEYS = record.keys,
             ASPEN_CHECKSUM = record.checksum,
@@ -112,95 +93,53 @@ impl Reporter {
     }
 
     fn began_migrating(&self) {
-        let bytes = durable::metadata(&self.redb).map_or(0, |metadata| metadata.len());
-        let mut state = self.state.lock();
-        state.redb_bytes = bytes;
-        state.add_file(&self.redb, bytes);
-        drop(state);
+        let redb = self.dir.redb();
+        let bytes = durable::metadata(&redb).map_or(0, |metadata| metadata.len());
         tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_STARTED,
-            ASPEN_SOURCE = %self.redb.display(),
-            ASPEN_TARGET = %self.sqlite.display(),
+            ASPEN_SOURCE = %redb.display(),
+            ASPEN_TARGET = %self.dir.sqlite().display(),
             ASPEN_BYTES = bytes,
             "Migrating {} ({bytes} bytes)",
-            self.redb.display()
+            redb.display()
         );
-        self.report_inspecting();
+        let mut progress = self.progress.lock();
+        progress.redb_bytes = bytes;
+        progress.files.push(kept_file(&redb, bytes));
+        self.report(&mut progress);
     }
 
     fn found_log(&self, bytes: u64) {
-        let mut state = self.state.lock();
-        state.log_bytes = bytes;
-        state.add_file(&self.log, bytes);
-        drop(state);
+        let log = self.dir.raft_log();
         tracing::info!(
             target: "aspen::migration",
             "Taking over the Raft log {} ({bytes} bytes)",
-            self.log.display()
+            log.display()
         );
-        if self.state.lock().redb_bytes == 0 {
-            self.report_inspecting();
+        let mut progress = self.progress.lock();
+        progress.log_bytes = bytes;
+        progress.files.push(kept_file(&log, bytes));
+        if progress.redb_bytes == 0 {
+            self.report(&mut progress);
         }
     }
 
-    pub(super) fn catches_up(&self) {
-        self.state.lock().is_catching_up = true;
+    fn report(&self, progress: &mut Progress) {
+        if let Some(audience) = &self.audience {
+            // Before the node serves, the migration has all the time, and no client writes.
+            progress.estimate(self.began.elapsed(), 100, 0);
+            audience.report(progress);
+        }
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+    fn is_report_due(&self) -> bool {
+        self.reported_at
+            .lock()
+            .is_none_or(|at| at.elapsed() >= INTERVAL)
     }
 
-    /// The current phase, the part of it that is done, and the overall progress in percent.
-    pub(super) fn progress(&self) -> Option<(Phase, f64, f64)> {
-        let state = self.state.lock();
-        let (phase, work) = state.current()?;
-        Some((*phase, fraction(work), state.percent()))
-    }
-
-    fn report_inspecting(&self) {
-        let Some((notify, watchdog, app_state)) = &self.start else {
-            return;
-        };
-        app_state.set(http::NodePhase::Migrating(http::Progress {
-            phase: INSPECT,
-            files: self.state.lock().files.clone(),
-            ..http::Progress::default()
-        }));
-        notify.status("Migrating: inspecting the data");
-        watchdog.progress(INSPECT);
-    }
-
-    /// Reports the progress to `/health`, the service manager and the watchdog.
-    fn report_progress(&self, state: &ReporterState) {
-        let (Some((notify, watchdog, app_state)), Some((&phase, work))) =
-            (&self.start, state.current())
-        else {
-            return;
-        };
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        // 0 to 99 after the clamp
-        let percent = state.percent().clamp(0.0, 99.0) as u8;
-        let overall = seconds_left(self.began.elapsed(), state.percent());
-        // The overall estimate is too low if the earlier phases were fast and this one is slow. So
-        // estimate this phase alone too, and report the larger value.
-        let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
-        let seconds_left = overall.map(|overall| overall.max(for_phase.unwrap_or_default()));
-        app_state.set(http::NodePhase::Migrating(http::Progress {
-            phase: phase.name(),
-            percent,
-            seconds_left,
-            done: work.done,
-            total: work.total,
-            steps: state.steps(),
-            files: state.files.clone(),
-        }));
-        notify.status(&format!("Migrating {percent} %: {}", describe(phase, work)));
-        watchdog.progress(state.phase());
-    }
-
-    fn log_finished(phase: Phase, work: &PhaseProgress) {
+    fn log_finished(phase: Phase, work: &Work) {
         let milliseconds = milliseconds(work.since.elapsed());
         let (keys, bytes, amount) = match phase.unit() {
             Unit::Keys => (Some(work.total), None, format!("{} keys", work.total)),
@@ -228,53 +167,71 @@ impl Observer for Reporter {
             }
             MigrationEvent::LogFound { bytes } => self.found_log(*bytes),
             MigrationEvent::Finished(phase) => {
-                let mut state = self.state.lock();
-                let work = state.begin_phase(*phase, 0);
+                let mut progress = self.progress.lock();
+                let work = progress.work(*phase);
                 work.ended = Some(Instant::now());
                 Self::log_finished(*phase, work);
                 // The Raft log is usually small, so its phases end too quickly to report each one.
-                let just_reported = state.reported_at.is_some_and(|at| at.elapsed() < INTERVAL);
-                if !(phase.is_log_phase() && just_reported) {
-                    self.report_progress(&state);
+                if !phase.is_log_phase() || self.is_report_due() {
+                    self.report(&mut progress);
                 }
             }
             MigrationEvent::ReadInKeyOrder { .. } => {
                 // The copy restarts. Reset the phase, so that the repeated work counts as progress.
-                self.state.lock().work.remove(&Phase::Copy);
-                log(event, &self.dir);
+                self.progress.lock().phases.remove(&Phase::Copy);
+                log(event, self.dir.path());
             }
             MigrationEvent::BackupMade { source, backup } => {
-                self.state.lock().set_backup(source, backup)
+                let files = &mut self.progress.lock().files;
+                if let Some(kept) = files.iter_mut().find(|it| it.name == file_name(source)) {
+                    kept.backup = Some(file_name(backup));
+                }
             }
-            event => log(event, &self.dir),
+            event => log(event, self.dir.path()),
         }
-        if let Some((_, watchdog, _)) = &self.start {
-            watchdog.step(self.phase());
+        if let Some(audience) = &self.audience {
+            audience.watchdog.step(self.stage().name());
         }
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
-        let mut state = self.state.lock();
-        let now = Instant::now();
-        let work = state.begin_phase(phase, total);
+        let mut progress = self.progress.lock();
+        let work = progress.work(phase);
         // A phase may begin again: the Raft log is read backwards, and then forwards.
         if done == 0 {
             work.done = 0;
         }
         // Only an increase counts as progress: a hang must not look alive.
         let advanced = done > work.done;
-        (work.done, work.total) = (work.done.max(done), total);
-        if advanced && state.reported_at.is_none_or(|last| now - last >= INTERVAL) {
-            state.reported_at = Some(now);
-            self.report_progress(&state);
+        work.done = work.done.max(done);
+        work.total = total;
+        if advanced && self.is_report_due() {
+            *self.reported_at.lock() = Some(Instant::now());
+            self.report(&mut progress);
         }
     }
+}
+
+fn kept_file(file: &Path, bytes: u64) -> KeptFile {
+    KeptFile {
+        name: file_name(file),
+        bytes,
+        backup: None,
+    }
+}
+
+fn file_name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or(path.as_os_str());
+    name.to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::http::{self, AppState};
+    use crate::os::systemd_notify::Notify;
+    use crate::service::start_watchdog::StartWatchdog;
 
     /// Regression test: until the first progress report, `/health` and `/metrics` showed an empty
     /// name.
@@ -290,7 +247,12 @@ mod tests {
             // A running watchdog would end the test program after its time limit.
             watchdog.end();
             let data_dir = DataDir::new(dir.path());
-            let reporter = Reporter::new(notify, watchdog, app_state.clone(), &data_dir);
+            let audience = StartAudience {
+                notify,
+                watchdog,
+                app_state: app_state.clone(),
+            };
+            let reporter = Reporter::new(Some(audience), &data_dir);
             let reported_phase = || match app_state.phase() {
                 http::NodePhase::Migrating(progress) => Some(progress.phase),
                 _ => None,

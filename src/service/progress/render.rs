@@ -1,0 +1,111 @@
+//! The progress as HTTP, the peers and systemd show it.
+
+use std::time::Instant;
+
+use super::{Progress, Stage};
+use crate::format::wire::api::answers::LiveMigration;
+use crate::http::{self, AppState, NodePhase};
+use crate::migration::progress::{Phase, Unit};
+use crate::os::systemd_notify::Notify;
+use crate::raft::MigrationProgress;
+use crate::service::start_watchdog::StartWatchdog;
+
+/// Those who wait for a start.
+pub(in crate::service) struct StartAudience {
+    pub(crate) notify: Notify,
+    pub(crate) watchdog: StartWatchdog,
+    pub(crate) app_state: AppState,
+}
+
+impl StartAudience {
+    /// Call it for completed work, never from a timer: it keeps the watchdog from ending the start.
+    pub(crate) fn report(&self, progress: &Progress) {
+        if progress.stage() != Stage::Replay {
+            self.app_state
+                .set(NodePhase::Migrating(progress.for_http()));
+        }
+        self.notify.status(&progress.for_systemd());
+        self.watchdog.progress(progress.stage().name());
+    }
+}
+
+/// Peers are told what was last reported to HTTP, so that they never wait for the migration's lock.
+pub(in crate::service) fn for_peers(app_state: &AppState) -> Option<MigrationProgress> {
+    let NodePhase::Migrating(progress) = app_state.phase() else {
+        return None;
+    };
+    Some(MigrationProgress {
+        percent: progress.percent,
+        seconds_left: progress.seconds_left,
+    })
+}
+
+impl Progress {
+    /// What HTTP, the journal and systemd say while the node serves.
+    pub(crate) fn for_serving_node(&self) -> LiveMigration {
+        LiveMigration {
+            phase: self.shown().0.name().into(),
+            percent: self.percent(),
+            seconds_left: self.seconds_left,
+            error: None,
+        }
+    }
+
+    pub(super) fn for_http(&self) -> http::Progress {
+        let (stage, work) = self.shown();
+        let steps = Phase::ALL.into_iter().filter_map(|phase| self.step(phase));
+        http::Progress {
+            phase: stage.name(),
+            percent: self.percent(),
+            seconds_left: self.seconds_left,
+            done: work.map_or(0, |work| work.done),
+            total: work.map_or(0, |work| work.total),
+            steps: work.map_or_else(Vec::new, |_| steps.collect()),
+            files: self.files.clone(),
+        }
+    }
+
+    /// `None` if the file of `phase` is not being migrated.
+    fn step(&self, phase: Phase) -> Option<http::Step> {
+        let bytes = if phase.is_log_phase() {
+            self.log_bytes
+        } else {
+            self.redb_bytes
+        };
+        let work = self.phases.get(&phase);
+        let took = work.map(|work| work.ended.unwrap_or_else(Instant::now) - work.since);
+        (bytes > 0).then(|| http::Step {
+            name: phase.name(),
+            state: match work {
+                None => "to_come",
+                Some(work) if work.ended.is_some() => "done",
+                Some(_) => "under_way",
+            },
+            done: work.map_or(0, |work| work.done),
+            total: work.map_or(0, |work| work.total),
+            seconds: took.unwrap_or_default().as_secs_f64(),
+        })
+    }
+
+    pub(super) fn for_systemd(&self) -> String {
+        if let Some(index) = self.replayed {
+            return format!("Applying the Raft log: at entry {index}");
+        }
+        let (Stage::Convert(phase), Some(work)) = self.shown() else {
+            return "Migrating: inspecting the data".to_owned();
+        };
+        let (unit, size) = match phase.unit() {
+            Unit::Keys => ("keys", 1),
+            Unit::Entries => ("entries", 1),
+            Unit::Bytes => ("MiB", 1_u64 << 20),
+        };
+        let seconds = work.since.elapsed().as_secs_f64().max(0.001);
+        let rate = work.done as f64 / seconds / size as f64;
+        let amount = format!("{} of {} {unit}", work.done / size, work.total / size);
+        let percent = self.percent();
+        format!(
+            "Migrating {percent} %: {}, {amount}, {rate:.0} {unit}/s",
+            phase.name()
+        )
+    }
+}
