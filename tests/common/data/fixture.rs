@@ -99,7 +99,12 @@ pub fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The sets that releases wrote, oldest first.
-pub const RELEASES: [&str; 3] = ["release-0.1.0", "release-0.2.0", "release-0.3.0"];
+pub const RELEASES: [&str; 4] = [
+    "release-0.1.0",
+    "release-0.2.0",
+    "release-0.3.0",
+    "release-0.4.0",
+];
 
 /// What all releases wrote.
 pub fn of_releases() -> Vec<Fixture> {

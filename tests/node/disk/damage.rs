@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use common::client::{ask, eventually, healthy, put, until, value};
+use common::client::{ask, healthy, put, until, value};
 use common::damage::{KEY, KEYS, RIGHT, fill, flip_bit, zero_page};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, get, node_on};
@@ -203,7 +203,7 @@ fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
 }
 
 #[test]
-fn a_file_that_the_previous_release_has_written_to_is_sound_and_gets_a_new_checksum() {
+fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum() {
     let Some(previous) = common::previous_release::previous_release() else {
         return;
     };
@@ -216,9 +216,9 @@ fn a_file_that_the_previous_release_has_written_to_is_sound_and_gets_a_new_check
         old.stop().with(0);
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
-        eventually("a scrub", || {
-            get(address, "/status").json()["integrity"]["last_scrub"]["keys"] == KEYS + 1
-        });
+        assert_eq!(ctl(&dir, address, &["scrub"]).code, 0);
+        let status = get(address, "/status").json();
+        assert_eq!(status["integrity"]["last_scrub"]["keys"], KEYS + 1);
         assert_eq!(get(address, "/health").status, 200);
         assert_eq!(value(address, KEY).as_deref(), Some(RIGHT));
         node.stop().with(0);
