@@ -2,48 +2,40 @@
 
 use super::error::ToolError;
 use crate::format::Kind;
-use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::Record;
-use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
+use crate::migration::legacy::limits::LegacyLimit;
+use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::Control;
 use crate::os::system_resources::memory;
-use crate::statefile::reader::{FileRole, Source};
 use crate::statefile::writer::legacy_snapshot;
 
-/// Makes the state machine and the Raft log for the legacy release, unless this is a dry run.
+/// Makes the state machine and the Raft log for the legacy release, unless this is a dry run. Also
+/// returns the limits of that release which matter for this data.
 pub(super) fn run(
     request: &Conversion<'_>,
     dry_run: bool,
     control: &Control<'_>,
-) -> Result<Record, ToolError> {
-    let (log, snapshot_bytes) =
-        inspect(request, control).map_err(|error| error.normalize(request.target, 0))?;
-    // Format v2 leaves pages half empty, which takes at most twice the bytes of the pairs.
-    let slack = 2 * snapshot_bytes.unwrap_or(0);
+) -> Result<(Record, Vec<LegacyLimit>), ToolError> {
+    let found = rollback_to_legacy::inspect(request.source, request.target_kind, control)
+        .map_err(|error| error.normalize(request.target, 0))?;
+    let mut extra_bytes = 0;
+    if request.target_kind != Kind::Sqlite {
+        // Format v2 leaves pages half empty, which takes at most twice the bytes of the pairs.
+        let slack = 2 * found.snapshot_bytes;
+        extra_bytes = space_for_snapshot(found.snapshot_bytes)? + slack;
+    }
     let request = &Conversion {
-        extra_bytes: snapshot_bytes.map_or(Ok(0), space_for_snapshot)? + slack,
+        extra_bytes,
         ..*request
     };
-    if dry_run {
-        return Ok(survey(request, control)?);
-    }
-    let converted = convert(request, control)?;
-    rollback_to_legacy::publish(converted, request.target, &log, control).map_err(ToolError::from)
-}
-
-/// Checks the source's log, and measures the snapshot if the target needs one.
-fn inspect(
-    request: &Conversion<'_>,
-    control: &Control<'_>,
-) -> Result<(CheckedLog, Option<u64>), MigrationError> {
-    let mut source = Source::open(request.source, control.stop.clone())?;
-    let log = CheckedLog::beside(request.source, source.metadata()?.last_applied, control)?;
-    if request.target_kind == Kind::Sqlite {
-        return Ok((log, None));
-    }
-    source.check_integrity(FileRole::StateMachine)?;
-    Ok((log, Some(legacy_snapshot::measure(&source)?)))
+    let record = if dry_run {
+        survey(request, control)?
+    } else {
+        let converted = convert(request, control)?;
+        rollback_to_legacy::publish(converted, request.target, &found.log, control)?
+    };
+    Ok((record, found.limits))
 }
 
 /// The disk space that a snapshot of `bytes` takes. Fails if it cannot be written.

@@ -27,6 +27,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::history::{Record, RunInfo, Verified};
+use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::stored_log::StoredLog;
 use crate::migration::legacy::{file_names, rollback_to_legacy};
 use crate::migration::progress::Control;
@@ -71,8 +72,8 @@ pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
     }
     let output = Output::new(arguments);
     match convert_files(arguments, &output, stop) {
-        Ok(record) => {
-            output.summary(&record);
+        Ok((record, limits)) => {
+            output.summary(&record, &limits);
             output.finish()
         }
         Err(error) => {
@@ -86,7 +87,7 @@ fn convert_files(
     arguments: &MigrateArguments,
     output: &Output<'_>,
     stop: Arc<AtomicBool>,
-) -> Result<Record, ToolError> {
+) -> Result<(Record, Vec<LegacyLimit>), ToolError> {
     crate::fs::sqlite_vfs::install();
     let (source, target) = (&arguments.source, arguments.target.as_path());
     let source = &durable::follow(source).map_err(|error| {
@@ -151,8 +152,8 @@ fn convert_files(
     check_order(source, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),
-        (false, true) => Ok(check_only(&request, &control)?),
-        (false, false) => Ok(convert_and_publish(&request, &control)?),
+        (false, true) => Ok((check_only(&request, &control)?, Vec::new())),
+        (false, false) => Ok((convert_and_publish(&request, &control)?, Vec::new())),
     }
 }
 

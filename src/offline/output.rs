@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::error::ToolError;
 use super::{MigrateArguments, OfflineError};
 use crate::format::Kind;
 use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
+use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::os::exit::Exit;
@@ -43,6 +44,13 @@ fn engine_name(kind: Kind) -> &'static str {
         Kind::Sqlite => "SQLite",
         _ => "redb",
     }
+}
+
+fn limit_as_json(limit: &LegacyLimit) -> Value {
+    let mut object = json!(limit);
+    object["exceeded"] = limit.is_exceeded().into();
+    object["message"] = limit.to_string().into();
+    object
 }
 
 impl<'a> Output<'a> {
@@ -127,26 +135,22 @@ impl<'a> Output<'a> {
         self.line("");
     }
 
-    pub(super) fn summary(&self, record: &Record) {
+    pub(super) fn summary(&self, record: &Record, limits: &[LegacyLimit]) {
         self.finish_bar();
         if self.arguments.json {
-            self.json_summary(record);
+            self.json_summary(record, limits);
         } else if self.arguments.dry_run {
             self.line("");
             self.line("Dry run: nothing was written, and nothing is in the way of the migration.");
         } else {
             self.text_summary(record);
         }
-        if self.arguments.for_legacy && self.engines.lock().1 == Kind::Redb {
-            self.warn(
-                "on redb, the legacy release loses writes at a restart once it has made its next \
-                 snapshot, which it does after 5,000 writes. Its SQLite backend does not: for that \
-                 one, name the target state-machine.db",
-            );
+        for limit in limits {
+            self.warn(&limit.to_string());
         }
     }
 
-    fn json_summary(&self, record: &Record) {
+    fn json_summary(&self, record: &Record, limits: &[LegacyLimit]) {
         let mut object = json!(record);
         object["verified"] = (record.verified != Verified::None).into();
         if self.arguments.dry_run {
@@ -160,6 +164,7 @@ impl<'a> Output<'a> {
         }
         if let Some(log) = &self.legacy_log {
             object["raft_log"] = log.display().to_string().into();
+            object["legacy_limits"] = limits.iter().map(limit_as_json).collect();
         }
         self.print(&format!("{object:#}"));
     }

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use common::client::put;
 use common::fixture::{self, scratch};
 use common::node::{exchange, get, node_on, send};
 use common::recorded::Installation;
 use common::{convert, convert_in_little_memory, listing, read};
+use serde_json::{Value, json};
 
 const R: &str = "state-machine.redb";
 const S: &str = "state-machine.db";
@@ -187,6 +189,57 @@ fn the_files_of_a_legacy_node_go_to_its_sqlite_backend_without_their_snapshot() 
         let position = &records[&b"last_applied_log"[..]][1..];
         assert_log_begins_after(&back.join(LOG_OF_S), position);
     }
+}
+
+/// The limits that a run names, each with whether it is exceeded. Its warnings must say the same.
+fn limits_named(source: &Path, name: &str, options: &[&str]) -> Value {
+    let back = scratch();
+    let options = [&["--for-legacy", "--json"], options].concat();
+    let done = convert(source, &back.join(name), &options);
+    assert_eq!(done.code, 0, "{done:?}");
+    let report: Value = serde_json::from_str(&done.out).unwrap();
+    let mut named = json!({});
+    for limit in report["legacy_limits"].as_array().unwrap() {
+        let warning = format!("Warning: {}\n", limit["message"].as_str().unwrap());
+        assert!(done.err.contains(&warning), "{done:?}");
+        named[limit["limit"].as_str().unwrap()] = limit["exceeded"].clone();
+    }
+    named
+}
+
+#[test]
+fn the_limits_of_the_legacy_release_that_the_data_may_meet_are_named() {
+    let single = Installation::unpack("young");
+    let source = single.data(1).join(R);
+    let pairs = json!({"pairs_per_write": false});
+    assert_eq!(limits_named(&source, S, &[]), pairs);
+    assert_eq!(
+        limits_named(&source, R, &[]),
+        json!({"redb_snapshot": false})
+    );
+    let member = fixture::one("legacy", "plain").unpack();
+    let both = json!({"pairs_per_write": false, "message_size": false});
+    assert_eq!(limits_named(&member.join(R), S, &["--dry-run"]), both);
+}
+
+#[test]
+fn the_limits_of_the_legacy_release_that_the_data_has_exceeded_are_named() {
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let pairs: Vec<_> = (0..101).map(|n| [n.to_string(), "v".into()]).collect();
+    let write = json!({"command": {"SetMulti": {"pairs": pairs}}});
+    assert_eq!(
+        send(address, "POST", "/write", &write.to_string()).status,
+        200
+    );
+    // In the JSON of a snapshot, each of these characters takes six bytes.
+    for n in 0..12 {
+        put(address, &format!("large-{n}"), &"\u{1}".repeat(150_000));
+    }
+    node.stop().with(0);
+    let both = json!({"pairs_per_write": true, "message_size": true});
+    assert_eq!(limits_named(&dir.join(S), S, &["--dry-run"]), both);
 }
 
 #[test]

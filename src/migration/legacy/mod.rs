@@ -2,6 +2,7 @@
 //! It uses `convert` and `backup`.
 
 pub(crate) mod file_names;
+pub(crate) mod limits;
 mod read_raft_log;
 pub mod rollback_to_legacy;
 pub(crate) mod stored_log;

@@ -2,7 +2,8 @@
 //! open. They include every write since the migration.
 //!
 //! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
-//!    the state machine lacks. Those writes would be lost.
+//!    the state machine lacks. Those writes would be lost. `inspect` does that, and also finds the
+//!    limits of the legacy release that matter for this data.
 //! 2. [`convert`](crate::migration::convert::convert) makes the state machine in SQLite or in
 //!    redb's format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
@@ -15,8 +16,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::limits::{DataShape, LegacyLimit, limits};
 use crate::format::Kind;
-use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
+use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, Request, VOTE, Vote, WAL_MARK};
 use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::{durable, names};
 use crate::migration::MigrationError;
@@ -26,13 +28,47 @@ use crate::migration::error::step::ForLegacyError;
 use crate::migration::history::Record;
 use crate::migration::progress::Control;
 use crate::statefile::reader::{EntryScan, FileRole, Source, StopScan};
-use crate::statefile::writer::redb_v2;
+use crate::statefile::writer::{legacy_snapshot, redb_v2};
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
 #[derive(Debug, Default)]
 pub struct CheckedLog {
     vote: Option<Vote>,
+    /// The pairs of its largest `SetMulti`.
+    most_pairs: usize,
+}
+
+/// What a rollback must know of its source before it writes.
+pub(crate) struct Inspection {
+    pub(crate) log: CheckedLog,
+    /// The length of a legacy snapshot of the source.
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) limits: Vec<LegacyLimit>,
+}
+
+/// Checks the state machine `source` and its log, for the legacy backend `engine`. Reads all rows.
+pub(crate) fn inspect(
+    source: &Path,
+    engine: Kind,
+    control: &Control<'_>,
+) -> Result<Inspection, MigrationError> {
+    let mut opened = Source::open(source, control.stop.clone())?;
+    let metadata = opened.metadata()?;
+    let log = CheckedLog::beside(source, metadata.last_applied, control)?;
+    opened.check_integrity(FileRole::StateMachine)?;
+    let data = DataShape {
+        snapshot_bytes: legacy_snapshot::measure(&opened)?,
+        members: metadata
+            .membership
+            .map_or(0, |it| it.membership.nodes.len()),
+        most_pairs: log.most_pairs,
+    };
+    Ok(Inspection {
+        log,
+        snapshot_bytes: data.snapshot_bytes,
+        limits: limits(engine, data),
+    })
 }
 
 impl CheckedLog {
@@ -52,13 +88,16 @@ impl CheckedLog {
         }
         // A database that a legacy node has left has its log under another name.
         let mut votes = Vec::new();
+        let mut most_pairs = 0;
         for log in BTreeSet::from([own, log_of(source)]) {
             if durable::exists(&log) {
-                votes.extend(Self::read(log, applied, control)?.vote);
+                let checked = Self::read(log, applied, control)?;
+                votes.extend(checked.vote);
+                most_pairs = most_pairs.max(checked.most_pairs);
             }
         }
         let vote = votes.into_iter().max_by_key(|vote| vote.term);
-        Ok(Self { vote })
+        Ok(Self { vote, most_pairs })
     }
 
     fn read(
@@ -80,11 +119,18 @@ impl CheckedLog {
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
         let vote = vote.transpose().map_err(damaged)?;
         let (mut writes, mut decode_error) = (0, None);
+        let mut most_pairs = 0;
         opened.scan_entries(EntryScan::From(0), &mut |index, bytes| {
+            let entry = Entry::decode(bytes);
+            if let Ok(entry) = &entry
+                && let Payload::Normal(Request::SetMulti { pairs }) = &entry.payload
+            {
+                most_pairs = most_pairs.max(pairs.len());
+            }
             if applied.is_some_and(|applied| index <= applied.index) {
                 return Ok(());
             }
-            match Entry::decode(bytes) {
+            match entry {
                 Ok(entry) => writes += u64::from(entry.payload != Payload::Blank),
                 Err(error) => decode_error = Some(error),
             }
@@ -92,7 +138,7 @@ impl CheckedLog {
         })?;
         match (decode_error, writes) {
             (Some(error), _) => Err(damaged(error).into()),
-            (None, 0) => Ok(Self { vote }),
+            (None, 0) => Ok(Self { vote, most_pairs }),
             (None, writes) => Err(ForLegacyError::Unapplied { log, writes }.into()),
         }
     }
@@ -222,9 +268,11 @@ mod tests {
             (vote(5, 2, false), vote(5, 2, false)),
             (vote(6, 2, false), vote(6, 2, false)),
         ] {
-            let records = CheckedLog { vote: Some(own) }
-                .records(Some(applied))
-                .unwrap();
+            let log = CheckedLog {
+                vote: Some(own),
+                ..CheckedLog::default()
+            };
+            let records = log.records(Some(applied)).unwrap();
             assert_eq!(Vote::decode(&records[VOTE]).unwrap(), written);
         }
     }
