@@ -2,33 +2,22 @@
 //! this: a process crash does not reveal a missing fsync, and the trace that `crash_matrix` reads
 //! is written before each call.
 
+mod published;
+mod trace;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use common::client::{Client, put};
+use common::client::{Client, eventually, put};
 use common::fixture::scratch;
 use common::has;
-use common::node::{Launch, get, node_on, send};
+use common::node::{get, node_on, send};
 use common::scenario::Scenario;
 use serde_json::json;
 
-const CALLS: &str = "trace=openat,write,writev,pwrite64,pwritev,pwritev2,sendto,sendmsg,\
-    ftruncate,fallocate,copy_file_range,fsync,fdatasync,rename,renameat,renameat2,link,linkat,\
-    unlink,unlinkat";
-const WRITE: &[&str] = &[
-    "write",
-    "writev",
-    "pwrite64",
-    "pwritev",
-    "pwritev2",
-    "sendto",
-    "sendmsg",
-    "ftruncate",
-    "fallocate",
-    "copy_file_range",
-];
-const SYNC: &[&str] = &["fsync", "fdatasync"];
+use self::trace::{Call, WRITE, calls, is_synced, last_write, ready, traced};
+
 /// The files that a migration creates, renames or removes, in this order.
 const STEPS: [&str; 7] = [
     "state-machine.redb.backup",
@@ -41,114 +30,6 @@ const STEPS: [&str; 7] = [
 ];
 /// The Raft log must use its write-ahead log after at most this many writes.
 const MAX_PUTS: usize = 10_000;
-/// Bytes of each write that strace shows: enough to find a value in a page of the log.
-const SHOWN_BYTES: &str = "8192";
-
-/// A system call of the node, with the lines of the trace at which it began and ended.
-#[derive(Debug)]
-struct Call {
-    name: String,
-    /// As strace shows them.
-    arguments: String,
-    succeeded: bool,
-    began: usize,
-    ended: usize,
-}
-
-/// Runs the node under strace.
-fn traced(launch: Launch, trace: &Path) -> Launch {
-    // With `-D`, strace is a grandchild, so the node stays the test's child and gets its signals.
-    let options = [
-        "strace",
-        "-D",
-        "-f",
-        "-y",
-        "-s",
-        SHOWN_BYTES,
-        "-e",
-        CALLS,
-        "-o",
-    ];
-    launch.wrapped_in(&[&options[..], &[trace.to_str().unwrap()]].concat())
-}
-
-/// The calls in order of their beginnings.
-fn calls(trace: &Path) -> Vec<Call> {
-    let text = std::fs::read(trace).unwrap();
-    let text = String::from_utf8_lossy(&text);
-    let mut calls: Vec<Call> = Vec::new();
-    let mut unfinished = BTreeMap::new();
-    for (line, text) in text.lines().enumerate() {
-        let (thread, text) = text.split_once(' ').unwrap();
-        let text = text.trim_start();
-        let succeeded = !text.contains(" = -1 E");
-        if text.starts_with("<... ") {
-            if let Some(call) = unfinished.remove(thread) {
-                let call: &mut Call = &mut calls[call];
-                (call.ended, call.succeeded) = (line, succeeded);
-            }
-        } else if let Some((name, arguments)) = text.split_once('(') {
-            if text.ends_with("<unfinished ...>") {
-                unfinished.insert(thread.to_owned(), calls.len());
-            }
-            calls.push(Call {
-                name: name.to_owned(),
-                arguments: arguments.to_owned(),
-                succeeded,
-                began: line,
-                ended: line,
-            });
-        }
-    }
-    calls
-}
-
-impl Call {
-    /// Whether the call succeeded and has one of these names.
-    fn is(&self, names: &[&str]) -> bool {
-        self.succeeded && names.contains(&self.name.as_str())
-    }
-
-    /// The file that the call writes to or syncs.
-    fn file(&self) -> &Path {
-        let (_, path) = self.arguments.split_once('<').unwrap_or_default();
-        Path::new(path.split('>').next().unwrap())
-    }
-
-    /// The call's path arguments, each joined to the directory argument before it.
-    fn names(&self) -> Vec<PathBuf> {
-        let (mut names, mut dir) = (Vec::new(), "");
-        for argument in self.arguments.split(", ") {
-            if let Some((_, path)) = argument.split_once('<') {
-                dir = path.split('>').next().unwrap();
-            } else if let Some(name) = argument.strip_prefix('"') {
-                names.push(Path::new(dir).join(name.split('"').next().unwrap()));
-            }
-        }
-        names
-    }
-}
-
-/// Whether all of `file` was made durable between two lines of the trace.
-fn is_synced(calls: &[Call], file: &Path, from: usize, to: usize) -> bool {
-    let syncs = calls.iter().filter(|call| call.is(SYNC));
-    let mut syncs = syncs.filter(|call| call.began > from && call.ended < to);
-    syncs.any(|call| call.file() == file)
-}
-
-/// The end of the last call before `line` that changed the content of `file`.
-fn last_write(calls: &[Call], file: &Path, line: usize) -> Option<usize> {
-    let before = calls.iter().take_while(|call| call.began < line);
-    let writes = before.filter(|call| call.is(WRITE) && call.file() == file);
-    writes.map(|call| call.ended).max()
-}
-
-/// The line of the trace at which the node sent `READY=1`.
-fn ready(calls: &[Call]) -> usize {
-    let sends_ready = |call: &&Call| call.arguments.contains("READY=1");
-    calls.iter().find(sends_ready).unwrap().began
-}
-
 /// The calls that created, renamed or removed a file that is not temporary.
 fn name_changes(calls: &[Call]) -> Vec<(&Call, PathBuf)> {
     let changed = |call: &'_ Call| {
@@ -246,6 +127,30 @@ fn a_migration_makes_no_file_outside_of_its_own_directories() {
     let is_ours = |file: &&PathBuf| file.starts_with(&copy.root) || file.starts_with("/dev");
     let (ours, others): (Vec<_>, Vec<_>) = made.iter().partition(is_ours);
     assert!(others.is_empty(), "{others:?} beside {ours:?}");
+}
+
+/// Regression: nodes on the fixtures dialed the members that these store, at 10.0.0.N.
+#[test]
+fn a_node_of_a_test_dials_no_other_host() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let scenario = Scenario::new("legacy", "plain", "sqlite");
+    let copy = scenario.copy();
+    let trace = copy.root.join("trace");
+    // Without a secret, a node does not even try to reach another machine.
+    let secret = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
+    let launch = copy.launch().env("ASPEN_CLUSTER__SECRET", secret);
+    let mut node = traced(launch, &trace).start();
+    node.ready();
+    let dials = |call: &Call| call.name == "connect" && call.arguments.contains("AF_INET");
+    eventually("a connection to a member", || {
+        std::fs::read(&trace).is_ok_and(|text| text.windows(8).any(|it| it == b"sin_addr"))
+    });
+    node.stop().with(0);
+    for call in calls(&trace).into_iter().filter(dials) {
+        assert!(call.arguments.contains("\"127.0.0.1\""), "{call:?}");
+    }
 }
 
 /// The name of a file without the time in it.
