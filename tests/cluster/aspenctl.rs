@@ -81,10 +81,8 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys()
     let json = printed(&ctl(&["get", "a/b c", "--json"], ""), 0);
     assert_eq!(json, "{\"key\":\"a/b c\",\"value\":\"-5\"}\n");
     assert_eq!(printed(&ctl(&["frobnicate"], ""), 64), "");
-    assert_eq!(
-        printed(&offline(&["--endpoint=http://127.0.0.1:1", "get", "a"]), 69),
-        ""
-    );
+    let down = format!("--endpoint=http://{}", common::node::reserved_address());
+    assert_eq!(printed(&offline(&[&down, "get", "a"]), 69), "");
     assert_eq!(
         printed(&offline(&["--endpoint=ftp://a", "get", "a"]), 64),
         ""

@@ -187,6 +187,7 @@ impl Testbed {
             Net::Relays(..) => launch,
             Net::Namespaces(spaces) => {
                 let through = spaces.nsenter_command(id);
+                let launch = launch.reaching_other_hosts();
                 launch.wrapped_in(&through.iter().map(String::as_str).collect::<Vec<_>>())
             }
         }

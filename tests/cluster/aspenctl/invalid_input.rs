@@ -8,7 +8,7 @@ use common::client::{ask, put, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::listing;
-use common::node::node_on;
+use common::node::{node_on, reserved_address};
 
 use super::retry::until_printed;
 use super::{ctl, offline, printed, ready_cluster, run_with_input, text};
@@ -39,15 +39,10 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
         &offline(&["--endpoint=http://127.0.0.1:99999", "get", "a"]),
         64,
     );
-    let [first, second] = [
-        "--endpoint=http://127.0.0.1:1",
-        "--endpoint=http://127.0.0.1:2",
-    ];
-    let asked = text(&offline(&[first, "get", "a", second]));
-    assert!(
-        asked.contains("127.0.0.1:1") && asked.contains("127.0.0.1:2"),
-        "{asked}"
-    );
+    let down = [reserved_address(), reserved_address()].map(|it| it.to_string());
+    let [first, second] = down.each_ref().map(|it| format!("--endpoint=http://{it}"));
+    let asked = text(&offline(&[&first, "get", "a", &second]));
+    assert!(down.iter().all(|it| asked.contains(it)), "{asked}");
     for keys in [&["get", ""][..], &["put", "", "x"], &["delete", ""]] {
         let refused = offline(keys);
         assert_eq!(printed(&refused, 64), "");
@@ -57,10 +52,7 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
         );
     }
     // With `--json`, an error is a JSON object too.
-    let json = printed(
-        &offline(&["--json", "--endpoint=http://127.0.0.1:1", "get", "a"]),
-        69,
-    );
+    let json = printed(&offline(&["--json", &first, "get", "a"]), 69);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json["exit_code"], 69);
 }
@@ -71,7 +63,9 @@ fn invalid_arguments_are_refused_before_any_request_or_write() {
 fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     let dir = scratch();
     let odd = format!("{}/data\r/node", dir.display());
-    let (odd, unreachable) = (odd.as_str(), "--endpoint=http://127.0.0.1:1");
+    let odd = odd.as_str();
+    let unreachable = format!("--endpoint=http://{}", reserved_address());
+    let unreachable = unreachable.as_str();
     for arguments in [
         &["verify", odd][..],
         &["new-cluster", "--yes", "--data-dir", odd],

@@ -6,6 +6,7 @@ use common::client::{put, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::listing;
+use common::node::reserved_address;
 use common::paths::{ctl_program, repository};
 
 use super::retry::{run_rolling, until_printed};
@@ -21,6 +22,7 @@ fn endpoints_of_different_clusters_are_an_error_for_every_command() {
     });
     put(clusters[0].address(1), "key", "kept");
     let dir = scratch();
+    let nobody = reserved_address().to_string();
     for command in [
         &["status"][..],
         &["get", "key"],
@@ -30,7 +32,7 @@ fn endpoints_of_different_clusters_are_an_error_for_every_command() {
         &["export", "-"],
         &["import", "-"],
         &["members"],
-        &["members", "add", "2", "127.0.0.1:1", "--learner"],
+        &["members", "add", "2", &nobody, "--learner"],
         &["members", "remove", "2"],
         &["leader"],
         &["leader", "1"],
@@ -76,12 +78,13 @@ fn a_rolling_restart_through_one_endpoint_restarts_all_members() {
 fn maintenance_and_comparisons_cover_every_endpoint_or_fail() {
     let cluster = ready_cluster();
     put(cluster.address(1), "key", "value");
-    let down = "--endpoint=http://127.0.0.1:1";
+    let url = format!("http://{}", reserved_address());
+    let down = format!("--endpoint={url}");
     for command in ["checkpoint", "snapshot", "digest"] {
         let report = until_printed(|| ctl(&cluster, &[1, 2, 3], &[command], ""), 0, "");
         assert_eq!(report.matches("http://").count(), 3, "{report}");
-        let partly = || ctl(&cluster, &[1, 2, 3], &[down, command], "");
-        until_printed(partly, 69, "http://127.0.0.1:1");
+        let partly = || ctl(&cluster, &[1, 2, 3], &[&down, command], "");
+        until_printed(partly, 69, &url);
     }
 }
 
@@ -106,7 +109,8 @@ fn the_program_of_the_first_release_restarts_the_named_nodes_with_its_token_and_
     printed(&run("", &dry), 69);
     let failing = ["--timeout", "60", "--restart", "false", &url];
     until_printed(|| admin(&failing), 75, "done so far: none");
-    printed(&admin(&["--dry-run", "http://127.0.0.1:1"]), 69);
+    let down = format!("http://{}", reserved_address());
+    printed(&admin(&["--dry-run", &down]), 69);
     assert!(printed(&admin(&["--help"]), 0).contains("--token-file"));
     for wrong in [
         &["--dry-run"][..],

@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd as _, IntoRawFd as _};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -46,10 +47,16 @@ pub fn bare_node() -> Launch {
     bare_node_of(Path::new(node_program()))
 }
 
+/// What a node dials in place of any address that is not a loopback address: fixtures store members
+/// at 10.0.0.N, which may be real machines.
+const OTHER_HOSTS: &str = "ASPEN_TEST_OTHER_HOSTS";
+
 /// The same with the program of another release.
 pub fn bare_node_of(program: &Path) -> Launch {
+    static REFUSING: LazyLock<SocketAddr> = LazyLock::new(reserved_address);
     let mut command = Command::new(program);
     command.env_clear();
+    command.env(OTHER_HOSTS, REFUSING.to_string());
     command.env("PATH", std::env::var_os("PATH").unwrap());
     Launch {
         command,
@@ -88,7 +95,16 @@ impl Launch {
         command.args(self.command.get_args()).env_clear();
         let set = self.command.get_envs();
         command.envs(set.filter_map(|(name, value)| Some((name, value?))));
+        if let Some(dir) = self.command.get_current_dir() {
+            command.current_dir(dir);
+        }
         self.command = command;
+        self
+    }
+
+    /// Lets the node dial other hosts. Only for a network namespace of the test.
+    pub fn reaching_other_hosts(mut self) -> Self {
+        self.command.env_remove(OTHER_HOSTS);
         self
     }
 

@@ -338,8 +338,9 @@ fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
          script.textContent = 'window.ran = 2';
          document.body.append(script);",
     );
-    let called = "fetch('http://127.0.0.1:9/').then(() => 'called', () => 'refused')";
-    assert_eq!(browser.value(called), "refused");
+    let other = common::node::reserved_address();
+    let called = format!("fetch('http://{other}/').then(() => 'called', () => 'refused')");
+    assert_eq!(browser.value(&called), "refused");
     let complaints = browser.take_errors().join("\n");
     for directive in ["script-src", "connect-src"] {
         assert!(complaints.contains(directive), "{complaints}");

@@ -87,9 +87,10 @@ fn a_client_is_let_in_however_the_token_and_the_endpoints_are_written() {
     let mut node = launch.start();
     let address = node.ready();
     let port = address.port();
+    let down = common::node::reserved_address();
     for line in [
         format!("aspenctl --endpoint {address} --token-file token"),
-        format!("aspenctl --endpoint 127.0.0.1:1,:{port} --token-file='~/token' --timeout 1min"),
+        format!("aspenctl --endpoint {down},:{port} --token-file='~/token' --timeout 1min"),
         format!("aspenctl --endpoint 'HTTP://{address}/' --token-file - <token"),
         format!("ASPENCTL_ENDPOINTS='\"{address}\"\r' aspenctl --token-file token"),
     ] {

@@ -138,6 +138,7 @@ pub struct Tcp;
 impl Transport for Tcp {
     fn connect(&self, to: Vec<SocketAddr>) -> BoxFuture<'_, io::Result<Box<dyn Connection>>> {
         async move {
+            let to: Vec<_> = to.into_iter().map(address_to_dial).collect();
             let stream = TcpStream::connect(to.as_slice()).await?;
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn Connection>)
@@ -152,6 +153,18 @@ impl Transport for Tcp {
         }
         .boxed()
     }
+}
+
+/// `address`, unless it is not a loopback address and a test names one to take the place of all
+/// such (`ASPEN_TEST_OTHER_HOSTS`). Stored data names members on hosts that the test does not own.
+/// Release builds obey too, because the tests may run on them.
+fn address_to_dial(address: SocketAddr) -> SocketAddr {
+    if address.ip().is_loopback() {
+        return address;
+    }
+    let stand_in = std::env::var("ASPEN_TEST_OTHER_HOSTS").ok();
+    let stand_in = stand_in.and_then(|text| text.parse().ok());
+    stand_in.unwrap_or(address)
 }
 
 impl Listener for TcpListener {
