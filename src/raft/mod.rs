@@ -14,8 +14,7 @@
 //!   [`RequestError::Stalled`]) never entered the log; [`RequestError::Unconfirmed`] may have.
 //! - A node applies an entry only when the entry is durable in its own log, even if a majority of
 //!   other nodes has it.
-//! - After a restart, a former leader needs a new election, in a new term. Only a node that is
-//!   alone in its cluster continues to lead in its old term.
+//! - After a restart, a former leader needs a new election, in a new term.
 //! - The log is purged only up to what the state machine has made durable.
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
 //!   full disk is an exception: the node waits for space. So is a damaged state machine: see

@@ -46,9 +46,9 @@ pub(super) const SHORTEST_WAIT: Percent = Percent(40);
 /// [`VOTERS_LEASE`], as a margin for clocks that run at different rates.
 pub(super) const READERS_LEASE: Percent = Percent(33);
 
-/// The minimum interval between heartbeats. openraft waits for the answer to a heartbeat only until
-/// the next one is due. So the interval must be longer than a network round trip, which may take a
-/// tenth of the election timeout.
+/// The minimum interval between heartbeats. openraft counts a heartbeat as failed if the next one
+/// is due before its answer. So the interval must be longer than a network round trip, which may
+/// take a tenth of the election timeout.
 pub(super) const SHORTEST_HEARTBEAT: Percent = Percent(15);
 
 /// How long a candidate waits for a vote: openraft takes three quarters of [`SHORTEST_WAIT`].

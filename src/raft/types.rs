@@ -12,7 +12,7 @@
 //! log cannot store openraft's entry, because a new release of openraft could then change the bytes
 //! on disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use openraft::EntryPayload;
@@ -32,9 +32,9 @@ openraft::declare_raft_types!(
 pub(super) type RaftLeaderId = LeaderId<u64, u64>;
 pub(super) type RaftLogId = openraft::LogId<RaftLeaderId>;
 pub(super) type RaftEntry = openraft::alias::EntryOf<Types>;
-pub(super) type RaftStoredMembership = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
+pub(super) type RaftStoredMembership = openraft::StoredMembership<RaftLeaderId, RaftMembership>;
 pub(super) type RaftMembership = openraft::Membership<u64, BasicNode>;
-pub(super) type RaftSnapshotMeta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
+pub(super) type RaftSnapshotMeta = openraft::SnapshotMeta<RaftLeaderId, RaftMembership>;
 
 pub(super) fn to_log_id(id: &RaftLogId) -> LogId {
     LogId {
@@ -116,6 +116,10 @@ fn from_membership(members: &Membership) -> io::Result<RaftMembership> {
     if members.configs.is_empty() && nodes.is_empty() {
         return Ok(RaftMembership::default());
     }
+    if members.configs.iter().any(BTreeSet::is_empty) {
+        let what = "a membership has an empty set of voters";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    }
     RaftMembership::new(members.configs.clone(), nodes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
@@ -129,8 +133,6 @@ pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMem
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::collections::BTreeSet;
-
     use super::*;
 
     fn to_stored(stored: &RaftStoredMembership) -> StoredMembership {
@@ -204,6 +206,15 @@ mod tests {
     fn a_voter_without_an_address_is_an_error() {
         let members = Membership {
             configs: vec![BTreeSet::from([1])],
+            nodes: BTreeMap::new(),
+        };
+        assert!(from_membership(&members).is_err());
+    }
+
+    #[test]
+    fn an_empty_set_of_voters_is_an_error() {
+        let members = Membership {
+            configs: vec![BTreeSet::new()],
             nodes: BTreeMap::new(),
         };
         assert!(from_membership(&members).is_err());

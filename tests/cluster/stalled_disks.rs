@@ -115,6 +115,24 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
 }
 
 #[test]
+fn no_other_node_may_restart_while_the_disk_of_a_follower_hangs() {
+    if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
+        return;
+    }
+    let cluster = Cluster::on_disks(&["sqlite"; 3], DISK);
+    let leader = settled_leader(&cluster);
+    let stuck = cluster.others(leader)[0];
+    let restart = || get(cluster.address(leader), "/readyz?restart&verbose");
+    until(restart, |answer| answer.status == 200);
+    let frozen = cluster.disk(stuck).freeze();
+    put(cluster.address(leader), "meanwhile", "v");
+    let silent = format!("node {stuck} was last heard of");
+    until(restart, |answer| answer.body.contains(&silent));
+    drop(frozen);
+    until(restart, |answer| answer.status == 200);
+}
+
+#[test]
 fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     if !is_root("a slow disk") || !has(&["strace"]) {
         return;

@@ -84,13 +84,14 @@ fn every_step_of_the_migration_does_what_the_guide_shows() {
         "{before}"
     );
     let written = write_test_key(&operator);
-    let expected = json!({ "key": "test_key", "value": "test_value", "index": 1235 });
+    // The start has written the empty entry 1235.
+    let expected = json!({ "key": "test_key", "value": "test_value", "index": 1236 });
     assert_eq!(written, expected);
     assert_eq!(
         read_test_key(&operator),
         json!({ "key": "test_key", "value": "test_value" })
     );
-    assert_eq!(operator.health(), healthy("sqlite", 1235));
+    assert_eq!(operator.health(), healthy("sqlite", 1236));
 
     let wal = operator.run_ok("ls -lh data/node-1/state-machine.db-wal");
     assert_eq!(wal.lines().count(), 1, "{wal}");
@@ -266,12 +267,12 @@ fn the_guides_rollback_catches_up_with_every_write_that_came_after_the_migration
     assert_eq!(operator.health(), healthy("redb", last));
     assert_holds(address, &expected);
     // The node accepts writes on redb, and a second migration keeps them.
-    assert_eq!(put(address, "on-redb", "a value"), last + 1);
+    assert_eq!(put(address, "on-redb", "a value"), last + 2);
     node.stop().with(0);
     operator.set_backend("redb", "sqlite");
     let mut node = operator.launch().start();
     let address = node.ready();
-    assert_eq!(operator.health(), healthy("sqlite", last + 1));
+    assert_eq!(operator.health(), healthy("sqlite", last + 2));
     assert_holds(address, &expected);
     assert_holds(address, &[("on-redb", Some("a value"))]);
     node.stop().with(0);
@@ -341,6 +342,6 @@ fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_lo
             Some(&*large)
         );
     }
-    assert_eq!(put(address, "on-redb", "a value"), last + 1);
+    assert_eq!(put(address, "on-redb", "a value"), last + 2);
     node.stop().with(0);
 }

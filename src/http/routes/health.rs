@@ -126,11 +126,18 @@ impl Standing {
 ))]
 pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiError> {
     let mut health = match app.phase() {
-        NodePhase::Serving(_) => Health {
+        NodePhase::Serving(_) => {
             // Read first, so that an answer never has redb without the migration.
-            migration: app.live_migration(),
-            ..serving(&app.status().await?)
-        },
+            let migration = app.live_migration();
+            let mut status = app.status().await?;
+            if let Some(applied) = &mut status.last_applied {
+                applied.index = app.node()?.without_resume_entry(applied.index);
+            }
+            Health {
+                migration,
+                ..serving(&status)
+            }
+        }
         phase => not_serving(phase),
     };
     let is_ok = health.status == Standing::Healthy;

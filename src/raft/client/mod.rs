@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
+use openraft::raft::linearizable_read::Linearizer;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -389,8 +389,11 @@ impl LeaderClient {
         upto: LogId,
         time_limit: Duration,
     ) -> Result<(), RequestError> {
-        let read = ReadLogId::from_log_id(from_log_id(upto));
-        let wait = Linearizer::new(upto.node_id, read, None);
+        // The start has applied all that precedes its resume entry.
+        if self.context.condition.run.resume_index.get() == Some(&upto.index) {
+            return Ok(());
+        }
+        let wait = Linearizer::new(upto.node_id, from_log_id(upto), None, None);
         tokio::select! {
             biased;
             ready = wait.try_await_ready(&self.context.raft, Some(time_limit)) => match ready {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
@@ -108,7 +109,9 @@ impl LeaderClient {
         let count = requests.len();
         let mut results = Vec::with_capacity(count);
         let proposed = async {
-            let mut written = self.context.raft.client_write_many(requests).await.ok()?;
+            let raft = &self.context.raft;
+            let written = raft.client_write_many(requests, WriteOption::default());
+            let mut written = written.await.ok()?;
             while let Some(reply) = written.next().await {
                 results.push(match reply.ok()? {
                     Ok(written) => WriteResult::Written {

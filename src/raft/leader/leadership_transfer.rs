@@ -4,8 +4,8 @@
 //! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
 //! commits them. The old leader applies them as a follower, and answers their clients.
 //!
-//! If the successor fails during the transfer, the other voters elect a leader after the usual
-//! timeout, as if the old leader had failed. So a failed transfer never needs an operator.
+//! If the successor fails during the transfer, the voters elect a leader after the usual timeout,
+//! and the old leader may stand, too. So a failed transfer never needs an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! Membership changes. They run on the leader, one at a time.
 //!
 //! A node begins as a learner, which gets all entries and has no vote. It becomes a voter when it
-//! has caught up, so that writes do not wait for a new voter that is far behind. Voters change by
-//! joint consensus: for a moment, a majority of the old set and a majority of the new set have to
-//! agree.
+//! has caught up, so that writes do not wait for a new voter that is far behind. A change adds or
+//! removes one voter, so every old majority meets every new one, and one entry is enough. Leaders
+//! of earlier releases use joint consensus, in which a majority of the old set and a majority of
+//! the new set have to agree, and may leave such a change halfway.
 //!
 //! A change names the desired state. It is idempotent: a repeated request skips the completed
 //! steps.
@@ -17,7 +18,9 @@ use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::leadership_transfer::{self, leader_metrics, matched, require_member, why_unavailable};
+use super::leadership_transfer::{
+    self, is_established_leader, leader_metrics, matched, require_member, why_unavailable,
+};
 use crate::format::wire::peer::{MemberState, Refusal};
 use crate::raft::Member;
 use crate::raft::context::Context;
@@ -167,7 +170,7 @@ async fn wait_for_quorum(
 pub(crate) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
     let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
-    if metrics.membership_config.get_joint_config().len() > 1 {
+    if is_changing(&metrics) {
         return Ok(Some("a change of members is under way".into()));
     }
     let mut others = voters(&metrics);
@@ -308,24 +311,38 @@ pub(crate) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
     change(raft, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
 }
 
-/// Completes a change that was interrupted in joint consensus, if there is one. In that state,
-/// every decision needs a majority of the old voters and a majority of the new voters.
+/// Whether the last membership is not committed yet, or has two sets of voters.
+fn is_changing(metrics: &ConsensusMetrics) -> bool {
+    let last = &metrics.membership_config;
+    last.get_joint_config().len() > 1 || *last != metrics.committed_membership_config
+}
+
+/// Completes an interrupted change, if there is one. Fails while its entry is not committed: that
+/// entry may still be discarded, so no request may count it as done.
 pub(crate) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
-    let metrics = leader_metrics(raft)?;
-    match metrics.membership_config.get_joint_config().len() {
-        0 | 1 => Ok(()),
-        // An empty change only makes openraft leave the joint membership.
-        _ => change(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await,
+    if !is_changing(&leader_metrics(raft)?) {
+        return Ok(());
     }
+    // An empty change only makes openraft leave a joint membership.
+    change(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await
 }
 
 /// Changes the membership, and returns once the change is committed and the metrics show it.
 async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<(), Refusal> {
-    let changed = timeout(REQUEST_TIME, raft.change_membership(change, false)).await;
+    let changing = async {
+        // openraft refuses a change until a new leader has committed an entry of its own. If this
+        // wait fails, consensus has stopped, which the change reports.
+        let is_settled = |metrics: &ConsensusMetrics| {
+            metrics.state != ServerState::Leader || is_established_leader(metrics)
+        };
+        let _ = raft.wait(None).metrics(is_settled, "a first entry").await;
+        raft.change_membership(change, false).await
+    };
+    let changed = timeout(REQUEST_TIME, changing).await;
     let error = match changed {
         Ok(Ok(done)) => {
             let shows_change = |metrics: &ConsensusMetrics| {
-                *metrics.membership_config.log_id() >= Some(done.log_id)
+                *metrics.committed_membership_config.log_id() >= Some(done.log_id)
             };
             let outcome = raft
                 .wait(Some(REQUEST_TIME))

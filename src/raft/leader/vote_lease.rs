@@ -1,11 +1,10 @@
 //! The vote lease that this node may have granted before it was started.
 //!
 //! After a voter has heard from its leader, it votes for no other node for [`VOTERS_LEASE`]. The
-//! leader relies on this lease to answer reads. openraft keeps the lease in memory only. So a node
-//! that was killed and restarted at once could elect another leader while the old leader still
-//! relies on the lease. To prevent this, a node that has ever voted waits for a whole lease after
-//! its start before it votes or stands for election. A leadership transfer is exempt, because the
-//! leader itself asks for that election.
+//! leader relies on this lease to answer reads, and the lease is kept in memory only. So a node
+//! that has ever voted waits for a whole lease after its start before it votes or stands for
+//! election. openraft alone would bind only a node whose last vote is for an elected leader. A
+//! leadership transfer is exempt, because the leader itself asks for that election.
 
 use std::time::Duration;
 

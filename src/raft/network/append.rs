@@ -22,7 +22,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::errors::{Fatal, RPCError};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -38,12 +38,10 @@ use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Append, Appended, decode, encode};
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::store::state_machine::Raft;
-use crate::raft::types::{
-    RaftLogId, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
-};
+use crate::raft::types::{Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote};
 use crate::storage::disk_reserve::Demand;
 
-pub(crate) type Results<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+pub(crate) type Results<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
 /// So many unanswered appends are sent at once. Further ones are paced, to about as many in the time
 /// that an answer takes. An answer may take two syncs, and a backlog must clear: so this is well
@@ -126,7 +124,7 @@ where
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// Waits for the next answer, and sends further appends while it waits. Returns `None` when all
     /// appends are answered and the peer has ended the stream.
-    async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
+    async fn next(&mut self) -> Option<Result<AppendResult<Types>, PeerError>> {
         loop {
             let deadline = self.last_progress + APPEND_TIME;
             let waiting = !self.pending.is_empty();
@@ -134,10 +132,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             let pause = self.pause();
             tokio::select! {
                 biased;
-                answer = self.answers.next(&self.link) => match self.handle_answer(answer).transpose() {
-                    Some(Ok(Ok(upto))) if self.next_also_ends_at(upto.as_ref()) => {}
-                    reply => return reply,
-                },
+                answer = self.answers.next(&self.link) => return self.handle_answer(answer).transpose(),
                 next = next_append(&mut self.input, pause), if window_open && self.input.is_some() => {
                     if let Err(error) = self.send(next) {
                         return Some(Err(error));
@@ -190,22 +185,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         Ok(())
     }
 
-    /// Whether the next pending append also ends at `upto`: it has no entries, and only carries the
-    /// commit index. In that case openraft gets only the answer to the later append.
-    ///
-    /// The reason is the lease. openraft takes one answer as the answer to all appends that end at
-    /// that entry, and starts the leader's lease when the last of them was sent. But the follower
-    /// may have received only the first. Its vote lease then ends earlier than the leader assumes,
-    /// and it may elect another leader while this one still serves lease reads.
-    fn next_also_ends_at(&self, upto: Option<&RaftLogId>) -> bool {
-        let next = self.pending.front();
-        next.is_some_and(|next| next.last == upto.map(to_log_id))
-    }
-
     fn handle_answer(
         &mut self,
         answer: Result<Option<Bytes>, PeerError>,
-    ) -> Result<Option<StreamAppendResult<Types>>, PeerError> {
+    ) -> Result<Option<AppendResult<Types>>, PeerError> {
         let Some(answer) = answer? else {
             if self.pending.is_empty() && self.input.is_none() {
                 return Ok(None);
@@ -231,11 +214,15 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 // openraft assumes that a follower never loses acknowledged entries, and would
                 // keep sending the entries after the lost ones for ever.
                 self.peers.check_conflict(id, pending.vote, at)?;
-                Err(StreamAppendError::Conflict(from_log_id(at)))
+                // The answer carries no hint of where the logs part, so openraft searches.
+                Err(AppendError::Conflict {
+                    log_id: from_log_id(at),
+                    hint: None,
+                })
             }
             Appended::HigherVote(vote) => {
                 let vote = from_vote(adoptable_vote(vote, pending.vote));
-                Err(StreamAppendError::HigherVote(vote))
+                Err(AppendError::HigherVote(vote))
             }
             other => return Err(self.link.invalid_answer(&format!("{other:?}"))),
         }))
@@ -267,6 +254,7 @@ pub(crate) fn receive(
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let refusal_reason = Arc::new(Mutex::new(None));
     let refusal_slot = Arc::clone(&refusal_reason);
+    let answer_gate = Arc::clone(gate);
     let (owned_raft, local, gate) = (raft.clone(), Arc::clone(local), Arc::clone(gate));
     let appends = stream::unfold(messages, move |mut messages| {
         let (raft, local, gate) = (owned_raft.clone(), Arc::clone(&local), Arc::clone(&gate));
@@ -294,7 +282,15 @@ pub(crate) fn receive(
             }
         }
     });
-    let answers = raft.stream_append(appends).map(encode_answer);
+    let answers = raft.stream_append(appends).then(move |result| {
+        let gate = Arc::clone(&answer_gate);
+        async move {
+            // openraft answers a heartbeat without the disk. The leader would take a member that
+            // stores nothing for available, and allow another one to restart.
+            gate.until_log_responds().await;
+            encode_answer(result)
+        }
+    });
     let refusal = stream::poll_fn(move |_| {
         let why = refusal_reason.lock().take();
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
@@ -314,11 +310,11 @@ fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
     writes.map(Demand::of).collect()
 }
 
-fn encode_answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
+fn encode_answer(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
     let appended = match result {
         Ok(Ok(upto)) => Appended::Upto(upto.as_ref().map(to_log_id)),
-        Ok(Err(StreamAppendError::Conflict(at))) => Appended::Conflict(to_log_id(&at)),
-        Ok(Err(StreamAppendError::HigherVote(vote))) => Appended::HigherVote(to_vote(&vote)),
+        Ok(Err(AppendError::Conflict { log_id, .. })) => Appended::Conflict(to_log_id(&log_id)),
+        Ok(Err(AppendError::HigherVote(vote))) => Appended::HigherVote(to_vote(&vote)),
         Err(fatal) => return Err(Status::unavailable(fatal.to_string())),
     };
     let bytes = encode(&appended).map_err(|error| Status::internal(error.to_string()))?;

@@ -11,7 +11,7 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::impls::BasicNode;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Instant, sleep};
@@ -74,7 +74,7 @@ impl Peer {
         let candidacy = Candidacy {
             vote: to_vote(&request.vote),
             last_log_id: request.last_log_id.as_ref().map(to_log_id),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         };
         let link = self.link(option).await?;
         let answer = link.call(&kind(candidacy), option.soft_ttl()).await;
@@ -114,11 +114,11 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let input = stream::iter([request]);
         let mut answers = RaftNetworkV2::stream_append(self, input, option).await?;
         match answers.next().await {
-            Some(answer) => Ok(answer?.into()),
+            Some(answer) => answer,
             None => Err(RPCError::Network(NetworkError::from_string("no answer"))),
         }
     }
@@ -132,9 +132,7 @@ impl RaftNetworkV2<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // Read the first request before connecting: after a failure, openraft's backoff delays
-            // `input.next()`. Otherwise a peer that refuses connections would be retried without a
-            // pause.
+            // Connect only when there is something to send.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };

@@ -110,6 +110,11 @@ impl Node {
         matched.as_ref().map(to_log_id)
     }
 
+    /// The position to report for `index` where an operator compares it with that before a restart.
+    pub(crate) fn without_resume_entry(&self, index: u64) -> u64 {
+        self.0.context.condition.run.without_resume_entry(index)
+    }
+
     /// The last entry in the latest snapshot.
     pub(crate) fn last_in_snapshot(&self) -> Option<LogId> {
         let metrics = self.0.context.raft.metrics();

@@ -108,7 +108,7 @@ impl Node {
 
     async fn close(&self) -> Result<(), StartError> {
         let node = &self.0;
-        if node.context.raft.shutdown().await.is_err() {
+        if node.context.raft.try_shutdown().await.is_err() {
             tracing::error!(
                 target: "aspen::raft::node::stop",
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,

@@ -10,6 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use openraft::alias::VoteOf;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse};
 use tokio::sync::watch;
@@ -221,7 +222,10 @@ impl Service {
                 Ok(self.deny_vote())
             }
             Call::Vote(candidacy) => {
-                let asked = self.vote_request(&candidacy, from)?;
+                let mut asked = self.vote_request(&candidacy, from)?;
+                if candidacy.transfer {
+                    asked.leadership_transfer_from = self.transferring_leader(&candidacy).await?;
+                }
                 let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
                 self.votes.wait_until_durable().await;
                 Ok(answer)
@@ -314,9 +318,19 @@ impl Service {
             return Err(self.refused(from, what));
         }
         let last = candidacy.last_log_id.map(from_log_id);
-        let mut request = VoteRequest::new(from_vote(candidacy.vote), last);
-        request.leadership_transfer = candidacy.transfer;
-        Ok(request)
+        Ok(VoteRequest::new(from_vote(candidacy.vote), last))
+    }
+
+    /// The leader that has asked a candidate to take over, if this node follows it: only its lease
+    /// is lifted. The message does not name that leader, but a successor stands in the next term.
+    async fn transferring_leader(
+        &self,
+        candidacy: &Candidacy,
+    ) -> Result<Option<VoteOf<Types>>, Status> {
+        let own = self.raft.with_raft_state(|state| *state.vote_ref());
+        let own = own.await.map_err(stopped)?;
+        let is_term_before = own.leader_id.term.checked_add(1) == Some(candidacy.vote.term);
+        Ok((own.committed && is_term_before).then_some(own))
     }
 
     /// Logs that node `from` sent the invalid message `what`, and returns the error for that node.

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy};
 
 use super::checks::{self, ContentReader, LogAndState};
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::replay_and_jump;
+use super::only_voter::{lead_if_only_voter, resume_index};
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
@@ -210,7 +210,7 @@ fn is_unwritten(log: &Log, applied: &Applied) -> Result<bool, StartError> {
     Ok(is_complete && !entries.iter().any(is_write))
 }
 
-fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
+fn config(options: &Options) -> Result<Config, StartError> {
     let election_timeout = options.election_timeout;
     let shortest_heartbeat = SHORTEST_HEARTBEAT.of(election_timeout);
     Config {
@@ -232,11 +232,9 @@ fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
         enable_pre_vote: Some(true),
         // The monitor in `tasks::disk_stall` enables elections later.
         enable_elect: false,
-        // Only a node that is alone may continue to lead in its old term after a restart. Any other
-        // leader may have sent entries to followers, and then lost them in a crash. In the old
-        // term, it would write different entries under the same log ids, and its reads would miss
-        // the lost entries.
-        enable_leader_restore: Some(alone),
+        // A former leader does not stand for election at its start: no peer can reach it yet, and
+        // `lead_if_only_voter` elects a node that needs none.
+        enable_leader_restore: Some(false),
         ..Config::default()
     }
     .validate()
@@ -306,7 +304,7 @@ impl Startup {
 
     async fn run(self) -> Result<Raft, StartError> {
         let (opened, options) = (self.opened, self.options);
-        let config = Arc::new(config(&options, opened.alone)?);
+        let config = Arc::new(config(&options)?);
         let peers = self.network.peers.clone();
         let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
         let formed = match is_new && !options.join {
@@ -328,6 +326,9 @@ impl Startup {
             floor.raise(applied.last_applied);
         }
         let condition = Arc::clone(&adapter.condition);
+        if let Some(index) = resume_index(&opened.log, options.id).filter(|_| opened.alone) {
+            condition.run.resume_index.get_or_init(|| index);
+        }
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
@@ -339,7 +340,8 @@ impl Startup {
             condition,
         };
         let knows_members = establish_identity(&opened, &self.path, formed, &options, &forming);
-        let is_only_voter = knows_members.await? && lead_if_only_voter(&raft, options.id).await?;
+        let is_only_voter = knows_members.await?
+            && lead_if_only_voter(&raft, options.id, &forming.condition).await?;
         // Every start checks this, not only the first one. The first start may have been killed, or
         // may have found the disk full, before it wrote the cluster's id.
         if is_only_voter && opened.is_unwritten {
@@ -450,40 +452,4 @@ async fn membership(raft: &Raft) -> Result<Membership, StartError> {
 fn addresses(membership: Membership) -> BTreeMap<u64, String> {
     let nodes = membership.nodes.into_iter();
     nodes.map(|(id, node)| (id, node.addr)).collect()
-}
-
-/// If this node is the only voter, makes it lead and apply its whole log before it serves. So after
-/// a restart, clients see the data that they saw before. Returns whether this node is the only
-/// voter.
-async fn lead_if_only_voter(raft: &Raft, id: u64) -> Result<bool, StartError> {
-    let mut changes = raft.metrics();
-    let voters = loop {
-        let metrics = changes.borrow_watched().clone();
-        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-        // In a new cluster, the metrics have no voters at first. Wait until the voters appear.
-        if !voters.is_empty() {
-            break voters;
-        }
-        changes.changed().await.map_err(StartError::raft)?;
-    };
-    if voters != [id] {
-        return Ok(false);
-    }
-    if raft.metrics().borrow_watched().current_leader != Some(id) {
-        let elected = raft.trigger().elect(false).await;
-        elected.map_err(StartError::raft)?;
-    }
-    loop {
-        {
-            let now = changes.borrow_watched();
-            if let Err(fatal) = &now.running_state {
-                return Err(StartError::raft(fatal));
-            }
-            let applied = now.last_applied.index();
-            if now.state == ServerState::Leader && applied >= now.last_log_index {
-                return Ok(true);
-            }
-        }
-        changes.changed().await.map_err(StartError::raft)?;
-    }
 }

@@ -6,3 +6,4 @@ pub(crate) mod cluster_formation;
 pub(crate) mod consensus;
 pub(crate) mod force_new_cluster;
 mod index_jump;
+mod only_voter;

@@ -1,7 +1,8 @@
-//! openraft's view of the Raft log: it translates types and decides nothing, with two exceptions.
-//! One is `purge`, which stops at the [`PurgeFloor`].
+//! openraft's view of the Raft log: it translates types and decides nothing, with three exceptions.
+//! `purge` stops at the [`PurgeFloor`], and `entries_stream` leaves large writes in the log
+//! ([`read_ahead`]).
 //!
-//! The other is `save_vote`. openraft blocks during this call, and its documentation requires
+//! The third is `save_vote`. openraft blocks during this call, and its documentation requires
 //! the vote to be durable afterwards. If the call waited for a hung disk, the node could neither
 //! learn of a new leader nor report its own state. So there are two cases:
 //!
@@ -16,12 +17,14 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
+use futures_util::{Stream, stream};
 use openraft::alias::{LogIdOf, VoteOf};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
 
 use super::purge_floor::PurgeFloor;
+use super::read_ahead;
 use crate::format::entry::Entry;
 use crate::os::blocking_pool::blocking;
 use crate::raft::disk::vote_durability::Votes;
@@ -145,6 +148,28 @@ impl RaftLogReader<Types> for LogStore {
         range: RB,
     ) -> io::Result<Vec<RaftEntry>> {
         self.read(to_half_open(&range), u64::MAX).await
+    }
+
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend {
+        let mut rest = to_half_open(&range);
+        let mut entries = Vec::new();
+        while !rest.is_empty() {
+            let piece = match self.read(rest.clone(), MAX_MESSAGE_BYTES).await {
+                Ok(piece) => piece,
+                Err(error) => {
+                    entries.push(Err(error));
+                    break;
+                }
+            };
+            let Some(last) = piece.last() else { break };
+            rest.start = last.log_id.index() + 1;
+            let piece = piece.into_iter().map(read_ahead::without_large_write);
+            entries.extend(piece.map(Ok));
+        }
+        stream::iter(entries)
     }
 
     async fn limited_get_log_entries(

@@ -9,6 +9,7 @@ pub(crate) mod expiry_timers;
 pub(crate) mod log_storage;
 pub(crate) mod outgoing_snapshots;
 pub(crate) mod purge_floor;
+mod read_ahead;
 pub(super) mod scrubber;
 pub(crate) mod state_machine;
 pub(crate) mod watch_history;

@@ -34,16 +34,18 @@ use super::digest_at_index::Barrier;
 use super::expiry_timers::ExpiryTimers;
 use super::log_storage::Durable;
 use super::purge_floor::PurgeFloor;
-use super::watch_history::{CHANGE_OVERHEAD_BYTES, WatchHistory};
+use super::read_ahead;
+use super::watch_history::WatchHistory;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::{Worker, blocking};
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::identity::records;
 use crate::raft::types::{
-    RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
+    RaftLeaderId, RaftMembership, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry,
+    to_log_id,
 };
-use crate::storage::disk_reserve::{Demand, MIN_FLOOR_BYTES, key_count};
+use crate::storage::disk_reserve::{Demand, MIN_FLOOR_BYTES};
 use crate::storage::log::Log;
 use crate::storage::{Applied, Effect, StateMachine};
 use crate::telemetry::counters;
@@ -69,7 +71,7 @@ pub(crate) enum SnapshotData {
     Received(PathBuf),
 }
 
-pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>;
+pub(crate) type RaftSnapshot = Snapshot<RaftLeaderId, RaftMembership, SnapshotData>;
 
 /// The last entry that openraft has given to the state machine, applied or skipped. Whoever changes
 /// the state machine holds the lock.
@@ -325,10 +327,11 @@ impl RaftStateMachine<Types> for RaftAdapter {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
+            let entry = read_ahead::with_write(entry, &self.log).await?;
             let is_at_barrier = self.barrier.is_at(entry.log_id.index);
             if let EntryPayload::Normal(request) = &entry.payload {
                 // With small keys, a batch could otherwise overrun the history at once.
-                bytes += request.bytes() + CHANGE_OVERHEAD_BYTES * key_count(request);
+                bytes += read_ahead::bytes_in_memory(request);
             }
             batch.push((entry, responder));
             if batch.len() == MAX_BATCH_ENTRIES || bytes >= MAX_BATCH_BYTES || is_at_barrier {

@@ -77,8 +77,8 @@ async fn watch_membership(leader: &LeaderClient) {
             peers.local().cluster.set_members(membership_index, members);
         }
         if metrics.state == ServerState::Leader {
-            // Leading admits this process. That is safe, because a majority elected it: a node with
-            // peers never resumes its leadership after a restart (`start::consensus`).
+            // Leading admits this process. That is safe, because a majority elected it: a node
+            // never resumes its leadership after a restart (`start::consensus`).
             peers.local().leader_contact.record_own_leadership();
             let is_joint = membership.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {

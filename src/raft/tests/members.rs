@@ -1,11 +1,12 @@
 //! Adding, moving and removing members.
 
-use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::{EntryPayload, Membership};
 use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::raft::CommandError;
+use crate::raft::leader::members::complete_change;
 
 impl Cluster {
     /// A node with an empty directory that waits to be added.
@@ -348,9 +349,9 @@ impl Cluster {
     }
 }
 
-/// Three voters and a learner, one of each away, and a leader that has begun to make
-/// the learner a voter: the change can neither be committed nor taken back.
-async fn in_joint_consensus() -> (Cluster, u64, u64) {
+/// Three voters and a learner, one of each away, and a leader that has begun to make the learner a
+/// voter, with these sets of voters: the change can neither be committed nor taken back.
+async fn in_a_change(sets: &[&[u64]]) -> (Cluster, u64, u64) {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     let leader = cluster.leader().await;
     let new = cluster.newcomer(Backend::Sqlite).await;
@@ -361,19 +362,21 @@ async fn in_joint_consensus() -> (Cluster, u64, u64) {
     cluster.stop(away).await;
     cluster.stop(new).await;
     let raft = cluster.node(leader).raft().clone();
-    let change = ChangeMembers::AddVoterIds([new].into());
+    let members = raft.metrics().borrow_watched().membership_config.clone();
+    let nodes: BTreeMap<_, _> = members.nodes().map(|(id, it)| (*id, it.clone())).collect();
+    let configs = sets.iter().map(|set| set.iter().copied().collect());
+    let changed = Membership::new(configs.collect(), nodes).unwrap();
     // As after a timeout: no caller waits for the change any more.
     let asked = tokio::time::timeout(
         Duration::from_millis(300),
-        raft.change_membership(change, false),
+        raft.append_membership(changed.clone(), EntryPayload::Blank, []),
     );
     assert!(asked.await.is_err(), "it was committed by two of four");
     let other = (1..=3).find(|id| ![leader, away].contains(id)).unwrap();
     eventually("a change halfway", || {
-        let both = [leader, other]
-            .iter()
-            .all(|id| cluster.sets_of_voters(*id) == 2);
-        both.then_some(())
+        let metrics = cluster.node(other).raft().metrics();
+        let has_it = *metrics.borrow_watched().membership_config.membership() == changed;
+        has_it.then_some(())
     })
     .await;
     // The list has the new voter already.
@@ -381,6 +384,18 @@ async fn in_joint_consensus() -> (Cluster, u64, u64) {
     let why = cluster.node(leader).may_restart().await.unwrap();
     assert_eq!(why.as_deref(), Some("a change of members is under way"));
     (cluster, leader, away)
+}
+
+/// As a leader of an earlier release begins a change.
+async fn in_joint_consensus() -> (Cluster, u64, u64) {
+    in_a_change(&[&[1, 2, 3], &[1, 2, 3, 4]]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_is_not_committed_does_not_count_as_done() {
+    let (cluster, leader, _) = in_a_change(&[&[1, 2, 3, 4]]).await;
+    let raft = cluster.node(leader).raft();
+    assert!(complete_change(raft).await.is_err());
 }
 
 impl Cluster {

@@ -76,6 +76,8 @@ async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {
         let written = set(cluster.node(1), &format!("key-{n}"), "answered").await;
         written.unwrap();
     }
+    // As a follower, it confirms a write before it applies it; a read waits for that.
+    assert!(get(cluster.node(1), "key-4").await.is_some());
     let term = cluster.node(1).status().term;
     cluster.stop(1).await;
     cluster.stop(3).await;
@@ -240,7 +242,11 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     let last = crate::format::raft_metadata::LogId::of(term, leader, 100);
     let vote = openraft::Vote::new(term, leader);
     let mut request = VoteRequest::new(vote, Some(from_log_id(last)));
-    request.leadership_transfer = true;
+    let followed = cluster
+        .node(follower)
+        .raft()
+        .with_raft_state(|state| *state.vote_ref());
+    request.leadership_transfer_from = Some(followed.await.unwrap());
     let answer = cluster.node(follower).raft().vote(request).await.unwrap();
     assert!(answer.vote_granted);
     eventually("a leader in a later term", || {

@@ -264,6 +264,7 @@ fn a_node_starts_while_another_program_keeps_a_write_open() {
     let address = node.ready();
     let stale = get(address, "/api/kv/before?consistency=stale");
     assert_eq!(stale.status, 200, "{stale:?}");
+    assert_eq!(get(address, "/api/kv/before").status, 200);
     lock.execute_batch("COMMIT").unwrap();
     wait_for("healthy", || get(address, "/health").status == 200);
     assert_eq!(put(address, "after").status, 200);

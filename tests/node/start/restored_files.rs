@@ -169,7 +169,7 @@ fn an_older_raft_log_is_refused_and_the_wal_of_the_newer_one_stays() {
     node.stop().with(0);
 }
 
-/// A single node keeps its term, so the entries of both copies have the same ids.
+/// Both copies of a single node go on in the next term, so their entries have the same ids.
 #[test]
 fn a_state_machine_from_a_diverged_copy_of_the_node_is_refused() {
     let (root, root_of_copy) = (scratch(), scratch());

@@ -1,6 +1,6 @@
 //! Checks that the state machine contains the last writes of the log.
 //!
-//! A node that is alone keeps its term when it restarts. So if two copies of its data run
+//! A node that is alone elects itself in the next term. So if two copies of its data run
 //! separately, they get different entries under the same log ids. Log ids therefore cannot show
 //! whether a state machine belongs to a log. This check compares the values instead: the state
 //! machine must hold what the last applied entries wrote. It skips writes whose effect depends on
