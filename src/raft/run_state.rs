@@ -1,5 +1,6 @@
 //! How far the node has come in starting or stopping.
 
+use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(super) struct RunState {
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
-    /// The index of this start's resume entry, if it has one: see `start::only_voter`.
-    pub(super) resume_index: OnceLock<u64>,
+    /// The entries that the starts of a single node have written since its last write, up to that
+    /// of this start: see `start::only_voter`.
+    pub(super) resume_entries: OnceLock<RangeInclusive<u64>>,
     /// Set while this node contacts the other initial members. It starts no election meanwhile.
     pub(super) forming_cluster: AtomicBool,
     /// Set when the node is asked to stop: no write waits for a lock any longer.
@@ -18,9 +20,18 @@ pub(super) struct RunState {
 }
 
 impl RunState {
-    /// `index`, or the one before it if the resume entry is there. Both stand for the same data.
-    pub(super) fn without_resume_entry(&self, index: u64) -> u64 {
-        index - u64::from(self.resume_index.get() == Some(&index))
+    /// The index of this start's resume entry, if it has one.
+    pub(super) fn resume_index(&self) -> Option<u64> {
+        self.resume_entries.get().map(|entries| *entries.end())
+    }
+
+    /// `index`, or the last one before the resume entries if it is among them. Both stand for the
+    /// same data.
+    pub(super) fn without_resume_entries(&self, index: u64) -> u64 {
+        match self.resume_entries.get() {
+            Some(entries) if entries.contains(&index) => entries.start().saturating_sub(1),
+            _ => index,
+        }
     }
 
     /// Whether the node is about to stop.

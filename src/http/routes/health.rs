@@ -131,7 +131,7 @@ pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiE
             let migration = app.live_migration();
             let mut status = app.status().await?;
             if let Some(applied) = &mut status.last_applied {
-                applied.index = app.node()?.without_resume_entry(applied.index);
+                applied.index = app.node()?.without_resume_entries(applied.index);
             }
             Health {
                 migration,

@@ -390,7 +390,7 @@ impl LeaderClient {
         time_limit: Duration,
     ) -> Result<(), RequestError> {
         // The start has applied all that precedes its resume entry.
-        if self.context.condition.run.resume_index.get() == Some(&upto.index) {
+        if self.context.condition.run.resume_index() == Some(upto.index) {
             return Ok(());
         }
         let wait = Linearizer::new(upto.node_id, from_log_id(upto), None, None);

@@ -111,8 +111,8 @@ impl Node {
     }
 
     /// The position to report for `index` where an operator compares it with that before a restart.
-    pub(crate) fn without_resume_entry(&self, index: u64) -> u64 {
-        self.0.context.condition.run.without_resume_entry(index)
+    pub(crate) fn without_resume_entries(&self, index: u64) -> u64 {
+        self.0.context.condition.run.without_resume_entries(index)
     }
 
     /// The last entry in the latest snapshot.

@@ -12,7 +12,7 @@ use super::checks::{self, ContentReader, LogAndState};
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::replay_and_jump;
-use super::only_voter::{lead_if_only_voter, resume_index};
+use super::only_voter::lead_if_only_voter;
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
@@ -326,9 +326,6 @@ impl Startup {
             floor.raise(applied.last_applied);
         }
         let condition = Arc::clone(&adapter.condition);
-        if let Some(index) = resume_index(&opened.log, options.id).filter(|_| opened.alone) {
-            condition.run.resume_index.get_or_init(|| index);
-        }
         let is_durable = !adapter.state_machine.relies_on_log();
         let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
@@ -340,8 +337,9 @@ impl Startup {
             condition,
         };
         let knows_members = establish_identity(&opened, &self.path, formed, &options, &forming);
+        let alone_with = opened.alone.then_some(&opened.log);
         let is_only_voter = knows_members.await?
-            && lead_if_only_voter(&raft, options.id, &forming.condition).await?;
+            && lead_if_only_voter(&raft, options.id, alone_with, &forming.condition).await?;
         // Every start checks this, not only the first one. The first start may have been killed, or
         // may have found the disk full, before it wrote the cluster's id.
         if is_only_voter && opened.is_unwritten {

@@ -2,29 +2,41 @@
 //!
 //! openraft begins each leadership with an empty entry, even that of a node which is alone and has
 //! merely restarted. This *resume entry* changes no data. So neither the start nor a read waits for
-//! another process's lock on its account, and `/health` does not count it: an operator compares
-//! that position with the one from before a migration.
+//! another process's lock on its account, and `/health` does not count those since the last write:
+//! an operator compares that position with the one from before a restart or a migration.
+
+use std::ops::RangeInclusive;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
 
+use crate::format::entry::Payload;
+use crate::os::blocking_pool::blocking;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::start_error::StartError;
 use crate::raft::store::state_machine::Raft;
-use crate::storage::log::Log;
+use crate::storage::log::{Log, LogError};
 
-/// The index that the resume entry will get, if node `id` led when it wrote the end of its log.
-pub(super) fn resume_index(log: &Log, id: u64) -> Option<u64> {
-    let vote = log.vote().filter(|it| it.committed && it.node_id == id)?;
-    let last = log.bounds().last?;
-    let is_own = last.term == vote.term && last.node_id == id;
-    last.index.checked_add(1).filter(|_| is_own)
+/// The resume entries at the end of `log`, with the one that this start is about to write.
+fn resume_entries(log: &Log) -> Result<RangeInclusive<u64>, LogError> {
+    let own = log.bounds().last.map_or(0, |last| last.index + 1);
+    let mut first = own;
+    while first > 0 {
+        let before = log.read(first - 1..first, u64::MAX)?.pop();
+        if before.is_none_or(|entry| entry.payload != Payload::Blank) {
+            break;
+        }
+        first -= 1;
+    }
+    Ok(first..=own)
 }
 
 /// If this node is the only voter, makes it lead and apply its whole log. Returns whether it is.
+/// `alone_with` is its log if it has no learners either.
 pub(super) async fn lead_if_only_voter(
     raft: &Raft,
     id: u64,
+    alone_with: Option<&Log>,
     condition: &ApplyCondition,
 ) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
@@ -40,10 +52,15 @@ pub(super) async fn lead_if_only_voter(
     if voters != [id] {
         return Ok(false);
     }
+    if let Some(log) = alone_with.cloned() {
+        let entries = blocking(move || resume_entries(&log)).await;
+        let entries = entries.map_err(StartError::raft)??;
+        condition.run.resume_entries.get_or_init(|| entries);
+    }
     let elected = raft.trigger().elect(false).await;
     elected.map_err(StartError::raft)?;
     let locked_at_resume_entry = async {
-        let index = *condition.run.resume_index.get()?;
+        let index = condition.run.resume_index()?;
         until_leading(raft, Some(index)).await.ok()?;
         condition.health.until(|it| it.lock.clone()).await;
         Some(())

@@ -198,7 +198,8 @@ fn a_log_with_another_history_is_refused() {
     node.stop().with(0);
     for (backend, _) in BACKENDS {
         let dir = fixture.unpack();
-        let last = write_keys(&dir, backend, &[]);
+        // `/health` leaves out the empty entry of that start.
+        let last = write_keys(&dir, backend, &[]) + 1;
         copy(other.join(LOG), dir.join(LOG)).unwrap();
         let named = ["the two come from different nodes or times"];
         assert_eq!(assert_inconsistent(&dir, backend, &named), [last, last]);
@@ -271,7 +272,10 @@ fn a_new_log_for_legacy_data_begins_in_the_term_of_the_last_applied_entry() {
         node.stop().with(0);
         let last = write_keys(&dir, backend, &["e"]);
         assert!(last > legacy + 1);
-        assert_eq!(write_keys(&dir, backend, &[]), last);
+        // However many empty entries the starts write.
+        for _ in 0..2 {
+            assert_eq!(write_keys(&dir, backend, &[]), last);
+        }
     }
 }
 
