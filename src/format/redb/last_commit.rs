@@ -1,4 +1,4 @@
-//! Shows that a crash has not torn the last commit of a redb file, from the pages that it wrote.
+//! Tells whether a crash has torn the last commit of a redb file, from the pages that it wrote.
 //!
 //! redb syncs a commit before it begins the next, and changes no page of it in place. So a page that
 //! both commits refer to with the same checksum is on the disk, with all pages below it. The two
@@ -13,14 +13,24 @@ use super::tree::{Scope, TreeError, Walk};
 /// Bounds memory. After a commit that refers to more pages, it is quicker to read the file in order.
 const MAX_REFERENCES: usize = 100_000;
 
-/// Whether redb's recovery is sure not to go back from `current` to `earlier` because of a crash. If
-/// not, only a check of all pages can tell.
-pub(crate) fn stands(
+/// What the pages of the last commit show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LastCommit {
+    /// redb's recovery will not go back to the commit before because of a crash.
+    Whole,
+    /// A page that it wrote fails its checksum.
+    Torn,
+    /// It wrote so many pages that only a check of all pages can tell.
+    TooLarge,
+}
+
+/// Reads the pages in which `current` differs from `earlier`.
+pub(crate) fn examine(
     current: &Commit,
     earlier: &Commit,
     layout: Layout,
     read: ReadAt<'_>,
-) -> Result<bool, TreeError> {
+) -> Result<LastCommit, TreeError> {
     let walk = |commit| Walk::at_roots(commit, layout, Scope::Everything, None);
     let (mut new, mut old) = (walk(current)?, walk(earlier)?);
     let (mut in_new, mut in_old, mut page) = (HashSet::new(), HashSet::new(), Vec::new());
@@ -37,15 +47,18 @@ pub(crate) fn stands(
                     continue;
                 }
                 if !next.read_and_verify(&mut page, read)? {
-                    // A later transaction has reused a page of `earlier`: there is no way back.
-                    return Ok(is_old);
+                    if is_old {
+                        // A later transaction has reused a page of `earlier`: there is no way back.
+                        return Ok(LastCommit::Whole);
+                    }
+                    return Ok(LastCommit::Torn);
                 }
                 walk.follow(&page, &next)?;
                 if walk.pending.len() + in_other.len() > MAX_REFERENCES {
-                    return Ok(false);
+                    return Ok(LastCommit::TooLarge);
                 }
             }
         }
     }
-    Ok(true)
+    Ok(LastCommit::Whole)
 }

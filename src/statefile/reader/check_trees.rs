@@ -2,7 +2,8 @@
 //!
 //! redb's recovery changes no row. It chooses a commit, and rebuilds the allocator's state, which a
 //! reader does not need. It takes the newest commit whose pages all match their checksums. If that
-//! has other rows than the commit that the header names, the file is refused.
+//! has other rows than the commit that the header names, the file is refused, unless the caller has
+//! chosen the earlier commit ([`CommitChoice`]).
 
 use std::fs::File;
 use std::io;
@@ -13,9 +14,10 @@ use std::sync::atomic::AtomicBool;
 use super::error::EngineError;
 use super::{FileRole, SourceError};
 use crate::format::redb::header::{Commit, Header, HeaderError};
+use crate::format::redb::last_commit::{self, LastCommit};
 use crate::format::redb::leaves::{Leaf, Leaves};
+use crate::format::redb::tables;
 use crate::format::redb::tree::{self, Scope, TreeError};
-use crate::format::redb::{last_commit, tables};
 use crate::fs::durable;
 use crate::os::panics;
 use crate::statefile::read_only_overlay::Overlay;
@@ -24,11 +26,37 @@ use crate::statefile::read_only_overlay::Overlay;
 /// would only drive the pages in use out of the processor's cache.
 const CACHE_BYTES: usize = 512 << 10;
 
+/// Which of the two commits in the header of a redb file is read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CommitChoice {
+    /// The newer one. If that is torn, the file is refused.
+    #[default]
+    Last,
+    /// The one before a torn commit. Only the node's other file can show that this loses no write.
+    BeforeTorn,
+}
+
+impl CommitChoice {
+    /// Reads the header of `file`, and the chosen commit in it.
+    pub(super) fn read(self, path: &Path, file: &File) -> Result<(Header, Commit), SourceError> {
+        let header = Header::read(file).map_err(SourceError::header(path))?;
+        let commit = match self {
+            Self::Last => header.commit().map_err(SourceError::header(path))?,
+            // Without an earlier commit, another program has recovered the file since the choice.
+            Self::BeforeTorn => header
+                .fallback()
+                .ok_or_else(|| SourceError::Changed(path.to_owned()))?,
+        };
+        Ok((header, commit))
+    }
+}
+
 /// The trees of a redb file. They are read through `overlay`, which counts the bytes.
 pub(super) struct Trees<'a> {
     pub(super) path: &'a Path,
     pub(super) file: &'a File,
     pub(super) overlay: &'a Overlay,
+    pub(super) commit: CommitChoice,
 }
 
 impl Trees<'_> {
@@ -55,7 +83,7 @@ impl Trees<'_> {
         let Some(page) = self.first_damaged_page(&header, &commit)? else {
             return Ok(());
         };
-        match header.fallback() {
+        match self.fallback(&header) {
             Some(earlier) if self.first_damaged_page(&header, &earlier)?.is_none() => {
                 match earlier.user_root() == commit.user_root() {
                     // Only redb's own trees are torn.
@@ -70,20 +98,48 @@ impl Trees<'_> {
         }
     }
 
+    /// The commit that redb would go back to from the one that is read.
+    fn fallback(&self, header: &Header) -> Option<Commit> {
+        match self.commit {
+            CommitChoice::Last => header.fallback(),
+            CommitChoice::BeforeTorn => None,
+        }
+    }
+
     /// Whether a crash may have left only a part of the current commit.
     fn may_be_torn(&self) -> bool {
-        !Header::read(self.file).is_ok_and(|header| header.fallback().is_none())
+        !Header::read(self.file).is_ok_and(|header| self.fallback(&header).is_none())
     }
 
     /// Fails if a crash has torn the current commit of a state machine. Usually reads only the pages
     /// that this commit has changed.
     pub(super) fn require_not_torn(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
+        let Some(earlier) = self.fallback(&header) else {
+            return Ok(());
+        };
         let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
-        let stands = |earlier| last_commit::stands(&commit, &earlier, header.layout(), &mut read);
-        match header.fallback().map(stands) {
-            None | Some(Ok(true)) => Ok(()),
-            Some(_) => self.verify(FileRole::StateMachine),
+        match last_commit::examine(&commit, &earlier, header.layout(), &mut read) {
+            Ok(LastCommit::Whole) => Ok(()),
+            _ => self.verify(FileRole::StateMachine),
+        }
+    }
+
+    /// Whether the last commit changed rows, and is torn. Damage in the commit before it is found when
+    /// that one is read.
+    pub(super) fn is_torn(&self) -> Result<bool, SourceError> {
+        let (header, commit) = self.current_commit()?;
+        let earlier = self.fallback(&header);
+        let Some(earlier) = earlier.filter(|it| it.user_root() != commit.user_root()) else {
+            return Ok(false);
+        };
+        let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
+        match last_commit::examine(&commit, &earlier, header.layout(), &mut read) {
+            Ok(LastCommit::Whole) => Ok(false),
+            Ok(LastCommit::Torn) => Ok(true),
+            Ok(LastCommit::TooLarge) | Err(_) => {
+                Ok(self.first_damaged_page(&header, &commit)?.is_some())
+            }
         }
     }
 
@@ -174,9 +230,7 @@ impl Trees<'_> {
     }
 
     fn current_commit(&self) -> Result<(Header, Commit), SourceError> {
-        let header = Header::read(self.file).map_err(SourceError::header(self.path))?;
-        let commit = header.commit().map_err(SourceError::header(self.path))?;
-        Ok((header, commit))
+        self.commit.read(self.path, self.file)
     }
 
     fn first_damaged_page(

@@ -11,7 +11,7 @@ use crate::format::redb::leaves::LONGEST_LEAF_BYTES;
 use crate::format::redb::tree::TreeError;
 use crate::format::sqlite::OpenError;
 use crate::fs::durable::{self, DurableError};
-use crate::fs::names;
+use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
 use crate::os::exit::Exit;
 use crate::os::threads::NoThread;
@@ -202,7 +202,17 @@ pub enum Unsortable {
 
 /// The command that does to `path` what redb's recovery would: the earlier commit replaces the torn
 /// one in the header. Starting a legacy node for that could make it return to its snapshot.
+///
+/// `None` if the node's other file is beside `path`: a start then decides by that file.
 fn rollback_advice(path: &Path) -> Option<String> {
+    let dir = DataDir::new(durable::parent(path));
+    let is_among = |files: &[PathBuf]| files.iter().any(|it| it.file_name() == path.file_name());
+    let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));
+    let states = [dir.redb(), dir.sqlite()];
+    let logs = [dir.raft_log(), dir.legacy_sqlite_log()];
+    if is_among(&states) && has_any(&logs) || is_among(&logs) && has_any(&states) {
+        return None;
+    }
     let [earlier, torn] = Header::read(&durable::open(path).ok()?)
         .ok()?
         .slots_for_rollback()?;
@@ -217,7 +227,7 @@ fn rollback_advice(path: &Path) -> Option<String> {
         torn.len(),
     );
     Some(format!(
-        ". Or, if the machine lost power during that commit, it was never confirmed. Then keep a \
+        ". Or, if a stop or a power cut has interrupted that commit, keep a \
          copy, and drop the commit: {COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
          seek={to} count={bytes} conv=notrunc,fsync iflag=nofollow oflag=nofollow"
     ))
@@ -227,7 +237,6 @@ fn rollback_advice(path: &Path) -> Option<String> {
 const SUPPORTED: &str = "file of a supported version";
 
 impl SourceError {
-    /// `path` was written by a later version of the legacy program.
     /// Damage of a state machine of either engine, which `complaint` describes.
     pub(crate) fn wrong_rows(path: &Path, complaint: impl ToString) -> Self {
         Self::SqliteDamaged {
@@ -236,6 +245,7 @@ impl SourceError {
         }
     }
 
+    /// `path` was written by a later version of the legacy program.
     pub(crate) fn later_legacy(path: &Path) -> Self {
         Self::WrongContent {
             path: path.to_owned(),

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub(crate) use self::check_trees::CommitChoice;
 use self::check_trees::Trees;
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
@@ -80,6 +81,7 @@ pub struct LockedSource {
     file: File,
     overlay: Option<Overlay>,
     stop: Arc<AtomicBool>,
+    commit: CommitChoice,
 }
 
 impl LockedSource {
@@ -122,6 +124,22 @@ impl LockedSource {
             file,
             overlay,
             stop,
+            commit: CommitChoice::Last,
+        })
+    }
+
+    /// Chooses the commit of a redb source that is read.
+    pub(crate) fn at(self, commit: CommitChoice) -> Self {
+        Self { commit, ..self }
+    }
+
+    /// `None` for SQLite.
+    fn trees(&self) -> Option<Trees<'_>> {
+        Some(Trees {
+            path: &self.path,
+            file: &self.file,
+            overlay: self.overlay.as_ref()?,
+            commit: self.commit,
         })
     }
 
@@ -149,19 +167,14 @@ impl LockedSource {
     /// # Errors
     /// When it cannot be read, is damaged, is no file of Aspen, or a stop was requested.
     pub fn open(self) -> Result<Source, SourceError> {
-        let engine = match &self.overlay {
+        let engine = match self.trees() {
             None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
-            Some(overlay) => {
-                let (path, file, pages) = (&self.path, &self.file, overlay.clone());
-                let trees = Trees {
-                    path,
-                    file,
-                    overlay,
-                };
+            Some(trees) => {
                 let failed = |error| unless_stopped(&self.stop, trees.explain(error));
                 trees.require_newest_commit().map_err(failed)?;
-                let reader =
-                    RedbReader::open(path, file, move |at, page| pages.read_page(at, page));
+                let pages = trees.overlay.clone();
+                let read = move |at, page: &mut [u8]| pages.read_page(at, page);
+                let reader = RedbReader::open(&self.path, &self.file, self.commit, read);
                 Engine::Redb(reader.map_err(failed)?)
             }
         };
@@ -171,6 +184,7 @@ impl LockedSource {
             engine,
             overlay: self.overlay,
             stop: self.stop,
+            commit: self.commit,
             rebuilt_bookkeeping: false,
             sorting: Sorting::default(),
             file: self.file,
@@ -186,6 +200,7 @@ pub struct Source {
     engine: Engine,
     overlay: Option<Overlay>,
     stop: Arc<AtomicBool>,
+    commit: CommitChoice,
     rebuilt_bookkeeping: bool,
     sorting: Sorting,
     /// Keeps the lock. It is dropped last.
@@ -248,7 +263,13 @@ impl Source {
             path: &self.path,
             file: &self.file,
             overlay: self.overlay.as_ref()?,
+            commit: self.commit,
         })
+    }
+
+    /// The commit of a redb source that is read.
+    pub(crate) fn commit(&self) -> CommitChoice {
+        self.commit
     }
 
     fn damaged(&self, source: EngineError) -> SourceError {
@@ -350,6 +371,13 @@ impl Source {
     /// # Errors
     /// When it cannot be read or a record is damaged.
     pub fn metadata(&self) -> Result<Metadata, SourceError> {
+        let mut metadata = self.metadata_without_ttls()?;
+        metadata.expiries = self.expiries()?;
+        Ok(metadata)
+    }
+
+    /// Like [`metadata`](Self::metadata), in a time that does not depend on the number of keys.
+    pub(crate) fn metadata_without_ttls(&self) -> Result<Metadata, SourceError> {
         let records = match &self.engine {
             Engine::Sqlite(reader) => reader.meta()?,
             Engine::Redb(engine) => engine
@@ -360,12 +388,10 @@ impl Source {
         if membership.is_some_and(|bytes| later_legacy::is_membership(bytes)) {
             return Err(SourceError::later_legacy(&self.path));
         }
-        let mut metadata = Metadata::new(records).map_err(|source| SourceError::Record {
+        Metadata::new(records).map_err(|source| SourceError::Record {
             path: self.path.clone(),
             source,
-        })?;
-        metadata.expiries = self.expiries()?;
-        Ok(metadata)
+        })
     }
 
     pub(crate) fn expiries(&self) -> Result<Expiries, SourceError> {

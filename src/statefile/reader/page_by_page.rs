@@ -22,7 +22,11 @@ impl LockedSource {
                 let verified = trees.require_not_torn();
                 verified.map_err(|error| unless_stopped(&source.stop, error))?;
             }
-            source.engine = Engine::Redb(RedbReader::direct(&source.path, &source.file)?);
+            source.engine = Engine::Redb(RedbReader::direct(
+                &source.path,
+                &source.file,
+                source.commit,
+            )?);
         }
         source.require_role(role)?;
         Ok(source)
@@ -47,7 +51,7 @@ impl CheckedPairs {
                 .try_clone()
                 .map_err(SourceError::read(&source.path))?,
             fingerprint: source.identity.fingerprint.clone(),
-            tables: RedbReader::direct(&source.path, &source.file)?,
+            tables: RedbReader::direct(&source.path, &source.file, source.commit)?,
         };
         // Fails now if the table has other types, or if its root is damaged.
         pairs.get("")?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::lock::require_readable_sqlite;
 use super::redb::{EntryScan, RedbReader};
-use super::{Engine, FileRole, LockedSource, Source, SourceError, identify};
+use super::{CommitChoice, Engine, FileRole, LockedSource, Source, SourceError, identify};
 use crate::format::Kind;
 
 /// The table of a legacy node's `metadata.redb`: from the node's id to a record.
@@ -14,6 +14,8 @@ const NODE_METADATA: &str = "node_metadata";
 impl Source {
     /// Opens `path`, which must fit `role`. Each redb page is checked as it is read. If another
     /// process writes to the file meanwhile, a read may fail as if the file were damaged.
+    ///
+    /// If the last commit is torn, this reads the one before, as redb would: see [`Self::commit`].
     pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {
         let source = Self::unlocked(path)?;
         source.require_role(role)?;
@@ -25,9 +27,15 @@ impl Source {
         if identity.kind == Kind::Sqlite {
             require_readable_sqlite(path)?;
         }
-        let mut source = LockedSource::new(path, file, identity, Arc::default())?.open()?;
+        let mut unopened = LockedSource::new(path, file, identity, Arc::default())?;
+        if let Some(trees) = unopened.trees()
+            && trees.is_torn()?
+        {
+            unopened.commit = CommitChoice::BeforeTorn;
+        }
+        let mut source = unopened.open()?;
         if let Engine::Redb(reader) = &mut source.engine {
-            *reader = RedbReader::direct(path, &source.file)?;
+            *reader = RedbReader::direct(path, &source.file, source.commit)?;
         }
         Ok(source)
     }

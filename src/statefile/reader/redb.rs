@@ -12,12 +12,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use super::check_trees::CommitChoice;
 use super::error::EngineError;
 use super::{EntrySink, IdempotentSink, RowSink, SourceError, StopScan};
 use crate::format::expiry::{Expiries, Expiry};
 use crate::format::raft_metadata::MetadataSize;
 use crate::format::redb::cursor::{self, CheckedTable, Direction, ReadPage};
-use crate::format::redb::header::Header;
 use crate::os::panics;
 
 const ALL: Direction<'static> = Direction::From(b"");
@@ -52,19 +52,25 @@ impl RedbReader {
     pub(super) fn open(
         path: &Path,
         file: &File,
+        commit: CommitChoice,
         read: impl Fn(u64, &mut [u8]) -> io::Result<()> + Send + Sync + 'static,
     ) -> Result<Self, SourceError> {
-        let header = Header::read(file).map_err(SourceError::header(path))?;
-        let commit = header.commit().map_err(SourceError::header(path))?;
+        let (header, commit) = commit.read(path, file)?;
         let read: ReadPage = Arc::new(read);
         let tables = cursor::tables(&read, header.layout(), &commit).map(Self);
         tables.map_err(|error| EngineError::Tree(error).in_file(path))
     }
 
     /// A reader whose reads never rest, read ahead, or end with a stop: clients wait for them.
-    pub(super) fn direct(path: &Path, file: &File) -> Result<Self, SourceError> {
+    pub(super) fn direct(
+        path: &Path,
+        file: &File,
+        commit: CommitChoice,
+    ) -> Result<Self, SourceError> {
         let own = file.try_clone().map_err(SourceError::read(path))?;
-        Self::open(path, file, move |at, page| own.read_exact_at(page, at))
+        Self::open(path, file, commit, move |at, page| {
+            own.read_exact_at(page, at)
+        })
     }
 
     fn table(&self, name: &str, types: [&str; 2]) -> Result<&CheckedTable, EngineError> {
