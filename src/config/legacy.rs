@@ -22,7 +22,7 @@ pub(crate) struct LegacySettings {
 }
 
 /// A file of the node's data to which a legacy setting gives a path.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamedFile {
     /// Its name in a data directory.
     pub(crate) standard_name: &'static str,

@@ -126,6 +126,11 @@ impl Checksum {
         }
     }
 
+    /// The last entry that a program which keeps the checksum has applied to the file of `record`.
+    pub(crate) fn position_in(record: &[u8]) -> Option<LogId> {
+        Self::decode(record)?.position
+    }
+
     /// What is wrong with a file whose rows add up to `found`, if anything is known to be.
     pub(crate) fn complaint(&self, found: RowSum) -> Option<&'static str> {
         match self.coverage {

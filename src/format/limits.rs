@@ -9,6 +9,10 @@ use std::collections::HashSet;
 
 use super::entry::{Change, Plain, Request, Transaction};
 
+/// The maximum number of voters. Five voters tolerate two failures. With more voters, every write
+/// would have to wait for more disks.
+pub const MAX_VOTERS: usize = 5;
+
 /// Maximum bytes of a key to be written. Even when percent-encoded (3 bytes for each byte), the key
 /// fits in the head of an HTTP request. Keys of legacy data may be longer and can be read.
 pub const MAX_KEY_BYTES: usize = 4 << 10;

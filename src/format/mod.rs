@@ -14,6 +14,7 @@ pub mod expiry;
 pub mod idempotency;
 pub(crate) mod later_legacy;
 pub mod limits;
+pub(crate) mod log_records;
 mod magic_bytes;
 pub mod raft_metadata;
 pub(crate) mod redb;

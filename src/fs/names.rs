@@ -50,6 +50,11 @@ impl DataDir {
         &self.0
     }
 
+    /// The same directory, for messages that must be true in any working directory.
+    pub(crate) fn absolute(&self) -> Self {
+        Self(std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone()))
+    }
+
     /// The legacy redb state machine.
     #[must_use]
     pub fn redb(&self) -> PathBuf {
@@ -108,6 +113,11 @@ impl DataDir {
         self.0.join(RESTORING)
     }
 
+    /// See [`START_EMPTY`].
+    pub(crate) fn start_empty(&self) -> PathBuf {
+        self.0.join(START_EMPTY)
+    }
+
     /// Exists while the state machine lacks the writes since a live migration began.
     pub(crate) fn live_migration_unfinished(&self) -> PathBuf {
         self.0.join("live-migration-unfinished")
@@ -130,6 +140,11 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
+}
+
+/// Whether `path` has the file name of one of `files`.
+pub(crate) fn is_among(path: &Path, files: &[PathBuf]) -> bool {
+    files.iter().any(|it| it.file_name() == path.file_name())
 }
 
 /// The directory that holds `path`.

@@ -3,11 +3,11 @@
 //! Inputs: the data directory, whose lock the caller holds, and the backend
 //! that the configuration wants. [`prepare`] does, in this order:
 //!
-//! 1. [`inspect`]: list the files. If a killed run left a source half retired, that source first
-//!    gets its name back.
-//! 2. [`plan`]: decide what to do (`start_plan`). Touches no file.
-//! 3. Remove leftovers: files with reserved names, an outdated restore marker, and an unused SQLite
-//!    database beside the state machine. Give legacy files the names that fit their content.
+//! 1. Read the facts: the names of the files, their headers, and a few records.
+//! 2. Plan: `planner` turns the facts into a list of steps, or refuses. `executor` does the steps.
+//! 3. Give a source that a killed run left half retired its name back. Remove leftovers: files with
+//!    reserved names, an outdated restore marker, and an unused SQLite database beside the state
+//!    machine. Give legacy files the names that fit their content.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
 //! 5. [`convert`](mod@convert): check the state machine, back it up, copy it into a temporary file,
 //!    and verify the copy.
@@ -37,54 +37,42 @@
 
 pub mod backup;
 pub mod convert;
-pub(crate) mod decide;
+pub(crate) mod executor;
 pub mod history;
 pub(crate) mod legacy;
 pub mod live;
 pub(crate) mod live_state;
 pub mod original_file;
+pub(crate) mod planner;
 pub mod progress;
 pub(crate) mod rehearsal;
-pub(crate) mod start_plan;
 
 mod error;
 mod finish;
 mod hard_links;
-mod refusal;
 mod remove_leftovers;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use self::backup::Backup;
-use self::convert::{Conversion, Converted, convert, rename_into_place};
-use self::decide::inspect::Inventory;
-use self::decide::plan::Decision;
-use self::hard_links::{break_database_hard_links, break_hard_link};
-use self::history::{Record, RunInfo, Verified};
-use self::legacy::take_over_raft_log::LegacyLog;
+use self::executor::Executor;
+use self::history::Record;
+use self::planner::lone_file::SourceView;
+use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
+use self::planner::request::{Caller, StartRequest};
+use self::planner::wording;
 use self::progress::{Control, MigrationEvent};
-use self::start_plan::StartPlan;
-use crate::config::rewrite::records_migration;
-use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, Verify};
-use crate::format::Kind;
+use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::fs::temporary_file::TemporaryFile;
-use crate::statefile::reader::{FileRole, Metadata, Source, identify};
-use crate::statefile::writer;
+use crate::statefile::reader::{FileRole, Source, identify};
 
 pub use self::backup::retention as backup_retention;
 pub use self::convert::preflight;
-pub use self::decide::inspect;
-pub use self::decide::plan;
 pub use self::error::{MigrationError, Refused};
 pub use self::legacy::rollback_to_legacy;
 pub use self::legacy::take_over_raft_log;
-
-/// Maximum size of an empty state machine; in redb it takes 1.6 MB.
-const EMPTY_BYTES: u64 = 4 << 20;
+pub use self::planner::decide::{inspect, plan};
 
 /// The options of a start.
 #[derive(Clone, Debug)]
@@ -175,273 +163,38 @@ pub fn prepare_keeping(
     log_keep: u64,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
-    let plan = plan_and_tidy(locked.dir(), &[], options, control)?;
-    carry_out(&plan, locked.dir(), options, log_keep, control)
+    let plan = plan_without_node(locked.dir(), options, MigrationMode::Offline, control)?;
+    let mut executor = Executor::new(locked.dir(), options, control);
+    executor.log_keep = log_keep;
+    executor.prepare(plan.before_serving())
 }
 
-/// Does steps 1 to 3. In the returned plan, all files have their usual names. The files
-/// `in_use` are no leftovers.
-fn plan_and_tidy(
+/// Plans a start for a program that embeds the migration, and tells its observer the warnings.
+fn plan_without_node(
     dir: &DataDir,
-    in_use: &[PathBuf],
     options: &MigrationOptions,
+    mode: MigrationMode,
     control: &Control<'_>,
 ) -> Result<StartPlan, MigrationError> {
-    if options.backend != Backend::Memory {
-        remove_leftovers::undo_partial_retire(dir)?;
+    let mut plan = planner::plan_start(&StartRequest {
+        dir,
+        backend: options.backend,
+        mode,
+        caller: Caller::Start,
+        node: None,
+    });
+    if let Some(obstacle) = plan.obstacles.pop() {
+        return Err(wording::as_migration_error(obstacle, dir));
     }
-    let mut plan = StartPlan::make(dir, options.backend)?;
-    plan.inventory.leftovers.retain(|it| !in_use.contains(it));
-    let Inventory {
-        leftovers, orphans, ..
-    } = &plan.inventory;
-    remove_leftovers::remove(dir, leftovers)?;
-    if !leftovers.is_empty() {
-        control
-            .observer
-            .event(&MigrationEvent::LeftoversRemoved(leftovers));
+    for warning in &plan.warnings {
+        let event = match warning {
+            StartWarning::CompanionsLeft(paths) => MigrationEvent::CompanionsLeft(paths),
+            StartWarning::TornCommit(path) => MigrationEvent::TornCommit(path),
+            _ => continue,
+        };
+        control.observer.event(&event);
     }
-    if !orphans.is_empty() {
-        control
-            .observer
-            .event(&MigrationEvent::CompanionsLeft(orphans));
-    }
-    for (from, to) in &plan.renames {
-        legacy::file_names::rename(from, to, control).map_err(|error| error.normalize(to, 0))?;
-    }
-    match plan.renames.is_empty() {
-        true => Ok(plan),
-        false => StartPlan::make(dir, options.backend),
-    }
-}
-
-/// Does step 4, if the log is to be taken over. `examine` reads it.
-fn examine_log(
-    plan: &StartPlan,
-    control: &Control<'_>,
-    examine: impl FnOnce(&Path, &Metadata) -> Result<LegacyLog, MigrationError>,
-) -> Result<Option<LegacyLog>, MigrationError> {
-    let Some(identity) = plan
-        .inventory
-        .log
-        .as_ref()
-        .filter(|_| plan.takes_over_log())
-    else {
-        return Ok(None);
-    };
-    let bytes = identity.length;
-    control.observer.event(&MigrationEvent::LogFound { bytes });
-    // The step that needs the state machine reports why it cannot be read.
-    let state = plan.metadata().unwrap_or_default();
-    let fitted = examine(&plan.log, &state)?.fitted_to(&state, control);
-    fitted
-        .map(Some)
-        .map_err(|error| error.normalize(&plan.log, 0))
-}
-
-/// Does steps 4 to 10.
-fn carry_out(
-    plan: &StartPlan,
-    dir: &DataDir,
-    options: &MigrationOptions,
-    log_keep: u64,
-    control: &Control<'_>,
-) -> Result<Prepared, MigrationError> {
-    let (decision, inventory) = (plan.decision.clone(), &plan.inventory);
-    control.observer.event(&MigrationEvent::Decided(&decision));
-    if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
-        && let Some(config) = options.config_file.as_deref()
-        && records_migration(config)
-    {
-        control.observer.event(&MigrationEvent::DataMissing(config));
-    }
-    let examine = |log: &Path, state: &_| {
-        take_over_raft_log::examine(log, options.backup, log_keep, state, control)
-    };
-    let log = examine_log(plan, control, examine)?;
-    if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
-        break_database_hard_links(&dir.sqlite(), control)?;
-    }
-    let mut prepared = execute(decision, dir, inventory, log, options, control)?;
-    break_hard_link(&dir.raft_log(), control)?;
-    if let (StorageLocation::Sqlite(path), Some(record)) =
-        (&prepared.storage, prepared.record.take())
-    {
-        prepared.record = Some(finish::finish(dir, path, record, options, control));
-    }
-    Ok(prepared)
-}
-
-/// Does steps 5 to 8, or carries out another decision. If the state machine is not converted now,
-/// the log is taken over after everything else has succeeded.
-fn execute(
-    decision: Decision,
-    dir: &DataDir,
-    inventory: &Inventory,
-    log: Option<LegacyLog>,
-    options: &MigrationOptions,
-    control: &Control<'_>,
-) -> Result<Prepared, MigrationError> {
-    let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let run = MigrationRun::new(options, control);
-    let (log, standalone_log) = match decision {
-        Decision::Migrate | Decision::UpgradeRedb => (log, None),
-        _ => (None, log),
-    };
-    let require_replaceable_log = || {
-        standalone_log
-            .as_ref()
-            .map_or(Ok(()), LegacyLog::require_replaceable)
-    };
-    // Retiring the source may free the space that the log needs.
-    if decision != Decision::FinishRetiring {
-        require_replaceable_log()?;
-    }
-    let earlier_record = inventory.record().cloned();
-    let mut prepared = Prepared {
-        storage: match options.backend {
-            Backend::Sqlite => StorageLocation::Sqlite(sqlite.clone()),
-            Backend::Redb => StorageLocation::Redb(redb.clone()),
-            Backend::Memory => StorageLocation::Memory(dir.memory_snapshot()),
-        },
-        record: None,
-        migrated_now: false,
-    };
-    match decision {
-        Decision::Memory | Decision::Refuse(_) | Decision::OpenRedb { hard_linked: false } => {}
-        Decision::FreshRedb => create_empty(&redb, Kind::Redb)?,
-        Decision::OpenRedb { hard_linked: true } => break_hard_link(&redb, control)?,
-        Decision::UpgradeRedb => run.upgrade(&redb, log)?,
-        Decision::FreshSqlite => create_empty(&sqlite, Kind::Sqlite)?,
-        Decision::OpenSqlite => prepared.record = earlier_record,
-        Decision::Migrate => {
-            prepared.record = Some(run.migrate(&redb, &sqlite, log)?);
-            prepared.migrated_now = true;
-        }
-        Decision::FinishRetiring => {
-            let record = earlier_record.map(|record| finish::retire_source(dir, record, control));
-            prepared.record = record.transpose()?;
-            require_replaceable_log()?;
-        }
-    }
-    if let Some(log) = standalone_log {
-        run.take_over(log)?;
-    }
-    Ok(prepared)
-}
-
-/// What all conversions of one start share.
-struct MigrationRun<'a> {
-    info: RunInfo,
-    /// Space that is needed after the conversion.
-    extra_bytes: u64,
-    options: &'a MigrationOptions,
-    control: &'a Control<'a>,
-}
-
-impl<'a> MigrationRun<'a> {
-    fn new(options: &'a MigrationOptions, control: &'a Control<'a>) -> Self {
-        Self {
-            info: RunInfo::now(&options.program),
-            extra_bytes: 0,
-            options,
-            control,
-        }
-    }
-
-    /// Copies `redb` into `sqlite`, then retires `redb`.
-    fn migrate(
-        &self,
-        redb: &Path,
-        sqlite: &Path,
-        log: Option<LegacyLog>,
-    ) -> Result<Record, MigrationError> {
-        let (converted, control) = self.convert_with_log(redb, sqlite, Kind::Sqlite, log)?;
-        let original = Arc::clone(converted.original());
-        // `_source` keeps the lock until the source is retired.
-        let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
-        let backup_path = backup.as_ref().and_then(Backup::path_if_present);
-        match original.retire(backup_path, || backup::free_name(redb, self.info.at)) {
-            Ok(backup) => finish::record_backup(sqlite, &mut record, backup, &control),
-            // There are two state machines now, and a person has to decide.
-            Err(error @ MigrationError::Replaced(_)) => return Err(error),
-            // The copy is published, so the node can serve. The next start tries again to retire
-            // the source.
-            Err(error) => {
-                let (source, error) = (redb, &error);
-                control
-                    .observer
-                    .event(&MigrationEvent::NotRetired { source, error });
-            }
-        }
-        Ok(record)
-    }
-
-    /// Replaces a redb file of format v2 by one of v3 with the same rows.
-    fn upgrade(&self, redb: &Path, log: Option<LegacyLog>) -> Result<(), MigrationError> {
-        let (converted, control) = self.convert_with_log(redb, redb, Kind::Redb, log)?;
-        converted.publish(redb, true, &control)?;
-        Ok(())
-    }
-
-    /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has
-    /// to publish. If a log was taken over, the returned control ignores stop requests, so that a
-    /// stop cannot come between the two renames.
-    fn convert_with_log(
-        &self,
-        redb: &Path,
-        target: &Path,
-        target_kind: Kind,
-        log: Option<LegacyLog>,
-    ) -> Result<(Converted, Control<'a>), MigrationError> {
-        let mut files_to_retire = vec![redb.to_owned()];
-        files_to_retire.extend(log.as_ref().map(|log| log.path().to_owned()));
-        let extra_bytes = self.extra_bytes + log.as_ref().map_or(0, LegacyLog::needed_bytes);
-        let request = self.request(redb, target, target_kind, extra_bytes, &files_to_retire);
-        let converted = convert(&request, self.control)?;
-        let mut control = self.control.clone();
-        if let Some(log) = log {
-            converted.original().check()?;
-            self.take_over(log)?;
-            control.stop = Arc::default();
-        }
-        Ok((converted, control))
-    }
-
-    fn request<'r>(
-        &'r self,
-        source: &'r Path,
-        target: &'r Path,
-        target_kind: Kind,
-        extra_bytes: u64,
-        files_to_retire: &'r [PathBuf],
-    ) -> Conversion<'r> {
-        Conversion {
-            source,
-            target,
-            target_kind,
-            for_legacy: false,
-            backup: Some(self.options.backup),
-            verify: match self.options.verify {
-                Verify::Full => Verified::Full,
-                Verify::Sample => Verified::Sample,
-            },
-            extra_bytes,
-            files_to_retire,
-            run_info: &self.info,
-        }
-    }
-
-    /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot
-    /// tell which backup the log was made from.
-    fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
-        let done = log.take_over(self.info.at, self.control)?;
-        self.control
-            .observer
-            .event(&MigrationEvent::LogTakenOver(&done));
-        finish::prune_backups(&done.path, &done.fingerprint, self.options, self.control);
-        Ok(())
-    }
+    Ok(plan)
 }
 
 /// Checks the content of the legacy Raft log `path`. Returns how many bytes of disk space a start
@@ -454,27 +207,14 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }
-    let state = Source::peek(
-        &DataDir::new(durable::parent(path)).redb(),
-        FileRole::StateMachine,
-    );
-    let state = state.and_then(|it| it.metadata()).unwrap_or_default();
-    let log =
-        take_over_raft_log::examine(path, BackupKind::Auto, DEFAULT_LOG_KEEP, &state, control)?;
+    let state = DataDir::new(durable::parent(path)).redb();
+    let metadata = Source::peek(&state, FileRole::StateMachine).and_then(|it| it.metadata());
+    let log = LogToTakeOver {
+        path: path.to_owned(),
+        commit: SourceView::of(&state).log_commit,
+        state: metadata.unwrap_or_default().into(),
+        is_tail_only: false,
+    };
+    let log = take_over_raft_log::examine(path, &log, BackupKind::Auto, DEFAULT_LOG_KEEP, control)?;
     Ok(log.needed_bytes())
-}
-
-/// Creates an empty state machine.
-fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
-    let created = (|| {
-        let temporary = TemporaryFile::create(path)?;
-        match kind {
-            Kind::Sqlite => writer::sqlite::create_empty(&temporary.path)?,
-            _ => writer::redb::create_empty(&temporary.path, &temporary.file)?,
-        }
-        durable::fsync(&temporary.file, &temporary.path)?;
-        rename_into_place(&temporary, path, None)?;
-        Ok(durable::fsync_parent(path)?)
-    })();
-    created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))
 }

@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::decide::plan::Decision;
 use super::history::HistoryError;
+use super::planner::decide::plan::Decision;
 use crate::config::rewrite::RewriteError;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, StepControl, VerifiedPart};
@@ -168,6 +168,8 @@ pub enum MigrationEvent<'a> {
         /// Its new name.
         to: &'a Path,
     },
+    /// The last commit of this file is torn. The one before it is taken, which loses no write.
+    TornCommit(&'a Path),
     /// The data lacks writes that the legacy node had confirmed.
     WritesLost {
         /// How that came about.

@@ -1,16 +1,17 @@
-//! Runs the checks that a start makes on its way, before the start: checksums, disk space and
-//! permissions. It writes nothing.
+//! Makes the checks that the steps of a plan make on their way, without doing the steps: checksums,
+//! disk space and permissions. It writes nothing.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::convert::preflight::{self, FreeSpace, Problem, Problems};
-use super::convert::{Conversion, fail_on_problems, survey};
-use super::decide::plan::Decision;
-use super::legacy::take_over_raft_log::{self, APPLIED_TAIL_BYTES};
+use super::convert::{fail_on_problems, survey_at};
+use super::executor::ConversionFiles;
+use super::history::RunInfo;
+use super::legacy::take_over_raft_log::{self, LegacyLog};
+use super::planner::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
+use super::planner::request::Caller;
 use super::progress::Control;
-use super::start_plan::StartPlan;
-use super::{MigrationError, MigrationOptions, MigrationRun, backup, examine_log};
-use crate::config::settings::MigrationMode;
+use super::{MigrationError, MigrationOptions, backup};
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -18,120 +19,141 @@ use crate::statefile::reader::{FileRole, Source};
 
 /// The start that is rehearsed.
 pub(crate) struct Rehearsal<'a> {
-    pub(crate) plan: &'a StartPlan,
     pub(crate) dir: &'a DataDir,
     pub(crate) options: &'a MigrationOptions,
-    pub(crate) mode: MigrationMode,
     pub(crate) log_keep: u64,
+    /// Beside a running node, only permissions and disk space can be checked.
+    pub(crate) caller: Caller,
     pub(crate) control: &'a Control<'a>,
 }
 
-/// What a rehearsal has found.
+/// What the steps so far would have done.
 #[derive(Default)]
-pub(crate) struct Rehearsed {
-    /// Why the log cannot be taken over.
-    pub(crate) log: Option<MigrationError>,
-    /// Why the state machine cannot be converted.
-    pub(crate) conversion: Option<MigrationError>,
+struct StepsSoFar {
+    removed: Vec<PathBuf>,
+    /// The log that is to be taken over, under its present name.
+    log_path: Option<PathBuf>,
+    log: Option<LegacyLog>,
+    is_serving: bool,
 }
 
 impl Rehearsal<'_> {
-    /// Whether the node would serve while it converts the state machine.
-    pub(crate) fn is_live(&self) -> bool {
-        self.mode == MigrationMode::Live && self.plan.decision == Decision::Migrate
-    }
-
-    /// Reads all that the start would read. No other process may have the files open.
-    pub(crate) fn in_full(&self) -> Rehearsed {
-        let keep = match self.is_live() {
-            true => self.log_keep.min(APPLIED_TAIL_BYTES),
-            false => self.log_keep,
-        };
-        let (backup, control) = (self.options.backup, self.control);
-        let examine =
-            |log: &Path, state: &_| take_over_raft_log::examine(log, backup, keep, state, control);
-        let (log, mut refused) = match examine_log(self.plan, control, examine) {
-            Ok(log) => (log, None),
-            Err(error) => (None, Some(error)),
-        };
-        let extra_bytes = log.as_ref().map_or(0, |log| log.needed_bytes());
-        let surveyed = self.convert(extra_bytes, |request| survey(request, control).map(drop));
-        // An offline conversion has checked both files together.
-        if let Some(log) = log.filter(|_| surveyed.is_none() || self.is_live()) {
-            refused = log.require_replaceable().err();
-        }
-        Rehearsed {
-            log: refused.and_then(|error| self.after_leftovers(error)),
-            conversion: self.failure_of(surveyed),
-        }
-    }
-
-    /// Checks only permissions and disk space, which is possible beside a running node.
-    pub(crate) fn beside_a_node(&self) -> Rehearsed {
-        // Giving up a live migration applies its writes to redb, which rounds a row up to a power of two.
-        let changes = names::with_companions(&self.dir.changes_path());
-        let new_bytes = match self.plan.decision {
-            Decision::UpgradeRedb => 2 * allocated_bytes(changes),
-            _ => 0,
-        };
-        let surveyed = self.convert(new_bytes, |request| {
-            let mut source = Source::peek(request.source, FileRole::StateMachine)?;
-            let (space, mut problems) = preflight::check(&source, request.planned_writes())?;
-            if space == FreeSpace::Tight {
-                problems.extend(preflight::check_rows(
-                    &mut source,
-                    request.planned_writes(),
-                )?);
+    /// Adds what the steps of `plan` would fail at to its obstacles, or to its warnings if the node
+    /// would serve all the same.
+    pub(crate) fn run(&self, plan: &mut StartPlan) {
+        let mut so_far = StepsSoFar::default();
+        for step in plan.steps.clone() {
+            let result = match &step {
+                StartStep::Serve(files) => {
+                    so_far.is_serving = true;
+                    self.open(files, plan);
+                    continue;
+                }
+                step => self.rehearse(step, &mut so_far),
+            };
+            match result
+                .err()
+                .and_then(|error| after_removal(error, &so_far.removed))
+            {
+                None => {}
+                // The plan has better advice for a member that was set back.
+                Some(error) if error.is_set_back() => {}
+                Some(error @ MigrationError::Preflight(_)) if so_far.is_serving => {
+                    plan.warnings.push(StartWarning::WouldServe(error));
+                }
+                Some(error) => plan.refuse(error.into(), self.caller),
             }
-            fail_on_problems(problems)
-        });
-        Rehearsed {
-            log: None,
-            conversion: self.failure_of(surveyed),
         }
     }
 
-    /// Hands the conversion to `check`; `None` if the start converts nothing.
-    fn convert<T>(&self, extra_bytes: u64, check: impl FnOnce(&Conversion<'_>) -> T) -> Option<T> {
-        let (target, kind) = match self.plan.decision {
-            Decision::Migrate => (self.dir.sqlite(), Kind::Sqlite),
-            Decision::UpgradeRedb => (self.dir.redb(), Kind::Redb),
-            _ => return None,
-        };
-        let source = self.plan.state.as_deref()?;
-        let mut retired = vec![source.to_owned()];
-        retired.extend(self.plan.takes_over_log().then(|| self.plan.log.clone()));
-        let run = MigrationRun::new(self.options, self.control);
-        Some(check(&run.request(
-            source,
-            &target,
-            kind,
-            extra_bytes,
-            &retired,
-        )))
-    }
-
-    fn failure_of(&self, surveyed: Option<Result<(), MigrationError>>) -> Option<MigrationError> {
-        self.after_leftovers(surveyed?.err()?)
-    }
-
-    /// What remains of `error` once the start has removed the leftovers.
-    fn after_leftovers(&self, error: MigrationError) -> Option<MigrationError> {
-        let MigrationError::Preflight(Problems(mut problems)) = error else {
-            return Some(error);
-        };
-        let leftovers = &self.plan.inventory.leftovers;
-        let freed = allocated_bytes(leftovers);
-        problems.retain_mut(|problem| match problem {
-            Problem::InTheWay(path) => !leftovers.contains(path),
-            Problem::Space { needed, found, .. } => {
-                *needed = needed.saturating_sub(freed);
-                needed > found
+    fn rehearse(&self, step: &StartStep, so_far: &mut StepsSoFar) -> Result<(), MigrationError> {
+        match step {
+            StartStep::RemoveLeftovers(paths) => so_far.removed.clone_from(paths),
+            StartStep::CheckLog(log) => {
+                so_far.log_path = Some(log.path.clone());
+                if self.caller != Caller::BesideNode {
+                    let backup = self.options.backup;
+                    let keep = self.log_keep;
+                    // A live start reads only the tail, and so does not depend on the rest.
+                    let checked =
+                        take_over_raft_log::check(&log.path, log, backup, keep, self.control);
+                    so_far.log = Some(checked?);
+                }
             }
-            _ => true,
-        });
-        fail_on_problems(problems).err()
+            StartStep::RequireRoomForLog => {
+                so_far
+                    .log
+                    .iter()
+                    .try_for_each(LegacyLog::require_replaceable)?;
+            }
+            StartStep::Convert(source) => self.convert(source, so_far)?,
+            _ => {}
+        }
+        Ok(())
     }
+
+    fn convert(&self, source: &RedbToConvert, so_far: &StepsSoFar) -> Result<(), MigrationError> {
+        let mut files = ConversionFiles::new(self.dir, &source.path, source.target);
+        files.retired.extend(so_far.log_path.clone());
+        let info = RunInfo::now(&self.options.program);
+        if self.caller != Caller::BesideNode {
+            files.extra_bytes = so_far.log.as_ref().map_or(0, LegacyLog::needed_bytes);
+            let request = files.request(self.options, &info);
+            return survey_at(&request, source.commit, self.control).map(drop);
+        }
+        if source.target == Kind::Redb {
+            // Giving up a live migration applies its writes to redb, which rounds a row up to a power
+            // of two.
+            let changes = names::with_companions(&self.dir.changes_path());
+            files.extra_bytes = 2 * allocated_bytes(changes);
+        }
+        let request = files.request(self.options, &info);
+        let mut source = Source::peek(request.source, FileRole::StateMachine)?;
+        let (space, mut problems) = preflight::check(&source, request.planned_writes())?;
+        if space == FreeSpace::Tight {
+            problems.extend(preflight::check_rows(
+                &mut source,
+                request.planned_writes(),
+            )?);
+        }
+        fail_on_problems(problems)
+    }
+
+    /// redb verifies all of a file that was not closed. In another file, the node meets damage only
+    /// when it reads that page.
+    fn open(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
+        if self.caller == Caller::BesideNode {
+            return;
+        }
+        for file in files {
+            let checked = Source::peek(&file.path, file.role)
+                .and_then(|mut source| source.check_integrity(file.role));
+            match checked {
+                Ok(()) => {}
+                Err(error) if file.closed_cleanly => {
+                    plan.warnings.push(StartWarning::WouldServe(error.into()));
+                }
+                Err(error) => plan.refuse(error.into(), self.caller),
+            }
+        }
+    }
+}
+
+/// What remains of `error` once the start has removed the `leftovers`.
+fn after_removal(error: MigrationError, leftovers: &[PathBuf]) -> Option<MigrationError> {
+    let MigrationError::Preflight(Problems(mut problems)) = error else {
+        return Some(error);
+    };
+    let freed = allocated_bytes(leftovers);
+    problems.retain_mut(|problem| match problem {
+        Problem::InTheWay(path) => !leftovers.contains(path),
+        Problem::Space { needed, found, .. } => {
+            *needed = needed.saturating_sub(freed);
+            needed > found
+        }
+        _ => true,
+    });
+    fail_on_problems(problems).err()
 }
 
 /// Of those `files` that exist.

@@ -25,16 +25,17 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, convert, survey};
+use crate::migration::convert::{Conversion, convert_view, survey_at};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
-use crate::migration::legacy::stored_log::StoredLog;
-use crate::migration::legacy::{file_names, rollback_to_legacy};
+use crate::migration::legacy::rollback_to_legacy;
+use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::wording::report;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;
 use crate::os::{system_resources, threads};
-use crate::statefile::reader::{FileRole, Source, SourceError, identify};
+use crate::statefile::reader::{SourceError, identify};
 
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -149,39 +150,33 @@ fn convert_files(
         true => Vec::new(),
         false => lock_data_directories(source, target)?,
     };
-    check_order(source, !files_to_retire.is_empty(), output)?;
+    let view = SourceView::of(source);
+    check_view(source, &view, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),
-        (false, true) => Ok((check_only(&request, &control)?, Vec::new())),
-        (false, false) => Ok((convert_and_publish(&request, &control)?, Vec::new())),
+        (false, true) => Ok((check_only(&request, &view, &control)?, Vec::new())),
+        (false, false) => Ok((convert_and_publish(&request, &view, &control)?, Vec::new())),
     }
 }
 
-/// Warns if the legacy release has lost writes of `source`. Fails if the copy `is_for_its_node`, and
-/// that is a member which would refuse to start. The conversion reports what cannot be read.
-fn check_order(
+/// Warns of what the Raft log says about `source`. Fails if the copy `is_for_its_node`, and that is a
+/// member which would refuse to start.
+fn check_view(
     source: &Path,
+    view: &SourceView,
     is_for_its_node: bool,
     output: &Output<'_>,
 ) -> Result<(), MigrationError> {
-    let dir = DataDir::new(durable::parent(source));
-    let found = || {
-        [dir.redb(), dir.sqlite()]
-            .iter()
-            .find(|it| it.file_name() == source.file_name())?;
-        let state = Source::peek(source, FileRole::StateMachine)
-            .ok()?
-            .metadata()
-            .ok()?;
-        let log = StoredLog::peek(&file_names::log_of(&dir, source)).ok()?;
-        Some((log.disorder(&state).ok()??, log))
-    };
-    match found() {
-        Some((disorder, log)) if is_for_its_node && disorder.alone.is_none() => {
-            return Err(disorder.refusal(log.path()));
+    if let Some((disorder, log)) = &view.disorder {
+        if is_for_its_node && disorder.alone.is_none() {
+            return Err(disorder.refusal(log));
         }
-        Some((disorder, _)) if disorder.shifted.is_some() => output.warn(&disorder.cause()),
-        _ => {}
+        if disorder.shifted.is_some() {
+            output.warn(&disorder.cause());
+        }
+    }
+    for warning in report::of_view(source, view) {
+        output.warn(&warning);
     }
     Ok(())
 }
@@ -206,10 +201,11 @@ fn other_engine(kind: Kind, source: &Path, target: &Path) -> Result<Kind, ToolEr
 /// another file has taken that name meanwhile.
 fn convert_and_publish(
     request: &Conversion<'_>,
+    view: &SourceView,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let target = request.target;
-    let converted = convert(request, control)?;
+    let converted = convert_view(request, view, control)?;
     let copy = converted.handle_of_copy()?;
     // If the sync of the directory fails, the file at `target` may be this run's own copy.
     let is_taken_by_other_file =
@@ -222,7 +218,11 @@ fn convert_and_publish(
 }
 
 /// The dry run: finds the problems that would prevent the conversion, and writes nothing.
-fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+fn check_only(
+    request: &Conversion<'_>,
+    view: &SourceView,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
     let (mut files_to_retire, mut extra_bytes) = (request.files_to_retire.to_vec(), 0);
     if !files_to_retire.is_empty() {
@@ -236,7 +236,7 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
         files_to_retire: &files_to_retire,
         ..*request
     };
-    survey(&with_log, control)
+    survey_at(&with_log, view.commit, control)
 }
 
 /// The files that the node's next start will retire. The list holds the source if source and target

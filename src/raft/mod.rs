@@ -58,7 +58,6 @@ pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
 pub(crate) use self::server::answer_while_migrating::answer_while_migrating;
-pub(crate) use self::start::checks::{missing_state, stored};
 pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };

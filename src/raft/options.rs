@@ -49,6 +49,8 @@ pub(crate) struct Options {
     /// Whether the configuration provides for peers. Even a single node listens for them then: see
     /// `accidental_cluster`.
     pub(crate) expects_peers: bool,
+    /// Whether a node without a cluster forms none, although its configuration names no peer.
+    pub(crate) waits_for_leader: bool,
 }
 
 impl Options {

@@ -71,6 +71,7 @@ impl From<NodeOptions> for Options {
             disk: options.disk,
             http: None,
             expects_peers: false,
+            waits_for_leader: false,
         }
     }
 }

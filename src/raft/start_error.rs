@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::member_count_limits::MAX_VOTERS;
+use crate::format::log_records::identity_damaged;
 use crate::format::raft_metadata::RecordError;
-use crate::fs::durable;
+use crate::migration::planner::wording::{CORRUPTION, misfit, settings};
 use crate::net::certificate::TlsError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
@@ -23,12 +23,7 @@ pub enum StartError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The data directory belongs to another node.
-    #[error(
-        "node.id is {configured}, but {} belongs to node {recorded} of cluster {cluster_id}; set \
-         node.id = {recorded}, or set node.data_dir to a directory that belongs to node \
-         {configured}. If the data is not needed (for example, the node was started before it was \
-         configured), move the files in {} away", path.display(), durable::parent(path).display()
-    )]
+    #[error("{}", settings::other_node(*configured, *recorded, cluster_id, path))]
     OtherNode {
         /// The configured id.
         configured: u64,
@@ -40,10 +35,7 @@ pub enum StartError {
         path: PathBuf,
     },
     /// The data has no recorded identity, like legacy data, and its membership lacks this node.
-    #[error(
-        "node.id is {configured}, but the data in {} belongs to a cluster of the nodes {}; set \
-         node.id to the id that this node had", durable::parent(path).display(), members
-    )]
+    #[error("{}", settings::no_member(*configured, members, path))]
     NoMember {
         /// The configured id.
         configured: u64,
@@ -53,11 +45,7 @@ pub enum StartError {
         path: PathBuf,
     },
     /// The initial members do not include this node.
-    #[error(
-        "node.id is {configured}, but cluster.initial_members names the nodes {members}; set the \
-         same members, including this node, on all nodes that form the cluster, or set \
-         cluster.join = true to add this node to an existing cluster"
-    )]
+    #[error("{}", settings::not_initial(*configured, members))]
     NotInitial {
         /// The configured id.
         configured: u64,
@@ -79,11 +67,7 @@ pub enum StartError {
         other: u64,
     },
     /// The initial members exceed the maximum number of voters.
-    #[error(
-        "cluster.initial_members names {found} nodes, and a cluster has {MAX_VOTERS} voters at \
-         most; form it with fewer, and add the others as learners with cluster.join = true and \
-         `aspenctl members add`"
-    )]
+    #[error("{}", settings::too_many_initial(*found))]
     TooManyInitial {
         /// How many there are.
         found: usize,
@@ -93,13 +77,7 @@ pub enum StartError {
     #[error("{0}")]
     NoLog(String),
     /// The state machine and the log belong to different clusters.
-    #[error(
-        "the state machine belongs to cluster {found}, but the Raft log {} belongs to cluster \
-         {recorded}: a backup can only begin a new cluster, and cannot join an existing one. Put \
-         this node's own state machine back. Only if no other node is left, begin a new cluster \
-         with this state machine: {restore}",
-        log.display()
-    )]
+    #[error("{}", misfit::other_cluster(found, recorded, log, restore))]
     OtherCluster {
         /// The state machine's cluster.
         found: String,
@@ -111,7 +89,7 @@ pub enum StartError {
         restore: String,
     },
     /// The recorded identity of this node, or of its peers, does not decode.
-    #[error("the identity recorded in {} is damaged; restore the file from a backup", path.display())]
+    #[error("{}", identity_damaged(path))]
     Identity {
         /// The log.
         path: PathBuf,
@@ -122,7 +100,7 @@ pub enum StartError {
     #[error(transparent)]
     Record(#[from] RecordError),
     /// Log and state machine do not belong together.
-    #[error("State machine corruption detected: {0}")]
+    #[error("{CORRUPTION}: {0}")]
     Inconsistent(String),
     /// The address for other nodes is taken, or is not this machine's.
     #[error(

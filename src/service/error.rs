@@ -8,11 +8,10 @@ use crate::config::ConfigError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
+use crate::migration::planner::wording::{self, Explained};
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
 use crate::raft::StartError;
-use crate::raft::stored::StoredError;
-use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
 use crate::telemetry::{Chain, events};
 
@@ -44,11 +43,9 @@ pub(super) enum NodeError {
         "cannot create the data directory; create it for the node's user, or correct node.data_dir"
     )]
     DataDir(#[source] DurableError),
-    #[error("{0}")]
-    StateMissing(String),
-    /// The settings do not fit the data.
-    #[error("{0}")]
-    Unfit(String),
+    /// An obstacle in the plan of the start.
+    #[error(transparent)]
+    Refused(#[from] Explained),
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("{}", numbered(.0))]
@@ -75,15 +72,6 @@ pub(super) enum NodeError {
     Failed(String),
     #[error("a thread of the node ended unexpectedly; please report this with the log messages")]
     Bug,
-}
-
-impl From<StoredError> for NodeError {
-    fn from(error: StoredError) -> Self {
-        match error {
-            StoredError::Unreadable(error) => error.into(),
-            StoredError::Refused(error) => error.into(),
-        }
-    }
 }
 
 fn numbered(obstacles: &[NodeError]) -> String {
@@ -115,8 +103,8 @@ impl NodeError {
             Self::Raft(error) => error.exit(),
             Self::Config(error) => error.exit(),
             Self::Obstacles(all) => all.first().map_or(Exit::Software, Self::exit),
-            Self::ManualStart { .. } | Self::Unfit(_) => Exit::Config,
-            Self::StateMissing(_) => Exit::Data,
+            Self::ManualStart { .. } => Exit::Config,
+            Self::Refused(obstacle) => obstacle.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }
@@ -125,7 +113,7 @@ impl NodeError {
     /// Whether the message is laid out in lines, with settings and commands indented.
     pub(super) fn has_lines_to_copy(&self) -> bool {
         match self {
-            Self::Unfit(text) | Self::StateMissing(text) => text.contains("\n    "),
+            Self::Refused(obstacle) => obstacle.text.contains("\n    "),
             other => matches!(other, Self::Obstacles(_)),
         }
     }
@@ -134,6 +122,7 @@ impl NodeError {
     pub(super) fn source_path(&self) -> Option<&Path> {
         match self {
             Self::Migration(error) => error.source_path(),
+            Self::Refused(obstacle) => obstacle.path.as_deref(),
             Self::Obstacles(all) => all.first()?.source_path(),
             _ => None,
         }
@@ -144,16 +133,8 @@ impl NodeError {
         match self {
             Self::Lock(LockError::Held { .. }) => events::DATA_DIR_LOCKED,
             Self::Obstacles(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
-            Self::Migration(MigrationError::Refused(_))
-            | Self::StateMissing(_)
-            | Self::Unfit(_) => events::START_REFUSED,
-            Self::Migration(MigrationError::RaftLog(_)) => events::SOURCE_DAMAGED,
-            Self::Migration(error) => match error.source_error() {
-                Some(SourceError::InUse(_)) => events::DATA_DIR_LOCKED,
-                Some(error) if error.is_later_legacy() => events::START_REFUSED,
-                Some(error) if error.exit() == Exit::Data => events::SOURCE_DAMAGED,
-                _ => events::MIGRATION_FAILED,
-            },
+            Self::Refused(obstacle) => obstacle.event,
+            Self::Migration(error) => wording::event_of_failure(error),
             _ => events::NODE_FAILED,
         }
     }

@@ -59,6 +59,8 @@ struct Lifecycle {
     began: Instant,
     /// The stage in which a migration failed.
     failed_in: Option<Stage>,
+    /// See [`raft::Options::waits_for_leader`]. The plan of the start decides it.
+    waits_for_leader: bool,
 }
 
 impl Lifecycle {
@@ -71,6 +73,7 @@ impl Lifecycle {
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
+            waits_for_leader: false,
         }
     }
 
@@ -127,6 +130,7 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         disk: None,
         http: None,
         expects_peers: loaded.provides_for_peers(),
+        waits_for_leader: false,
     }
 }
 

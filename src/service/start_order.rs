@@ -44,6 +44,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::http::{self, ListenerAccess, NodePhase, TlsError};
 use crate::migration::live::Begun;
+use crate::migration::planner::lone_file;
 use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::exit::Exit;
 use crate::os::systemd_notify::Notify;
@@ -83,7 +84,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
     let inherited = HttpSocket::inherit(notify);
     system_resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
-    let loaded = arguments.load_for_start(&|dir| raft::stored::legacy_id(&DataDir::new(dir)));
+    let loaded = arguments.load_for_start(&|dir| lone_file::legacy_id(&DataDir::new(dir)));
     let (loaded, conflicts) = loaded.map_err(early_failure(ConfigError::exit))?;
     if !conflicts.is_empty() {
         watchdog.end();
@@ -396,6 +397,7 @@ impl Lifecycle {
         let mut options = node_options(&self.configuration.loaded);
         let configured = self.settings().cluster.initial_members.get(&options.id);
         options.http = Some(configured.map_or(listening.to_string(), |own| own.http.clone()));
+        options.waits_for_leader = self.waits_for_leader;
         let mut replay = ReplayWatcher::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
         let starting = Node::start_with(dir, Arc::clone(&state_machine), options);

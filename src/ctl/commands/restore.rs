@@ -30,9 +30,10 @@ use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, Converted, convert};
+use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::live;
+use crate::migration::planner::lone_file::SourceView;
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
@@ -161,7 +162,9 @@ fn copy_backup(
         run_info,
     };
     live::require_finished(request.source)?;
-    Ok(convert(&request, control)?)
+    let view = SourceView::of(request.source);
+    verify_backup::warn_of(request.source, &view);
+    Ok(convert_view(&request, &view, control)?)
 }
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes

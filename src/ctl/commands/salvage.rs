@@ -2,19 +2,18 @@
 
 use std::io::{self, BufWriter, Write as _};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Args;
 use serde_json::json;
 
-use super::verify_backup::resolve_path;
+use super::verify_backup::{self, resolve_path};
 use crate::config::visible_path;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::checksum::RowSum;
 use crate::format::wire::api::answers::KeyValue;
-use crate::statefile::reader::{Source, StopScan};
+use crate::statefile::reader::StopScan;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]
@@ -29,7 +28,7 @@ pub(crate) struct SalvageOptions {
 
 /// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
 pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
-    let source = Source::open(&resolve_path(&options.source)?, Arc::default())?;
+    let source = verify_backup::open(&resolve_path(&options.source)?)?;
     let expiries = source.expiries().unwrap_or_else(|_| {
         output::stderr_line("aspenctl: the ttls cannot be read, so all keys are saved without one");
         Default::default()

@@ -16,7 +16,10 @@ use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
 use crate::format::{Kind, idempotency};
 use crate::fs::{durable, names, shell_quote};
-use crate::statefile::reader::{FileRole, Source, SourceError};
+use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::wording::{damage, report};
+use crate::os::exit::Exit;
+use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 
 /// A state machine that was read from end to end.
 #[derive(Serialize)]
@@ -91,7 +94,31 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
     let path = &resolve_path(path)?;
-    let mut source = Source::open(path, Arc::default())?;
+    read_all(path).map_err(|error| match error {
+        CtlError::Source(error) if error.exit() == Exit::Data => {
+            CtlError::Data(damage::explain(&error.into()))
+        }
+        error => error,
+    })
+}
+
+/// Locks and opens the state machine `path`, at the commit at which a start would read it.
+pub(super) fn open(path: &Path) -> Result<Source, SourceError> {
+    let locked = LockedSource::lock(path, Arc::default())?;
+    let view = SourceView::at(SourceView::of(path).commit);
+    warn_of(path, &view);
+    locked.at(view.commit).open()
+}
+
+/// Prints what the Raft log beside `path` says about it.
+pub(super) fn warn_of(path: &Path, view: &SourceView) {
+    for warning in report::of_view(path, view) {
+        output::stderr_line(&format!("Warning: {warning}"));
+    }
+}
+
+fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
+    let mut source = open(path)?;
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;

@@ -31,6 +31,7 @@ use super::MigrationError;
 use super::backup::{self, Backup};
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::original_file::Original;
+use super::planner::lone_file::SourceView;
 use super::progress::{Control, MigrationEvent, Phase};
 use crate::config::settings::BackupKind;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
@@ -39,7 +40,7 @@ use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::os::threads::{self, SetOnDrop};
 use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
-use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
+use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceError};
 use crate::statefile::writer::{self, Expected, TargetError};
 
 /// What to copy where.
@@ -167,14 +168,23 @@ pub fn convert(
     request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
+    convert_view(request, &SourceView::default(), control)
+}
+
+/// Like [`convert`], for this `view` of the source.
+pub(crate) fn convert_view(
+    request: &Conversion<'_>,
+    view: &SourceView,
+    control: &Control<'_>,
+) -> Result<Converted, MigrationError> {
     control.observer.event(&MigrationEvent::Opening);
     let opened = (|| {
-        let source = redb_open_progress::open(request.source, control)?;
+        let source = redb_open_progress::open(request.source, view.commit, control)?;
         Ok((Arc::new(Original::of(&source)?), source))
     })();
     let (original, mut source) =
         opened.map_err(|error: MigrationError| error.normalize(request.target, 0))?;
-    match run(request, &mut source, &original, control) {
+    match run(request, view, &mut source, &original, control) {
         Ok((record, unpublished)) => Ok(Converted {
             source,
             record,
@@ -193,6 +203,7 @@ pub fn convert(
 
 fn run(
     request: &Conversion<'_>,
+    view: &SourceView,
     source: &mut Source,
     original: &Arc<Original>,
     control: &Control<'_>,
@@ -230,7 +241,7 @@ fn run(
                     fail_on_problems(preflight::check_row_sizes(source, planned)?)?;
                 }
             }
-            copy_and_verify(source, request, &mut seconds, control)
+            copy_and_verify(source, request, view, &mut seconds, control)
                 .inspect(|_| std::mem::forget(cancel_on_failure))
         })();
         let wait_started = Instant::now();
@@ -262,9 +273,18 @@ fn run(
 /// # Errors
 /// When a problem would prevent the conversion.
 pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+    survey_at(request, CommitChoice::Last, control)
+}
+
+/// Like [`survey`], for this `commit` of the source.
+pub(crate) fn survey_at(
+    request: &Conversion<'_>,
+    commit: CommitChoice,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
     let surveyed = (|| {
         control.observer.event(&MigrationEvent::Opening);
-        let mut source = redb_open_progress::open(request.source, control)?;
+        let mut source = redb_open_progress::open(request.source, commit, control)?;
         let planned = request.planned_writes();
         let (_, mut problems) = preflight::check(&source, planned)?;
         redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
@@ -294,13 +314,17 @@ pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationEr
 fn copy_and_verify(
     source: &mut Source,
     request: &Conversion<'_>,
+    view: &SourceView,
     seconds: &mut Seconds,
     control: &Control<'_>,
 ) -> Result<(TemporaryFile, ReadSummary, Metadata), MigrationError> {
     let observer = control.observer;
     let rows = source.rows()?;
     observer.event(&MigrationEvent::Counted(rows));
-    let metadata = source.metadata()?;
+    let mut metadata = source.metadata()?;
+    for key in &view.stale_ttls {
+        metadata.expiries.remove(key);
+    }
     observer.event(&MigrationEvent::Metadata(&metadata));
     observer.work(Phase::Copy, 0, rows);
     observer.event(&MigrationEvent::Creating);

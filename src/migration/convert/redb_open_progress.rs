@@ -11,25 +11,32 @@ use crate::migration::backup;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::os::threads::{self, SetOnDrop};
 use crate::statefile::read_only_overlay::Overlay;
-use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceError};
+use crate::statefile::reader::{
+    CommitChoice, FileRole, Identity, LockedSource, Source, SourceError,
+};
 
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Locks and opens the source. That takes long only if its last commit may be torn, and a page
 /// fails its checksum.
-pub(crate) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
-    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
+pub(crate) fn open(
+    path: &Path,
+    commit: CommitChoice,
+    control: &Control<'_>,
+) -> Result<Source, SourceError> {
+    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?.at(commit);
     with_progress(ProgressProbe::of(&locked), control, || locked.open())
 }
 
 /// Locks the source, and opens it with [`LockedSource::open_page_by_page`].
 pub(crate) fn open_page_by_page(
     path: &Path,
+    commit: CommitChoice,
     role: FileRole,
     control: &Control<'_>,
 ) -> Result<Source, SourceError> {
-    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
+    let locked = LockedSource::lock(path, Arc::clone(&control.stop))?.at(commit);
     if role == FileRole::RaftLog || locked.identity().closed_cleanly {
         return locked.open_page_by_page(role);
     }

@@ -1,5 +1,5 @@
 //! Why a migration failed or was stopped.
-//! It uses `decide`, and no step.
+//! It uses `planner::decide`, and no step.
 
 pub(crate) mod preflight_problem;
 pub(crate) mod step;
@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use self::preflight_problem::{Problem, Problems};
 use self::step::{BackupError, ForLegacyError, RaftLogError};
-use super::decide::inspect::InspectError;
-use super::decide::plan::StartRefusal;
+use super::planner::decide::inspect::InspectError;
+use super::planner::decide::plan::StartRefusal;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::temporary_file::TemporaryError;
@@ -31,13 +31,7 @@ impl Refused {
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
-        match self.refusal {
-            StartRefusal::Conflict
-            | StartRefusal::OrphanedCompanions
-            | StartRefusal::BackupInPlace
-            | StartRefusal::RestoreUnfinished => Exit::Data,
-            StartRefusal::MigratedAway | StartRefusal::RollbackUnfinished => Exit::Config,
-        }
+        self.refusal.exit()
     }
 }
 

@@ -105,7 +105,7 @@ pub enum RaftLogError {
 
 /// What an operator can do about a damaged log. The only node of a cluster can start without the
 /// log, from its state machine.
-const REMEDY: &str = "the file was left as it is. If this is the only node, move the file away \
+pub(in crate::migration) const REMEDY: &str = "the file was left as it is. If this is the only node, move the file away \
     (mv, never rm), and start again: the last writes may be missing. In a cluster, remove this \
     node, and add one with another id and an empty data directory";
 

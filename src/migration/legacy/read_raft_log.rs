@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use crate::format::digest::Digester;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
-use crate::format::later_legacy;
-use crate::format::raft_metadata::{self, LogId, RecordError};
+use crate::format::raft_metadata::{self, LogId};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
+use crate::migration::planner::stored_log::{damaged_record, decode_entry, read_records};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
-use crate::statefile::reader::{EntryScan, Source, SourceError, StopScan};
+use crate::statefile::reader::{EntryScan, Source, StopScan};
 use crate::statefile::writer::raft_log::{self, LogContents};
 
 /// Entries between two checks of the stop flag, and two progress reports.
@@ -152,23 +152,6 @@ fn raised(
     Ok(entry.encode().map_err(damaged_record(source))?)
 }
 
-/// The log's metadata, as the new log must hold it.
-pub(super) fn read_records(source: &Source) -> Result<BTreeMap<String, Vec<u8>>, MigrationError> {
-    let mut records = BTreeMap::new();
-    for (name, bytes) in source.log_records()? {
-        let record = convert_record(&name, bytes).map_err(damaged_record(source))?;
-        records.extend(record.map(|bytes| (name, bytes)));
-    }
-    Ok(records)
-}
-
-fn damaged_record(log: &Source) -> impl Fn(RecordError) -> RaftLogError {
-    move |source| RaftLogError::Record {
-        path: log.path().to_owned(),
-        source,
-    }
-}
-
 /// The entry before the last `keep` bytes up to `counted`, and how many entries follow it.
 fn last_left_out(
     source: &Source,
@@ -204,57 +187,6 @@ pub(super) fn has_entry(source: &Source, id: LogId) -> Result<bool, MigrationErr
         Err(StopScan)
     })?;
     Ok(is_found)
-}
-
-/// Converts a metadata record for the new log. A legacy node may have stored a position (committed
-/// or last purged) as an `Option<LogId>`. The new log stores a plain `LogId`, and has no record
-/// where the legacy node stored `None`.
-fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
-    match name {
-        VOTE => Vote::decode(&bytes).map(|_| Some(bytes)),
-        COMMITTED => convert_position(COMMITTED, &bytes),
-        LAST_PURGED => convert_position(LAST_PURGED, &bytes),
-        _ => Ok(Some(bytes)),
-    }
-}
-
-/// Encodes a position as a plain `LogId`, whether `bytes` hold that form or an `Option<LogId>`.
-/// Returns `None` if they hold `None`.
-fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
-    let id: Option<LogId> = match raft_metadata::position(name, bytes) {
-        Ok(id) => Some(id),
-        Err(error) => raft_metadata::last_applied(bytes).map_err(|_| error)?,
-    };
-    id.map(|id| raft_metadata::encode_position(name, id))
-        .transpose()
-}
-
-/// Decodes the entry that is stored under `index`.
-pub(super) fn decode_entry(
-    log: &Source,
-    index: u64,
-    bytes: &[u8],
-) -> Result<Entry, MigrationError> {
-    if log.identity().is_legacy() && later_legacy::is_entry(bytes) {
-        return Err(SourceError::later_legacy(log.path()).into());
-    }
-    let path = || log.path().to_owned();
-    let entry = Entry::decode(bytes).map_err(|source| RaftLogError::Entry {
-        path: path(),
-        index,
-        source,
-    })?;
-    let own_index = entry.log_id.index;
-    if own_index != index {
-        let path = path();
-        return Err(RaftLogError::Misplaced {
-            path,
-            index,
-            own_index,
-        }
-        .into());
-    }
-    Ok(entry)
 }
 
 /// Fails unless `bytes` encode exactly the entry at `index`, and `index` follows `last`.

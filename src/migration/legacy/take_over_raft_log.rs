@@ -23,7 +23,7 @@
 //! Entries are left out only if the state machine's last applied entry is among those that stay.
 //! Otherwise the whole log is taken over.
 //!
-//! The exception is a log that is out of order (see `stored_log`). On a node that is alone, the new
+//! The exception is a log that is out of order (see `planner::stored_log`). On a node that is alone, the new
 //! log begins after the last applied entry, with terms and a vote that fit that entry. The state
 //! machine stays as it is, so the rename of the log is the only step of this repair.
 //!
@@ -36,7 +36,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use super::read_raft_log::{LogTail, has_entry, read, read_in_order, report_or_stop};
-use super::stored_log::StoredLog;
 use crate::config::settings::BackupKind;
 use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
@@ -44,6 +43,8 @@ use crate::migration::convert::{
     NewBackup, Unpublished, fail_on_problems, file_for_copy, preflight, redb_open_progress,
 };
 use crate::migration::original_file::Original;
+use crate::migration::planner::plan::LogToTakeOver;
+use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
 use crate::statefile::reader::{FileRole, Metadata, Source};
@@ -54,7 +55,7 @@ use crate::statefile::writer::raft_log::{self, LogWriter};
 const FIXED_BYTES: u64 = 2 << 20;
 
 /// Bytes of applied entries in a short tail: enough for a member that stopped a little earlier.
-pub(crate) const APPLIED_TAIL_BYTES: u64 = 1 << 20;
+const APPLIED_TAIL_BYTES: u64 = 1 << 20;
 
 /// A legacy log that can be taken over, open and locked.
 pub(crate) struct LegacyLog {
@@ -65,49 +66,63 @@ pub(crate) struct LegacyLog {
     examination_time: Duration,
 }
 
-/// Does step 1 for the log `path`, which is to be backed up as `backup` says. The entries that
-/// `state` lacks are to be taken over, and `keep` bytes before them: see [`applied_bytes`].
+/// Does step 1 for `log`, which is now at `path`, and is to be backed up as `backup` says. The entries
+/// that its state machine lacks are to be taken over, and `keep` bytes before them: see
+/// [`applied_bytes`].
 ///
 /// # Errors
 /// When the file is in use, damaged or not a Raft log, or `control` says to stop.
-pub(crate) fn examine(
+pub(crate) fn check(
     path: &Path,
+    log: &LogToTakeOver,
     backup: BackupKind,
     keep: u64,
-    state: &Metadata,
+    control: &Control<'_>,
+) -> Result<LegacyLog, MigrationError> {
+    let bytes = durable::metadata(path).map_or(0, |metadata| metadata.len());
+    control.observer.event(&MigrationEvent::LogFound { bytes });
+    let examined = if log.is_tail_only {
+        examine_end(path, log, backup, keep.min(APPLIED_TAIL_BYTES), control)?
+    } else {
+        examine(path, log, backup, keep, control)?
+    };
+    let fitted = examined.fitted_to(&log.state, control);
+    fitted.map_err(|error| error.normalize(path, 0))
+}
+
+/// Verifies all checksums of the log, and reads its end.
+pub(crate) fn examine(
+    path: &Path,
+    log: &LogToTakeOver,
+    backup: BackupKind,
+    keep: u64,
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
     examine_with(path, backup, control, |control| {
-        let mut source = redb_open_progress::open(path, control)?;
+        let mut source = redb_open_progress::open(path, log.commit, control)?;
         let original = Original::of(&source)?;
         redb_open_progress::check(&mut source, FileRole::RaftLog, control)?;
-        let applied = state.last_applied.map_or(u64::MAX, |id| id.index);
-        Ok((
-            read(&source, applied_bytes(keep, state), applied, control)?,
-            original,
-            source,
-        ))
+        let applied = log.state.last_applied.map_or(u64::MAX, |id| id.index);
+        let tail = read(&source, applied_bytes(keep, &log.state), applied, control)?;
+        Ok((tail, original, source))
     })
 }
 
 /// Like [`examine`], but reads and checks only what is to be taken over.
-pub(crate) fn examine_end(
+fn examine_end(
     path: &Path,
+    log: &LogToTakeOver,
     backup: BackupKind,
     keep: u64,
-    state: &Metadata,
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
-    let examined = examine_with(path, backup, control, |control| {
-        let source = redb_open_progress::open_page_by_page(path, FileRole::RaftLog, control)?;
-        let (original, applied) = (
-            Original::of(&source)?,
-            state.last_applied.map_or(0, |id| id.index),
-        );
+    examine_with(path, backup, control, |control| {
+        let role = FileRole::RaftLog;
+        let source = redb_open_progress::open_page_by_page(path, log.commit, role, control)?;
+        let original = Original::of(&source)?;
+        let applied = log.state.last_applied.map_or(0, |id| id.index);
         Ok((read(&source, keep, applied, control)?, original, source))
-    });
-    // The full check can tell a torn commit from other damage, and has the advice for it.
-    examined.or_else(|_| examine(path, backup, keep, state, control))
+    })
 }
 
 /// Applied entries are kept for other members. A node that has none takes only a short tail, unless
@@ -150,7 +165,7 @@ impl LegacyLog {
 
     /// Chooses the entries that `state` needs: all, unless the last ones reach back to it. Fails if
     /// the log is out of order, and has other members.
-    pub(crate) fn fitted_to(
+    fn fitted_to(
         mut self,
         state: &Metadata,
         control: &Control<'_>,

@@ -14,20 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
+use crate::format::log_records::DAMAGE;
 use crate::format::wire::api::damage::{Damage, Repair};
 use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
 use crate::storage::log::{Log, LogError};
 use crate::telemetry::events;
-
-/// Key of the cause in the log's metadata table: text, empty while the node is sound.
-pub(crate) const DAMAGE: &str = "damage";
-/// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
-pub(crate) const ACCEPTED: &str = "accepted";
-
-pub(crate) fn accepted_index(record: Option<&[u8]>) -> Option<u64> {
-    record?.try_into().ok().map(u64::from_le_bytes)
-}
 
 #[derive(Default)]
 pub(crate) struct DamageState {

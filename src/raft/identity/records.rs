@@ -4,19 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
+pub(crate) use crate::format::log_records::NodeIdentity;
+use crate::format::log_records::{IDENTITY, INSTALLING, PEER_INCARNATIONS};
 use crate::format::raft_metadata::{self, LogId};
 use crate::format::wire::peer::Process;
 use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log};
-
-/// Key of the identity in the log's metadata table: JSON.
-const IDENTITY: &str = "identity";
-
-/// Key of the last entry of the most recently installed snapshot, in the same table: a [`LogId`],
-/// encoded like the other log ids.
-const INSTALLING: &str = "installing_snapshot";
 
 /// Key of the reason why this node is barred at every start: its log, or all its data, was lost.
 const ORPHANED: &str = "orphaned";
@@ -34,9 +28,6 @@ const STARTS: &str = "starts";
 /// the mark of the last start that it saw. It cannot do that once the mark has left the history.
 const MAX_MARKS: usize = 64;
 
-/// Key of the incarnations of other nodes by id: JSON.
-const PEER_INCARNATIONS: &str = "met";
-
 /// Key of the last process of each other node by id: JSON.
 const LAST_PROCESSES: &str = "last_met";
 
@@ -44,42 +35,9 @@ const LAST_PROCESSES: &str = "last_met";
 /// 1970: 8 bytes, little-endian.
 const LAST_BACKUP: &str = "last_backup";
 
-/// The node and cluster that own this data, recorded at the first start. A provisional cluster id
-/// is replaced later.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeIdentity {
-    pub(crate) node_id: u64,
-    pub(crate) cluster_id: String,
-    /// Whether `cluster_id` is only derived from the initial members. This is the case until the
-    /// members have agreed on a random id.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) provisional: bool,
-    /// If a new cluster began on old data: the index of the entry that names the new cluster. A
-    /// state machine that has not applied this entry still has the old cluster's id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) since: Option<u64>,
-}
-
 /// The identity that the log records.
 pub(crate) fn recorded(log: &Log, path: &Path) -> Result<Option<NodeIdentity>, StartError> {
     read_json(log, IDENTITY, path)
-}
-
-/// Like [`recorded`] and [`installing`], from the metadata `records` of a log that is not open.
-pub(crate) fn in_stored(
-    records: &BTreeMap<String, Vec<u8>>,
-    path: &Path,
-) -> Result<(Option<NodeIdentity>, Option<LogId>), StartError> {
-    let identity = records
-        .get(IDENTITY)
-        .map(|bytes| serde_json::from_slice(bytes));
-    let identity = identity
-        .transpose()
-        .map_err(|source| identity_damaged(path, source))?;
-    let installing = records
-        .get(INSTALLING)
-        .map(|bytes| raft_metadata::position(INSTALLING, bytes));
-    Ok((identity, installing.transpose()?))
 }
 
 /// Records the identity.

@@ -10,6 +10,7 @@ use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::raft::disk::apply_blocked::ApplyCondition;
+use crate::raft::identity::cluster_view::new_cluster_id;
 use crate::raft::network::Peers;
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
@@ -29,7 +30,7 @@ pub(crate) async fn form(
     if members.is_empty() {
         members.insert(options.id, options.peer_listen.to_string());
     }
-    checks::check_initial(&members, options.id)?;
+    checks::check_initial(options)?;
     let first = Entry {
         log_id: LogId {
             term: 0,
@@ -40,6 +41,21 @@ pub(crate) async fn form(
     };
     store.begin(first).await.map_err(StartError::raft)?;
     Ok(members)
+}
+
+/// The provisional cluster id, by which nodes with the same initial members find each other until
+/// they have agreed on an id. A single node gets a random id.
+pub(crate) fn provisional_id(members: &BTreeMap<u64, String>) -> String {
+    if members.len() == 1 {
+        return new_cluster_id();
+    }
+    let mut hash = xxhash_rust::xxh3::Xxh3::new();
+    for (id, address) in members {
+        hash.update(&id.to_le_bytes());
+        hash.update(&(address.len() as u64).to_le_bytes());
+        hash.update(address.as_bytes());
+    }
+    format!("{:032x}", hash.digest128())
 }
 
 /// A membership in which each of these nodes is a voter.
@@ -119,4 +135,19 @@ pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
          needed: stop node {other}, move the files in its data directory away, start it with \
          cluster.join = true, and add it to the cluster of node {own}: `aspenctl members add`"
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_with_the_same_members_agree_on_the_cluster_id_and_lone_nodes_do_not() {
+        let two = BTreeMap::from([(1, "a:1".to_owned()), (2, "b:1".to_owned())]);
+        assert_eq!(provisional_id(&two), provisional_id(&two.clone()));
+        let other = BTreeMap::from([(1, "a:1".to_owned()), (3, "b:1".to_owned())]);
+        assert_ne!(provisional_id(&two), provisional_id(&other));
+        let one = BTreeMap::from([(1, "a:1".to_owned())]);
+        assert_ne!(provisional_id(&one), provisional_id(&one));
+    }
 }

@@ -8,16 +8,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::{Config, SnapshotPolicy};
 
-use super::checks::{self, ContentReader, LogAndState};
-use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
+use super::checks;
+use super::cluster_formation::{
+    Formation, form, provisional_id, warn_of_missing_members, warn_of_other_cluster,
+};
 use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::replay_and_jump;
 use super::only_voter::lead_if_only_voter;
 use crate::format::entry::{Entry, Payload};
+use crate::format::log_records::{ACCEPTED, accepted_index};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
+use crate::migration::planner::fit::LogAndState;
+use crate::migration::planner::last_writes;
 use crate::os::blocking_pool::blocking;
-use crate::raft::disk::damage::{ACCEPTED, accepted_index};
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::network::factory::Network;
@@ -63,12 +67,11 @@ pub(crate) fn open_log(
     options: &Options,
 ) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied());
-    let restore = || checks::restore_command(path, machine.backend(), options);
+    let files = checks::files(path, machine.backend());
     let mut orphan_reason = None;
     let log_exists = options.disk.is_some() || durable::exists(path);
     if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
-        orphan_reason =
-            checks::orphan_reason(&applied.membership.membership, options, path, &restore);
+        orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
         // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
         // operator's only copy. On such data the node starts, but is barred.
         if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
@@ -86,31 +89,41 @@ pub(crate) fn open_log(
     if log_exists && is_unused && ends_at_applied && applied.last_applied.is_some() {
         // An earlier start found no log and created this one. That start may have been killed
         // before it recorded that the original log is missing, so repeat the check.
-        orphan_reason =
-            checks::orphan_reason(&applied.membership.membership, options, path, &restore);
+        orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
     }
     if let Some(why) = orphan_reason {
         records::record_orphaned(&log, &why)?;
     }
-    checks::check_owner(recorded.as_ref(), &applied.membership.membership, id, path)?;
-    let (has_keys, damage) = (has_keys(machine), OnceCell::new());
-    let contents = ContentReader::<StartError> {
-        entry: &|index| Ok(log.read(index..index + 1, u64::MAX)?.pop()),
-        differs: &|key, value| Ok(differs(machine, key, value, &damage)?),
-        accepted: accepted_index(log.meta(ACCEPTED)?.as_deref()),
-        has_keys,
-    };
-    let at_applied = applied.last_applied.map(|id| (contents.entry)(id.index));
-    let log_and_state = LogAndState {
-        backend: machine.backend(),
-        applied: &applied,
-        bounds: log.bounds(),
-        at_applied: at_applied.transpose()?.flatten().map(|entry| entry.log_id),
+    checks::check_owner(
+        recorded.as_ref(),
+        &applied.membership.membership,
+        options,
+        path,
+    )?;
+    let has_keys = has_keys(machine);
+    let damage = OnceCell::new();
+    let entry = |index| Ok::<_, StartError>(log.read(index..index + 1, u64::MAX)?.pop());
+    let at_applied = applied.last_applied.map(|id| entry(id.index)).transpose()?;
+    let mut compared = LogAndState {
+        applied: applied.last_applied,
+        is_state_empty: !has_keys && applied.last_applied.is_none(),
+        cluster: applied.cluster.clone(),
+        purged: log.bounds().last_purged,
+        // Opening the log has checked where it begins.
+        first: None,
+        last: log.bounds().last,
+        at_applied: at_applied.flatten().map(|entry| entry.log_id),
         installing: records::installing(&log)?,
-        log: path,
-        restore: &restore,
+        identity: recorded.clone(),
+        differing_entry: None,
     };
-    checks::check_together(&log_and_state, &contents, recorded.as_ref(), options)?;
+    compared.differing_entry = last_writes::first_differing(
+        &compared,
+        accepted_index(log.meta(ACCEPTED)?.as_deref()),
+        &entry,
+        &|key, value| Ok(differs(machine, key, value, &damage)?),
+    )?;
+    checks::check_together(&compared, &files, options)?;
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
@@ -307,7 +320,7 @@ impl Startup {
         let config = Arc::new(config(&options)?);
         let peers = self.network.peers.clone();
         let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
-        let formed = match is_new && !options.join {
+        let formed = match is_new && !options.join && !options.waits_for_leader {
             true => Some(form(&self.store, &options).await?),
             false => None,
         };
@@ -412,7 +425,7 @@ async fn establish_identity(
         }
         None => {
             let membership = membership(raft).await?;
-            checks::check_member(&membership, options.id, path)?;
+            checks::check_owner(None, &membership, options, path)?;
             addresses(membership)
         }
     };
@@ -420,7 +433,7 @@ async fn establish_identity(
         node_id: options.id,
         cluster_id: match &opened.cluster {
             Some(cluster) => cluster.clone(),
-            None => checks::cluster_id(&members),
+            None => provisional_id(&members),
         },
         // If there are several members, they agree on the final id later (`cluster_id::agree`).
         provisional: opened.cluster.is_none() && members.len() > 1,

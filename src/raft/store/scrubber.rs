@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::format::log_records::ACCEPTED;
 use crate::format::wire::api::damage::{Integrity, Scrubbed};
 use crate::os::throttle::Throttle;
 use crate::raft::disk::apply_blocked::ApplyCondition;
-use crate::raft::disk::damage::ACCEPTED;
 use crate::storage::log::{Log, LogError};
 use crate::storage::{Scrub, StateDigests, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};

@@ -4,7 +4,7 @@ use super::*;
 use crate::format::entry::{Outcome, Vote};
 use crate::os::blocking_pool::in_a_test;
 use crate::raft::identity::records::{NodeIdentity, record};
-use crate::raft::start::checks::cluster_id;
+use crate::raft::start::cluster_formation::provisional_id;
 use crate::storage::Range;
 use crate::storage::log::Log;
 
@@ -223,7 +223,7 @@ async fn half_formed() -> Cluster {
     let log = in_a_test(|| Log::open(&path, None)).unwrap();
     let identity = NodeIdentity {
         node_id: 3,
-        cluster_id: cluster_id(&cluster.addresses),
+        cluster_id: provisional_id(&cluster.addresses),
         provisional: true,
         since: None,
     };

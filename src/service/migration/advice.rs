@@ -1,12 +1,15 @@
-//! What an error must say in addition while a live migration is unfinished. The usual advice may then
-//! lose the writes since it began, or leave the node down.
+//! The advice of an error that ends a node or a live migration. While that is unfinished, the usual
+//! advice may lose the writes since it began, or leave the node down.
 
 use crate::config::sections::Sections;
 use crate::config::settings::{Backend, MigrationMode};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
+use crate::raft::StartError;
 use crate::service::error::NodeError;
+use crate::service::preflight;
 use crate::storage::StorageError;
 use crate::telemetry::{Chain, events};
 
@@ -34,16 +37,20 @@ pub(in crate::service) fn for_ended_node(
     dir: &DataDir,
     settings: &Sections,
 ) -> String {
-    let text = Chain(error).to_string();
+    let text = match error {
+        NodeError::Migration(error) => damage::explain(error),
+        NodeError::Raft(StartError::Log(error)) => {
+            preflight::explain_log_error(error, &dir.raft_log())
+        }
+        error => Chain(error).to_string(),
+    };
     let is_live = settings.cluster.storage_backend == Backend::Sqlite
         && settings.migration.mode == MigrationMode::Live;
     match error.exit() {
         _ if !durable::exists(&dir.live_migration_unfinished()) => text,
-        Exit::Data if text.contains(&*dir.redb().to_string_lossy()) => text.replace(
-            "restore it from a backup",
-            "only the Raft log has the writes since the live migration began, so keep that, and \
-             follow \"If the source is damaged\" in live-migration.md",
-        ),
+        Exit::Data if text.contains(&*dir.redb().to_string_lossy()) => {
+            damage::in_live_migration(&text)
+        }
         Exit::Io if !is_live && !durable::exists(&dir.sqlite()) => format!(
             "{text}. To serve until then, with all writes: set storage_backend = \"sqlite\" and \
              migration.mode = \"live\", and start the node"

@@ -128,15 +128,21 @@ impl LiveOwner {
             stop: Arc::clone(&self.stop),
         };
         let mut options = migration_options(&self.configuration.loaded);
+        let commit = self.engine.source_commit;
         let copy = match published {
             Some(copy) => copy,
             None if is_retry => {
                 // The advice may have been to change these.
                 let now = self.configuration.current_migration();
                 (options.backup, options.verify) = (now.backup, now.verify);
-                published.insert(live::convert_again(&self.locked, &options, &control)?)
+                published.insert(live::convert_again(
+                    &self.locked,
+                    &options,
+                    commit,
+                    &control,
+                )?)
             }
-            None => published.insert(live::convert(&self.locked, &options, &control)?),
+            None => published.insert(live::convert_at(&self.locked, &options, commit, &control)?),
         };
         let advance = |part| {
             self.reporter.progress.lock().caught_up = Some(part);

@@ -4,7 +4,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use crate::config::rewrite::RewriteError;
-use crate::fs::shell_quote;
+use crate::fs::names::DataDir;
+use crate::migration::planner::plan::StartWarning;
+use crate::migration::planner::wording::report;
 use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
@@ -25,15 +27,27 @@ fn log_leftovers(paths: &[PathBuf], dir: &Path) {
     );
 }
 
-fn warn_companions_left(paths: &[PathBuf], dir: &Path) {
+/// Logs a warning of the plan, unless a step or the node itself reports the same.
+pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
+    let (event, path, count) = match warning {
+        StartWarning::TornCommit(path) => (events::TORN_COMMIT, Some(path.display()), None),
+        StartWarning::TtlsEnded(keys) => (events::TTLS_ENDED, None, Some(*keys)),
+        StartWarning::NeverFormed => (events::LEGACY_NEVER_FORMED, None, None),
+        StartWarning::NeverReached => (events::LEGACY_NEVER_REACHED, None, None),
+        StartWarning::UnlistedMembers(_) => (events::MEMBERS_UNLISTED, None, None),
+        StartWarning::CompanionsLeft(paths) => (events::COMPANIONS_LEFT, None, Some(paths.len())),
+        StartWarning::WritesLost(_) | StartWarning::DamagedRows | StartWarning::WouldServe(_) => {
+            return;
+        }
+    };
     tracing::warn!(
         target: "aspen::migration",
-        MESSAGE_ID = events::COMPANIONS_LEFT,
-        ASPEN_DATA_DIR = %dir.display(),
-        ASPEN_COUNT = paths.len(),
-        "A SQLite database is gone, but a companion file remains. It is harmless now, but prevents \
-         this node from going back to SQLite; remove it: {}",
-        shell_quote::remove(paths)
+        MESSAGE_ID = event,
+        ASPEN_DATA_DIR = %dir.path().display(),
+        ASPEN_SOURCE = path.map(tracing::field::display),
+        ASPEN_COUNT = count,
+        "{}",
+        report::warning(warning, dir)
     );
 }
 
@@ -53,7 +67,6 @@ fn warn_data_missing(config: &Path, dir: &Path) {
 pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
     match event {
         MigrationEvent::LeftoversRemoved(paths) => log_leftovers(paths, dir),
-        MigrationEvent::CompanionsLeft(paths) => warn_companions_left(paths, dir),
         MigrationEvent::BackedUp { source, backup } => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_BACKUP,

@@ -16,20 +16,21 @@ use tokio::sync::oneshot;
 
 use self::reporter::Reporter;
 use super::error::NodeError;
-use super::preflight::{Occasion, Preflight};
+use super::preflight;
 use super::progress::{Stage, for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
-use crate::config::settings::MigrationMode;
 use crate::fs::lock::LockedDir;
-use crate::fs::{durable, names};
+use crate::migration::MigrationError;
+use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
+use crate::migration::planner::plan::Beginning;
+use crate::migration::planner::request::Caller;
+use crate::migration::planner::wording;
 use crate::migration::progress::Control;
-use crate::migration::{self, MigrationError};
 use crate::os::threads;
-use crate::raft::missing_state::{self, Beginning};
-use crate::raft::{self, Options};
+use crate::raft;
 use crate::telemetry::events;
 
 impl Lifecycle {
@@ -40,10 +41,7 @@ impl Lifecycle {
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
     ) -> Result<Option<Begun>, NodeError> {
-        let (configuration, node) = (
-            Arc::clone(&self.configuration),
-            node_options(&self.configuration.loaded),
-        );
+        let configuration = Arc::clone(&self.configuration);
         self.watchdog.step(Stage::Inspect.name());
         let reporter = Arc::new(Reporter::new(Some(self.audience()), locked.dir()));
         let (locked, stop) = (Arc::clone(locked), Arc::clone(&self.stop));
@@ -55,7 +53,7 @@ impl Lifecycle {
                 stop,
             };
             // The receiver outlives this thread, unless the process ends.
-            let _ = done.send(prepare(&locked, &configuration.loaded, &node, &control));
+            let _ = done.send(prepare(&locked, &configuration.loaded, &control));
         })?;
         let app_state = self.app_state.clone();
         // Answers other nodes on the peer address with the progress. It is dropped when this
@@ -76,7 +74,11 @@ impl Lifecycle {
         };
         // The channel fails only if the migration's thread panicked. The panic is logged already.
         match result.map_err(|_| NodeError::Bug)? {
-            Ok(begun) => {
+            Ok(ReadyToOpen {
+                begun,
+                waits_for_leader,
+            }) => {
+                self.waits_for_leader = waits_for_leader;
                 if let Begun::Prepared(prepared) = &begun {
                     reporter.completed(prepared);
                 }
@@ -95,44 +97,35 @@ impl Lifecycle {
     }
 }
 
-/// Runs the preflight, and then [`migration::prepare`].
+/// The result of the steps before the node serves.
+struct ReadyToOpen {
+    begun: Begun,
+    waits_for_leader: bool,
+}
+
+/// Plans the start, and does its steps up to the one that opens storage.
 fn prepare(
     locked: &LockedDir,
     loaded: &LoadedConfig,
-    node: &Options,
     control: &Control<'_>,
-) -> Result<Begun, NodeError> {
-    let (dir, options) = (locked.dir(), migration_options(loaded));
-    let found = Preflight::run(loaded, Occasion::Start, Arc::clone(&control.stop));
-    if let Some(refusal) = NodeError::of_all(found.obstacles) {
+) -> Result<ReadyToOpen, NodeError> {
+    let dir = locked.dir();
+    let (plan, obstacles) = preflight::run(loaded, Caller::Start, Arc::clone(&control.stop));
+    if let Some(refusal) = NodeError::of_all(obstacles) {
         return Err(if control.stopped() {
             MigrationError::Stopped.into()
         } else {
             refusal
         });
     }
-    if let Some(warning) = found.never_formed {
-        tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::LEGACY_NEVER_FORMED,
-            ASPEN_DATA_DIR = %dir.path().display(),
-            "{warning}"
-        );
+    for warning in &plan.warnings {
+        messages::warn(warning, dir);
     }
-    let begun = match loaded.settings.migration.mode {
-        MigrationMode::Live => migration::live::begin(locked, &options, node.log_keep, control)?,
-        MigrationMode::Offline => {
-            let prepared = migration::prepare_keeping(locked, &options, node.log_keep, control)?;
-            Begun::Prepared(prepared.into())
-        }
-    };
-    log_beginning(&found.beginning, dir.path());
-    // The permission holds for one start. It must not cover a later loss.
-    let marker = dir.path().join(names::START_EMPTY);
-    if durable::exists(&marker) {
-        let removed = durable::remove(&marker).and_then(|_| durable::fsync_parent(&marker));
-        removed.map_err(MigrationError::from)?;
-    }
+    let options = migration_options(loaded);
+    let mut executor = Executor::new(dir, &options, control);
+    executor.log_keep = loaded.settings.raft.log_keep;
+    let begun = executor.begin(plan.before_serving())?;
+    log_beginning(&plan.beginning, dir.path());
     let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
     if let Some(file) = loaded
         .regular_file()
@@ -141,14 +134,17 @@ fn prepare(
         let file = file.display();
         tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
     }
-    Ok(begun)
+    Ok(ReadyToOpen {
+        begun,
+        waits_for_leader: plan.waits_for_leader,
+    })
 }
 
 fn log_beginning(beginning: &Beginning, dir: &Path) {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let dir = dir.display();
     match beginning {
-        Beginning::Usual | Beginning::Refused(_) => {}
+        Beginning::Usual => {}
         Beginning::FromLog(missing) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::STATE_MACHINE_MISSING,
@@ -167,7 +163,7 @@ fn log_beginning(beginning: &Beginning, dir: &Path) {
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}, although there are signs of data: {}",
-            missing_state::listed(signs)
+            wording::listed(signs)
         ),
     }
 }

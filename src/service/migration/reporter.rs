@@ -10,7 +10,7 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::KeptFile;
 use crate::migration::Prepared;
-use crate::migration::decide::plan::Decision;
+use crate::migration::planner::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
 use crate::service::progress::{Progress, Stage, StartAudience, Work};
 use crate::telemetry::{events, milliseconds};

@@ -206,11 +206,12 @@ pub enum Unsortable {
 /// `None` if the node's other file is beside `path`: a start then decides by that file.
 fn rollback_advice(path: &Path) -> Option<String> {
     let dir = DataDir::new(durable::parent(path));
-    let is_among = |files: &[PathBuf]| files.iter().any(|it| it.file_name() == path.file_name());
     let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));
     let states = [dir.redb(), dir.sqlite()];
     let logs = [dir.raft_log(), dir.legacy_sqlite_log()];
-    if is_among(&states) && has_any(&logs) || is_among(&logs) && has_any(&states) {
+    if names::is_among(path, &states) && has_any(&logs)
+        || names::is_among(path, &logs) && has_any(&states)
+    {
         return None;
     }
     let [earlier, torn] = Header::read(&durable::open(path).ok()?)

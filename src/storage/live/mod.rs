@@ -33,6 +33,7 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::migration::Prepared;
 use crate::migration::live::LiveSource;
+use crate::statefile::reader::CommitChoice;
 
 /// Writes wait for the copy once it lacks no more [work](Tally::work) than this: about 100 puts.
 const SWITCH_WORK: u64 = 1 << 20;
@@ -53,6 +54,8 @@ pub struct LiveEngine {
     /// The copy after the switch.
     switched: Arc<OnceLock<Arc<dyn StateMachine>>>,
     source_bytes: u64,
+    /// The commit of the source that is served, and so must be copied.
+    pub(crate) source_commit: CommitChoice,
     pool_size: u32,
 }
 
@@ -81,6 +84,7 @@ impl LiveEngine {
         Ok(Self {
             served: Mutex::new(Tally::new(Applied::from(&source.source.metadata()?))),
             source_bytes: source.source.identity().length,
+            source_commit: source.source.commit(),
             layers: RwLock::new(Some(Layers::create(source, dir.changes_path())?)),
             copy: Mutex::default(),
             applying: Mutex::default(),

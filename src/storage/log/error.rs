@@ -14,7 +14,7 @@ use crate::storage::redb::check_and_open;
 /// state machine lacks only the last writes (with the memory engine, all writes after its
 /// snapshot). A member of a cluster needs a new id: the cluster bars a node that returns under its
 /// old id with no log, or with an older copy of the log.
-const RECOVERY_ADVICE: &str = "if this is the only node, move raft-log.redb and raft-log.journal \
+pub(crate) const RECOVERY_ADVICE: &str = "if this is the only node, move raft-log.redb and raft-log.journal \
     away (mv, never rm), and start again: the last writes may be missing, and with \
     storage_backend = \"memory\" all writes after memory-snapshot.db; in a cluster, remove this node, \
     and add one with another id and an empty data directory";

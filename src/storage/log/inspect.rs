@@ -187,17 +187,20 @@ fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, Re
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))
 }
 
-/// The entries after `last` that only the write-ahead log of the log `path` has. `mark` is the record
-/// by which the log names that file. Changes nothing.
+/// The entries after `last` that only the write-ahead log of the log `path` has. `records` is the log's
+/// metadata, which names that file. Fails as opening the log would, but changes nothing.
 pub(crate) fn entries_in_wal(
     path: &Path,
-    mark: &[u8],
+    records: &BTreeMap<String, Vec<u8>>,
     last: Option<LogId>,
 ) -> Result<Vec<Entry>, LogError> {
-    let entries = wal::unflushed(path, &FileSystem, mark, last)?
-        .entries
-        .into_iter();
-    entries
+    let Some(mark) = records.get(MARK) else {
+        wal::require_flushed(path, last, records.get(FLUSHED).map(Vec::as_slice))?;
+        return Ok(Vec::new());
+    };
+    let entries = wal::unflushed(path, &FileSystem, mark, last)?.entries;
+    let decoded = entries.into_iter();
+    decoded
         .map(|(index, bytes)| decode(path, index, &bytes))
         .collect()
 }

@@ -59,6 +59,7 @@ use parking_lot::Mutex;
 use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
+pub(crate) use self::error::RECOVERY_ADVICE;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
 pub(crate) use self::inspect::entries_in_wal;

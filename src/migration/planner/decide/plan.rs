@@ -3,6 +3,7 @@
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
 use crate::config::settings::Backend;
+use crate::os::exit::Exit;
 
 /// What a start does about its state machine. The Raft log is handled separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +49,19 @@ pub enum StartRefusal {
     BackupInPlace,
     /// A restore was killed before it was done.
     RestoreUnfinished,
+}
+
+impl StartRefusal {
+    /// The exit code that fits.
+    pub(crate) fn exit(self) -> Exit {
+        match self {
+            Self::Conflict
+            | Self::OrphanedCompanions
+            | Self::BackupInPlace
+            | Self::RestoreUnfinished => Exit::Data,
+            Self::MigratedAway | Self::RollbackUnfinished => Exit::Config,
+        }
+    }
 }
 
 /// Decides what a start with `backend` does with the files in `inventory`.

@@ -10,12 +10,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::read_raft_log::{decode_entry, read_records};
-use crate::format::entry::{Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
-use crate::format::raft_metadata::{self, LogId, Membership};
+use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
+use crate::format::later_legacy;
+use crate::format::raft_metadata::{self, LogId, Membership, RecordError};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
-use crate::statefile::reader::{EntryScan, FileRole, Metadata, Source, StopScan};
+use crate::statefile::reader::{
+    CommitChoice, EntryScan, FileRole, Metadata, Source, SourceError, StopScan,
+};
 
 /// A log that is open for reading, and not locked.
 pub(crate) struct StoredLog {
@@ -73,6 +75,11 @@ impl StoredLog {
         self.source.identity().is_legacy()
     }
 
+    /// The commit that is read: see [`Source::peek`].
+    pub(crate) fn commit(&self) -> CommitChoice {
+        self.source.commit()
+    }
+
     /// The mark of a write-ahead log that may hold further entries.
     pub(crate) fn wal_mark(&self) -> Option<&[u8]> {
         self.records.get(WAL_MARK).map(Vec::as_slice)
@@ -106,17 +113,28 @@ impl StoredLog {
 
     /// The members according to the last entry that names any, applied or not.
     pub(crate) fn membership(&self, state: &Metadata) -> Result<Membership, MigrationError> {
-        let mut found = Ok(state.membership.clone().unwrap_or_default().membership);
-        let unapplied = EntryScan::From(after(state.last_applied));
-        self.source.scan_entries(unapplied, &mut |index, bytes| {
-            match decode_entry(&self.source, index, bytes).map(|entry| entry.payload) {
-                Ok(Payload::Membership(members)) => found = Ok(members),
-                Ok(_) => {}
-                Err(error) => found = Err(error),
+        let mut found = state.membership.clone().unwrap_or_default().membership;
+        self.for_each_entry(after(state.last_applied), |entry| {
+            if let Payload::Membership(members) = entry.payload {
+                found = members;
             }
-            StopScan::when(found.is_err())
         })?;
-        found
+        Ok(found)
+    }
+
+    /// Hands the entries from the index `first` on to `visit`.
+    pub(super) fn for_each_entry(
+        &self,
+        first: u64,
+        mut visit: impl FnMut(Entry),
+    ) -> Result<(), MigrationError> {
+        let mut decoded = Ok(());
+        self.source
+            .scan_entries(EntryScan::From(first), &mut |index, bytes| {
+                decoded = decode_entry(&self.source, index, bytes).map(&mut visit);
+                StopScan::when(decoded.is_err())
+            })?;
+        decoded
     }
 
     /// Whether a position is lower than the one before it, or the vote is older than the log.
@@ -176,4 +194,72 @@ impl Disorder {
 /// The index that follows `id`.
 pub(crate) fn after(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index.saturating_add(1))
+}
+
+/// The log's metadata, as the new log must hold it.
+pub(crate) fn read_records(source: &Source) -> Result<BTreeMap<String, Vec<u8>>, MigrationError> {
+    let mut records = BTreeMap::new();
+    for (name, bytes) in source.log_records()? {
+        let record = convert_record(&name, bytes).map_err(damaged_record(source))?;
+        records.extend(record.map(|bytes| (name, bytes)));
+    }
+    Ok(records)
+}
+
+pub(crate) fn damaged_record(log: &Source) -> impl Fn(RecordError) -> RaftLogError {
+    move |source| RaftLogError::Record {
+        path: log.path().to_owned(),
+        source,
+    }
+}
+
+/// Converts a metadata record for the new log. A legacy node may have stored a position (committed
+/// or last purged) as an `Option<LogId>`. The new log stores a plain `LogId`, and has no record
+/// where the legacy node stored `None`.
+fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
+    match name {
+        VOTE => Vote::decode(&bytes).map(|_| Some(bytes)),
+        COMMITTED => convert_position(COMMITTED, &bytes),
+        LAST_PURGED => convert_position(LAST_PURGED, &bytes),
+        _ => Ok(Some(bytes)),
+    }
+}
+
+/// Encodes a position as a plain `LogId`, whether `bytes` hold that form or an `Option<LogId>`.
+/// Returns `None` if they hold `None`.
+fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
+    let id: Option<LogId> = match raft_metadata::position(name, bytes) {
+        Ok(id) => Some(id),
+        Err(error) => raft_metadata::last_applied(bytes).map_err(|_| error)?,
+    };
+    id.map(|id| raft_metadata::encode_position(name, id))
+        .transpose()
+}
+
+/// Decodes the entry that is stored under `index`.
+pub(crate) fn decode_entry(
+    log: &Source,
+    index: u64,
+    bytes: &[u8],
+) -> Result<Entry, MigrationError> {
+    if log.identity().is_legacy() && later_legacy::is_entry(bytes) {
+        return Err(SourceError::later_legacy(log.path()).into());
+    }
+    let path = || log.path().to_owned();
+    let entry = Entry::decode(bytes).map_err(|source| RaftLogError::Entry {
+        path: path(),
+        index,
+        source,
+    })?;
+    let own_index = entry.log_id.index;
+    if own_index != index {
+        let path = path();
+        return Err(RaftLogError::Misplaced {
+            path,
+            index,
+            own_index,
+        }
+        .into());
+    }
+    Ok(entry)
 }

@@ -1,21 +1,21 @@
-//! The message for the operator when a start is refused: what is known about the files, and the
-//! commands for every solution. Text after a command begins with `#`, so that the command can be
-//! pasted with the rest of its line.
+//! The refusals of the decision table: what is known about the files, and the commands for every
+//! solution. Text after a command begins with `#`, so that the command can be pasted with the rest of
+//! its line.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-use super::backup;
-use super::decide::inspect::Inventory;
-use super::decide::plan::StartRefusal;
-use super::error::Refused;
+use super::commands::set_database_aside;
 use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
-use crate::statefile::reader::Source;
+use crate::migration::backup;
+use crate::migration::error::Refused;
+use crate::migration::planner::decide::inspect::Inventory;
+use crate::migration::planner::decide::plan::StartRefusal;
+use crate::statefile::reader::{FileRole, Source, SourceError};
 
 /// Explains `refusal`. Reads, but changes nothing.
 pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventory) -> Refused {
@@ -26,7 +26,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         &redb,
         ".set-aside",
     )));
-    let move_sqlite = set_aside(&sqlite);
+    let move_sqlite = set_database_aside(&sqlite);
     let (redb_arg, sqlite_arg) = (shell_quote::path(&redb), shell_quote::path(&sqlite));
     let explanation = match refusal {
         StartRefusal::Conflict => format!(
@@ -111,8 +111,8 @@ pub(super) fn explain_misnamed(
              To go on with the first: {} # To go on with the second: {}",
             describe(&redb),
             describe(&sqlite),
-            set_aside(&sqlite),
-            set_aside(&redb),
+            set_database_aside(&sqlite),
+            set_database_aside(&redb),
         ),
         _ => {
             let inventory = Inventory {
@@ -128,11 +128,51 @@ pub(super) fn explain_misnamed(
     }
 }
 
-/// The command that moves `database` into a new directory. Its write-ahead log goes with it: SQLite
-/// would replay that into the next database of that name.
-pub(super) fn set_aside(database: &Path) -> String {
-    let dir = shell_quote::path(&durable::unused_name(database.with_file_name("set-aside")));
-    format!("mkdir {dir} && mv {}* {dir}", shell_quote::path(database))
+/// A legacy log has replaced the one with the writes of an unfinished live migration.
+pub(super) fn live_log_replaced(dir: &DataDir) -> String {
+    let log = dir.raft_log();
+    let marker = dir.live_migration_unfinished();
+    let mut give_up = shell_quote::remove(&[names::raft_log_wal(&log), marker]);
+    if durable::exists(&dir.redb()) && durable::exists(&dir.sqlite()) {
+        give_up = format!("{} && {give_up}", set_database_aside(&dir.sqlite()));
+    }
+    format!(
+        "{} is a legacy file again, but a live migration is unfinished: the writes since it began \
+         are only in the Raft log that this file has replaced. Nothing was changed. Put that log \
+         back (the migration's backup of the log lacks them), and start again; or, in a cluster \
+         that still runs, replace this member. Only to give these writes up: {give_up}",
+        log.display()
+    )
+}
+
+/// That log is missing beside `state`.
+pub(super) fn live_log_missing(dir: &DataDir, state: &Path) -> String {
+    let why = SourceError::BehindItsLog {
+        path: state.to_owned(),
+        marker: dir.live_migration_unfinished(),
+    };
+    format!("{} is missing, and {why}", dir.raft_log().display())
+}
+
+/// This user may not write to `paths`. The node's data is in `database`, if that is given.
+pub(super) fn unwritable(dir: &DataDir, paths: &[PathBuf], database: Option<&Path>) -> String {
+    let blocks_database = paths.iter().any(|path| *path != dir.raft_log());
+    let mut text = String::new();
+    if let Some(database) = database.filter(|_| blocks_database) {
+        text = format!(
+            "Failed to open SQLite database {}; check that this user may read and write it and its \
+             directory (ls -l): ",
+            database.display()
+        );
+    }
+    let user = nix::unistd::geteuid();
+    let words: Vec<_> = paths.iter().map(|path| shell_quote::path(path)).collect();
+    let words = words.join(" ");
+    format!(
+        "{text}this user may not write to {}. Permission denied. As root: chown -h {user} {words} \
+         && chmod u+w {words}",
+        super::listed(paths)
+    )
 }
 
 /// The backup of `redb` that the record of the migration names; if that file is missing or none is
@@ -185,7 +225,7 @@ fn describe(path: &Path) -> String {
         }
         Err(_) => "at an unknown time".to_owned(),
     };
-    let applied = Source::open(path, Arc::default()).and_then(|source| source.metadata());
+    let applied = Source::peek(path, FileRole::StateMachine).and_then(|source| source.metadata());
     let applied = match applied {
         Ok(metadata) => metadata.last_applied.map_or_else(
             || "nothing applied".to_owned(),

@@ -14,8 +14,6 @@ use crate::statefile::reader::Source;
 
 /// The most names of a directory that are examined, and the most subdirectories that are listed.
 const MAX_NAMES: usize = 200;
-/// The most paths in a message.
-const MAX_LISTED: usize = 12;
 /// A file that has one of these in its name comes from a node, or is a packed backup.
 const NAME_PARTS: [&str; 7] = [
     "state-machine",
@@ -28,7 +26,8 @@ const NAME_PARTS: [&str; 7] = [
 ];
 
 /// What was found.
-pub(super) struct Signs {
+#[derive(Debug)]
+pub(crate) struct Signs {
     /// Files in the data directory: backups, the history, data files under other names.
     files: Vec<PathBuf>,
     /// Other directories that hold data, the most likely one first.
@@ -128,19 +127,8 @@ impl Signs {
 }
 
 /// Whether a legacy node has run in `dir`.
-pub(crate) fn is_legacy_node(dir: &Path) -> bool {
+pub(super) fn is_legacy_node(dir: &Path) -> bool {
     durable::exists(&DataDir::new(dir).legacy_metadata())
-}
-
-/// `paths` for a message.
-pub(crate) fn listed(paths: &[PathBuf]) -> String {
-    let shown = paths.iter().take(MAX_LISTED);
-    let shown: Vec<_> = shown.map(|path| path.display().to_string()).collect();
-    match paths.len() {
-        0 => "none".to_owned(),
-        1..=MAX_LISTED => shown.join(", "),
-        all => format!("{} and {} more", shown.join(", "), all - MAX_LISTED),
-    }
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {

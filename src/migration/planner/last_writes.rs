@@ -8,9 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{ContentReader, LogAndState};
-use crate::format::entry::{Change, Payload, Request};
-use crate::raft::start_error::StartError;
+use super::fit::LogAndState;
+use crate::format::entry::{Change, Entry, Payload, Request};
+use crate::format::raft_metadata::LogId;
 
 /// How many entries before the last applied one are checked. This adds a few milliseconds to a
 /// start.
@@ -18,19 +18,30 @@ const ENTRIES: u64 = 64;
 /// No further entry is checked once this many keys were seen.
 const KEYS: usize = 256;
 
-/// Refuses a state machine that does not contain the results of the last writes that it has applied.
-pub(super) fn check<E: From<StartError>>(
-    input: &LogAndState<'_>,
-    contents: &ContentReader<'_, E>,
-) -> Result<(), E> {
-    let Some(applied) = input.applied.last_applied else {
-        return Ok(());
+/// Whether a key has another value than the given one.
+type Differs<'a, E> = &'a dyn Fn(&str, Option<&str>) -> Result<bool, E>;
+
+/// The latest of the last applied entries whose write the state machine does not hold. `entry` reads
+/// the log. An operator has accepted the rows at the index `accepted`, whatever was written before.
+pub(crate) fn first_differing<E>(
+    positions: &LogAndState,
+    accepted: Option<u64>,
+    entry: &dyn Fn(u64) -> Result<Option<Entry>, E>,
+    differs: Differs<'_, E>,
+) -> Result<Option<LogId>, E> {
+    // If the positions differ, the values can tell no more.
+    let Some(applied) = positions
+        .applied
+        .filter(|id| positions.at_applied == Some(*id))
+    else {
+        return Ok(None);
     };
     let mut seen = BTreeSet::new();
     for index in (applied.index.saturating_sub(ENTRIES)..=applied.index).rev() {
-        let entry = (contents.entry)(index)?;
-        let Some(entry) = entry.filter(|_| seen.len() < KEYS && contents.accepted < Some(index))
-        else {
+        if seen.len() >= KEYS || accepted >= Some(index) {
+            break;
+        }
+        let Some(entry) = entry(index)? else {
             break;
         };
         let Payload::Normal(request) = &entry.payload else {
@@ -41,25 +52,19 @@ pub(super) fn check<E: From<StartError>>(
             if !seen.insert(key.to_owned()) {
                 continue;
             }
-            let FinalValue::Known(value) = final_value else {
-                continue;
-            };
-            if (contents.differs)(key, value)? {
-                return Err(StartError::Inconsistent(format!(
-                    "the state machine has applied up to {applied}, but does not hold what entry \
-                     {} of the log {} wrote: they come from two copies of this node that ran \
-                     separately, or somebody changed the database. Restore both from one backup. \
-                     Only if no other node is left, begin a new cluster with this state machine: \
-                     {}",
-                    entry.log_id,
-                    input.log.display(),
-                    (input.restore)()
-                ))
-                .into());
+            if let FinalValue::Known(value) = final_value
+                && differs(key, value)?
+            {
+                return Ok(Some(entry.log_id));
             }
         }
     }
-    Ok(())
+    Ok(None)
+}
+
+/// The keys that `request` may write.
+pub(super) fn keys_of(request: &Request) -> impl Iterator<Item = &str> {
+    writes_of(request).into_iter().map(|(key, _)| key)
 }
 
 /// What a key holds after a request.

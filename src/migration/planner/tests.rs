@@ -1,36 +1,64 @@
 //! Which data and settings a start accepts, and which it refuses.
 
 #![allow(clippy::unwrap_used)]
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::path::Path;
 
-use super::*;
+use super::fit::LogAndState;
+use super::members::{check_initial, check_owner};
+use super::obstacle::{Misfit, NodeFiles, StartObstacle};
+use super::request::ConfiguredNode;
+use super::wording::{self, Explained};
+use crate::config::settings::Backend;
+use crate::format::log_records::NodeIdentity;
+use crate::format::raft_metadata::{LogId, Membership};
+use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
-use crate::raft::Tcp;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::of(term, 1, index)
 }
 
+fn node(id: u64) -> ConfiguredNode {
+    ConfiguredNode {
+        id,
+        members: BTreeMap::new(),
+        join: false,
+        peer_listen: "127.0.0.1:7000".parse().unwrap(),
+    }
+}
+
+fn files(dir: &Path) -> NodeFiles {
+    let dir = DataDir::new(dir);
+    NodeFiles {
+        backend: Backend::Sqlite,
+        state: dir.sqlite(),
+        log: dir.raft_log(),
+    }
+}
+
+fn explained(obstacle: StartObstacle, node: &ConfiguredNode) -> Explained {
+    wording::explain(obstacle, &DataDir::new("data"), node)
+}
+
 fn checked(
     applied: Option<LogId>,
-    last_purged: Option<LogId>,
+    purged: Option<LogId>,
     last: Option<LogId>,
     at_applied: Option<LogId>,
-) -> Result<(), StartError> {
-    let applied = Applied {
-        last_applied: applied,
-        ..Applied::default()
-    };
-    check(&LogAndState {
-        backend: "sqlite",
-        applied: &applied,
-        bounds: Bounds { last_purged, last },
+) -> Result<(), Explained> {
+    let compared = LogAndState {
+        applied,
+        purged,
+        last,
         at_applied,
-        installing: None,
-        log: Path::new("raft-log.redb"),
-        restore: &String::new,
-    })
+        ..LogAndState::default()
+    };
+    let Some(misfit) = compared.misfit(Backend::Sqlite) else {
+        return Ok(());
+    };
+    let obstacle = StartObstacle::Misfit(misfit, files(Path::new("data")));
+    Err(explained(obstacle, &node(1)))
 }
 
 #[test]
@@ -52,9 +80,9 @@ fn a_log_that_reaches_from_before_to_behind_the_state_machine_fits() {
 
 #[test]
 fn corruption_is_reported_with_both_positions() {
-    let says = |result: Result<(), StartError>, parts: &[&str]| {
+    let says = |result: Result<(), Explained>, parts: &[&str]| {
         let error = result.unwrap_err();
-        assert_eq!(error.exit(), Exit::Data);
+        assert_eq!(error.exit, Exit::Data);
         let text = error.to_string();
         assert!(text.starts_with("State machine corruption detected: "));
         for part in parts {
@@ -90,25 +118,12 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let command = |listen: &str, member: Option<&str>| {
-        let options = Options::from(crate::raft::NodeOptions {
-            id: 2,
-            members: member
-                .map(|address| (2, address.to_owned()))
-                .into_iter()
-                .collect(),
-            join: false,
+        let node = ConfiguredNode {
+            members: BTreeMap::from_iter(member.map(|address| (2, address.to_owned()))),
             peer_listen: listen.parse().unwrap(),
-            protection: None,
-            election_timeout: Duration::ZERO,
-            heartbeat: Duration::ZERO,
-            compare: Duration::ZERO,
-            log_keep: 0,
-            readers: 1,
-            transport: Arc::new(Tcp),
-            lock_report: crate::raft::LockReport::default(),
-            disk: None,
-        });
-        restore_command(&dir.join("raft-log.redb"), "sqlite", &options)
+            ..node(2)
+        };
+        wording::restore_command(&files(&dir), &node)
     };
     let at = dir.display();
     let expected = |peer: &str| {
@@ -133,35 +148,17 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
 #[test]
 fn a_log_that_ends_before_the_snapshot_that_was_just_installed_fits() {
     let installed = |installing| {
-        check(&LogAndState {
-            backend: "sqlite",
-            applied: &Applied {
-                last_applied: Some(id(2, 9)),
-                ..Applied::default()
-            },
-            bounds: Bounds {
-                last_purged: None,
-                last: Some(id(1, 5)),
-            },
-            at_applied: None,
+        let compared = LogAndState {
+            applied: Some(id(2, 9)),
+            last: Some(id(1, 5)),
             installing,
-            log: Path::new("raft-log.redb"),
-            restore: &String::new,
-        })
+            ..LogAndState::default()
+        };
+        compared.misfit(Backend::Sqlite).is_none()
     };
-    installed(Some(id(2, 9))).unwrap();
-    assert!(installed(Some(id(2, 8))).is_err());
-    assert!(installed(None).is_err());
-}
-
-#[test]
-fn nodes_with_the_same_members_agree_on_the_cluster_id_and_lone_nodes_do_not() {
-    let two = BTreeMap::from([(1, "a:1".to_owned()), (2, "b:1".to_owned())]);
-    assert_eq!(cluster_id(&two), cluster_id(&two.clone()));
-    let other = BTreeMap::from([(1, "a:1".to_owned()), (3, "b:1".to_owned())]);
-    assert_ne!(cluster_id(&two), cluster_id(&other));
-    let one = BTreeMap::from([(1, "a:1".to_owned())]);
-    assert_ne!(cluster_id(&one), cluster_id(&one));
+    assert!(installed(Some(id(2, 9))));
+    assert!(!installed(Some(id(2, 8))));
+    assert!(!installed(None));
 }
 
 #[test]
@@ -172,11 +169,18 @@ fn data_of_another_node_is_refused_with_both_ids() {
         provisional: false,
         since: None,
     };
-    let path = Path::new("raft-log.redb");
-    assert!(check_identity(Some(&identity), 2, path).is_ok());
-    assert!(check_identity(None, 2, path).is_ok());
-    let error = check_identity(Some(&identity), 1, path).unwrap_err();
-    assert_eq!(error.exit(), Exit::Config);
+    let check = |recorded, id| {
+        check_owner(
+            recorded,
+            &Membership::default(),
+            id,
+            Path::new("raft-log.redb"),
+        )
+    };
+    assert!(check(Some(&identity), 2).is_ok());
+    assert!(check(None, 2).is_ok());
+    let error = explained(check(Some(&identity), 1).unwrap_err(), &node(1));
+    assert_eq!(error.exit, Exit::Config);
     let text = error.to_string();
     assert!(
         text.contains("node.id is 1") && text.contains("belongs to node 2"),
@@ -188,16 +192,20 @@ fn data_of_another_node_is_refused_with_both_ids() {
 /// node; six voters were formed.
 #[test]
 fn a_cluster_is_formed_by_its_members_and_by_five_at_most() {
-    let members = |ids: std::ops::RangeInclusive<u64>| -> BTreeMap<_, _> {
-        ids.map(|id| (id, format!("10.0.0.{id}:7000"))).collect()
+    let check = |ids: std::ops::RangeInclusive<u64>, id| {
+        let node = ConfiguredNode {
+            members: ids.map(|id| (id, format!("127.0.0.{id}:7000"))).collect(),
+            ..node(id)
+        };
+        check_initial(&node).map_err(|obstacle| explained(obstacle, &node))
     };
-    assert!(check_initial(&members(1..=5), 5).is_ok());
-    let missing = check_initial(&members(1..=2), 3).unwrap_err();
+    assert!(check(1..=5, 5).is_ok());
+    let missing = check(1..=2, 3).unwrap_err();
     assert!(missing.to_string().contains("the nodes 1, 2;"), "{missing}");
-    let many = check_initial(&members(1..=6), 1).unwrap_err();
+    let many = check(1..=6, 1).unwrap_err();
     assert!(many.to_string().contains("names 6 nodes"), "{many}");
     for error in [missing, many] {
-        assert_eq!(error.exit(), Exit::Config);
+        assert_eq!(error.exit, Exit::Config);
     }
 }
 
@@ -212,25 +220,27 @@ fn a_state_machine_of_another_cluster_than_the_log_is_refused_unless_a_new_one_b
         since,
     };
     let checked = |since, cluster: Option<&str>| {
-        let applied = Applied {
-            last_applied: Some(id(1, 5)),
+        let compared = LogAndState {
+            applied: Some(id(1, 5)),
+            last: Some(id(1, 5)),
             cluster: cluster.map(str::to_owned),
-            ..Applied::default()
+            identity: Some(identity(since)),
+            ..LogAndState::default()
         };
-        let log = Path::new("raft-log.redb");
-        check_cluster(Some(&identity(since)), &applied, log, &|| {
-            "restore it".into()
-        })
+        compared.misfit(Backend::Sqlite)
     };
-    let refused = checked(None, Some("theirs")).unwrap_err();
-    assert_eq!(refused.exit(), Exit::Data);
-    assert!(refused.to_string().ends_with("restore it"), "{refused}");
-    assert!(checked(Some(5), Some("theirs")).is_err());
+    for since in [None, Some(5)] {
+        let refused = checked(since, Some("theirs"));
+        assert!(
+            matches!(refused, Some(Misfit::OtherCluster { .. })),
+            "{since:?}"
+        );
+    }
     for (since, cluster) in [
         (None, Some("ours")),
         (None, None),
         (Some(6), Some("theirs")),
     ] {
-        assert!(checked(since, cluster).is_ok(), "{since:?} {cluster:?}");
+        assert!(checked(since, cluster).is_none(), "{since:?} {cluster:?}");
     }
 }

@@ -1,0 +1,46 @@
+//! Aspen's own records in the metadata table of the Raft log, as far as the plan of a start reads them.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+/// Key of the identity in the log's metadata table: JSON.
+pub(crate) const IDENTITY: &str = "identity";
+
+/// Key of the last entry of the most recently installed snapshot, in the same table: a log id,
+/// encoded like the others.
+pub(crate) const INSTALLING: &str = "installing_snapshot";
+
+/// Key of the incarnations of other nodes by id: JSON.
+pub(crate) const PEER_INCARNATIONS: &str = "met";
+
+/// Key of the cause of damage in the state machine: text, empty while the node is sound.
+pub(crate) const DAMAGE: &str = "damage";
+/// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
+pub(crate) const ACCEPTED: &str = "accepted";
+
+pub(crate) fn accepted_index(record: Option<&[u8]>) -> Option<u64> {
+    record?.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// The node and cluster that own this data, recorded at the first start. A provisional cluster id
+/// is replaced later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeIdentity {
+    pub(crate) node_id: u64,
+    pub(crate) cluster_id: String,
+    /// Whether `cluster_id` is only derived from the initial members. This is the case until the
+    /// members have agreed on a random id.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) provisional: bool,
+    /// If a new cluster began on old data: the index of the entry that names the new cluster. A
+    /// state machine that has not applied this entry still has the old cluster's id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<u64>,
+}
+
+/// The message for an identity in `log`, the node's or a peer's, that does not decode.
+pub(crate) fn identity_damaged(log: &Path) -> String {
+    let log = log.display();
+    format!("the identity recorded in {log} is damaged; restore the file from a backup")
+}

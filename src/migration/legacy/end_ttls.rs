@@ -1,0 +1,22 @@
+//! Makes keys permanent that the legacy program has written in Aspen's database.
+//!
+//! The database's checksum is from before that program's writes, and so is not compared with the rows.
+
+use std::path::Path;
+
+use crate::format::sqlite::expiry::ExpiryTable;
+use crate::format::sqlite::{self, Access, OpenError};
+use crate::migration::MigrationError;
+
+/// Removes the ttls of `keys` from `database`, in one durable transaction.
+pub(in crate::migration) fn end(database: &Path, keys: &[String]) -> Result<(), MigrationError> {
+    let mut connection = sqlite::open(database, Access::Write)?;
+    let mut remove = || {
+        let transaction = connection.transaction()?;
+        let mut ttls = ExpiryTable::of(&transaction)?;
+        keys.iter().try_for_each(|key| ttls.set(key, None))?;
+        transaction.commit()
+    };
+    let removed = remove().map_err(OpenError::sqlite(database));
+    removed.map_err(|error| MigrationError::from(error).normalize(database, 0))
+}

@@ -1,0 +1,270 @@
+//! Reads a few records of a node's state machine and Raft log. The time that this takes does not
+//! depend on the amount of data, unless a key differs from the log.
+
+use std::cell::OnceCell;
+use std::path::Path;
+
+use super::data_files::DataFiles;
+use super::decide::plan::Decision;
+use super::fit::LogAndState;
+use super::last_writes;
+use super::obstacle::StartObstacle;
+use super::request::{Caller, ReadWal, StartRequest};
+use super::stale_ttls;
+use super::stored_log::{Disorder, StoredLog};
+use crate::format::Kind;
+use crate::format::checksum::RowSum;
+use crate::format::entry::Entry;
+use crate::format::log_records::{self, ACCEPTED, DAMAGE, IDENTITY, INSTALLING, NodeIdentity};
+use crate::format::raft_metadata::{self, LogId, Membership};
+use crate::migration::error::step::RaftLogError;
+use crate::os::exit::Exit;
+use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceError};
+
+/// What the two files hold, at the commits that redb would recover.
+#[derive(Default)]
+pub(super) struct Contents {
+    /// Without the ttls; empty if there is no state machine.
+    pub(super) state: Metadata,
+    pub(super) state_commit: CommitChoice,
+    /// How many keys a state machine in redb has. SQLite would have to count them.
+    pub(super) keys_in_redb: u64,
+    /// Whether the rows were read to explain a key that differs from the log, and are damaged.
+    pub(super) has_damaged_rows: bool,
+    /// See [`stale_ttls`].
+    pub(super) stale_ttls: Vec<String>,
+    pub(super) log: Option<LogFacts>,
+}
+
+/// What a Raft log holds.
+pub(super) struct LogFacts {
+    pub(super) commit: CommitChoice,
+    /// Whether it has a vote, an entry or a purged position.
+    pub(super) has_history: bool,
+    /// Whether it is in Aspen's format and out of order, as release 0.3.0 may have left it.
+    pub(super) needs_order: bool,
+    pub(super) disorder: Option<Disorder>,
+    /// The members, as long as no release of Aspen has recorded its identity in the log.
+    pub(super) unadopted: Option<Membership>,
+    pub(super) with_state: LogAndState,
+}
+
+impl Contents {
+    pub(super) fn read(
+        files: &DataFiles,
+        request: &StartRequest<'_>,
+    ) -> Result<Self, StartObstacle> {
+        let log = files.inventory.log.as_ref().map(|_| files.log.as_path());
+        // Beside a running node, the two files are read at different moments.
+        let is_still = request.caller != Caller::BesideNode;
+        let node = request.node.as_ref().filter(|_| is_still);
+        let reader = ContentsReader::open(files.state.as_deref(), log)?;
+        let mut contents = reader.read(node.map(|node| node.read_wal))?;
+        if node.is_some() {
+            reader.compare_last_writes(&mut contents, files)?;
+        }
+        Ok(contents)
+    }
+
+    pub(super) fn log_commit(&self) -> CommitChoice {
+        self.log.as_ref().map(|log| log.commit).unwrap_or_default()
+    }
+
+    pub(super) fn identity(&self) -> Option<&NodeIdentity> {
+        self.log.as_ref()?.with_state.identity.as_ref()
+    }
+
+    /// Whether the node would form a cluster, or wait to be added to one.
+    pub(super) fn is_new(&self) -> bool {
+        self.identity().is_none()
+            && self.state.last_applied.is_none()
+            && !self.log.as_ref().is_some_and(|log| log.has_history)
+    }
+
+    /// The members, as long as no release of Aspen has recorded its identity in the data.
+    pub(super) fn unadopted(&self) -> Option<Membership> {
+        match &self.log {
+            Some(log) => log.unadopted.clone(),
+            None => Some(self.applied_members()),
+        }
+    }
+
+    pub(super) fn applied_members(&self) -> Membership {
+        self.state.membership.clone().unwrap_or_default().membership
+    }
+}
+
+/// The two files, open and not locked.
+pub(super) struct ContentsReader {
+    state: Option<Source>,
+    log: Option<StoredLog>,
+    /// The entries after those of `log`, once they are read.
+    in_wal: OnceCell<Vec<Entry>>,
+}
+
+impl ContentsReader {
+    pub(super) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, StartObstacle> {
+        let peek = |path| Source::peek(path, FileRole::StateMachine);
+        Ok(Self {
+            log: log.map(StoredLog::peek).transpose()?,
+            state: state.map(peek).transpose()?,
+            in_wal: OnceCell::new(),
+        })
+    }
+
+    /// Without `read_wal`, the log seems to end where its write-ahead log begins.
+    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<Contents, StartObstacle> {
+        let mut contents = Contents::default();
+        let mut is_state_empty = true;
+        if let Some(state) = &self.state {
+            contents.state = state.metadata_without_ttls()?;
+            contents.state_commit = state.commit();
+            if state.identity().kind == Kind::Redb {
+                contents.keys_in_redb = state.rows()?;
+            }
+            // Rows that cannot be counted are not missing.
+            is_state_empty = contents.state.last_applied.is_none() && matches!(state.rows(), Ok(0));
+        }
+        let Some(log) = &self.log else {
+            return Ok(contents);
+        };
+        if let Some(read_wal) = read_wal {
+            let entries = read_wal(log)?;
+            self.in_wal.get_or_init(|| entries);
+        }
+        if let Some(state) = self.state.as_ref().filter(|_| log.is_legacy()) {
+            contents.stale_ttls = stale_ttls::find(state, &contents.state, log)?;
+        }
+        contents.log = Some(self.read_log(log, &contents.state, is_state_empty)?);
+        Ok(contents)
+    }
+
+    fn read_log(
+        &self,
+        log: &StoredLog,
+        state: &Metadata,
+        is_state_empty: bool,
+    ) -> Result<LogFacts, StartObstacle> {
+        let identity = identity_in(log)?;
+        let disorder = log.disorder(state)?;
+        let unadopted = match identity {
+            Some(_) => None,
+            None => Some(log.membership(state)?),
+        };
+        let at_applied = match state.last_applied {
+            Some(applied) => self.entry(applied.index)?,
+            None => None,
+        };
+        let last_in_wal = self.in_wal.get().and_then(|entries| entries.last());
+        let shifted = disorder.and_then(|disorder| disorder.shifted);
+        Ok(LogFacts {
+            commit: log.commit(),
+            has_history: log.last.is_some() || log.vote.is_some(),
+            needs_order: log.is_inverted()
+                && log.wal_mark().is_none()
+                && state.last_applied.is_some(),
+            disorder,
+            unadopted,
+            with_state: LogAndState {
+                applied: state.last_applied,
+                is_state_empty,
+                cluster: state.cluster.clone(),
+                purged: log.purged,
+                first: log.first,
+                last: last_in_wal.map(|entry| entry.log_id).or(log.last),
+                at_applied: at_applied.map(|entry| entry.log_id),
+                installing: shifted.or(installing_in(log)?),
+                identity,
+                differing_entry: None,
+            },
+        })
+    }
+
+    fn entry(&self, index: u64) -> Result<Option<Entry>, StartObstacle> {
+        let mut in_wal = self.in_wal.get().into_iter().flatten();
+        if let Some(entry) = in_wal.find(|entry| entry.log_id.index == index) {
+            return Ok(Some(entry.clone()));
+        }
+        match &self.log {
+            Some(log) => Ok(log.entry(index)?),
+            None => Ok(None),
+        }
+    }
+
+    /// Looks for a recent entry whose write the state machine lacks. If the rows are damaged, that
+    /// explains it: such a node must start, to be repaired. A damaged source is never converted.
+    fn compare_last_writes(
+        self,
+        contents: &mut Contents,
+        files: &DataFiles,
+    ) -> Result<(), StartObstacle> {
+        let (Some(log), Some(state), Some(facts)) = (&self.log, &self.state, &mut contents.log)
+        else {
+            return Ok(());
+        };
+        let record = |name| log.records.get(name).map(Vec::as_slice);
+        if record(DAMAGE).is_some_and(|cause| !cause.is_empty()) {
+            contents.has_damaged_rows = true;
+            return Ok(());
+        }
+        let can_be_repaired = !files.converts() && files.decision != Decision::Memory;
+        let differs = |key: &str, value: Option<&str>| match state.get(key) {
+            Ok(found) => Ok(found.as_deref() != value),
+            Err(error) if can_be_repaired && error.exit() == Exit::Data => Ok(true),
+            Err(error) => Err(StartObstacle::from(error)),
+        };
+        let differing = last_writes::first_differing(
+            &facts.with_state,
+            log_records::accepted_index(record(ACCEPTED)),
+            &|index| self.entry(index),
+            &differs,
+        )?;
+        if differing.is_some() && can_be_repaired && self.state.map_or(Ok(false), is_damaged)? {
+            contents.has_damaged_rows = true;
+        } else {
+            facts.with_state.differing_entry = differing;
+        }
+        Ok(())
+    }
+}
+
+/// Reads all rows, and compares them with their checksum.
+fn is_damaged(mut state: Source) -> Result<bool, SourceError> {
+    let checked = if state.identity().kind == Kind::Sqlite {
+        state.check_integrity(FileRole::StateMachine)
+    } else {
+        let mut sum = RowSum::default();
+        let scanned = state.scan(&mut |key, value| {
+            sum += RowSum::pair(key, value);
+            Ok(())
+        });
+        scanned.and_then(|()| state.require_checksum(sum).map(drop))
+    };
+    match checked {
+        Ok(()) => Ok(false),
+        Err(error) if error.exit() == Exit::Data => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// The identity that Aspen has recorded in `log`.
+pub(super) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, StartObstacle> {
+    let Some(bytes) = log.records.get(IDENTITY) else {
+        return Ok(None);
+    };
+    serde_json::from_slice(bytes)
+        .map(Some)
+        .map_err(|error| StartObstacle::LogFailed {
+            exit: Exit::Data,
+            text: format!("{}: {error}", log_records::identity_damaged(log.path())),
+        })
+}
+
+fn installing_in(log: &StoredLog) -> Result<Option<LogId>, RaftLogError> {
+    let bytes = log.records.get(INSTALLING);
+    let position = bytes.map(|bytes| raft_metadata::position(INSTALLING, bytes));
+    position.transpose().map_err(|source| RaftLogError::Record {
+        path: log.path().to_owned(),
+        source,
+    })
+}

@@ -1,0 +1,201 @@
+//! All that the plan of a start needs to know of the disk.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::unistd::{AccessFlags, access};
+
+use super::contents::Contents;
+use super::data_files::DataFiles;
+use super::decide::plan::Decision;
+use super::obstacle::StartObstacle;
+use super::request::{Caller, StartRequest};
+use super::signs_of_data::{Signs, is_legacy_node};
+use crate::config::LoadedConfig;
+use crate::config::legacy::NamedFile;
+use crate::config::settings::Backend;
+use crate::fs::durable;
+use crate::fs::names::{self, DataDir};
+use crate::statefile::reader::sqlite::hot_journal;
+use crate::statefile::reader::{identify, legacy_node_ids};
+
+/// What is on the disk.
+pub(super) struct StartFacts {
+    pub(super) directory: DirectoryFacts,
+    /// `None` if only a start may look at the files, because SQLite must first roll one back.
+    pub(super) data: Option<Result<DataFacts, StartObstacle>>,
+}
+
+/// What the names in and around the data directory show.
+#[derive(Default)]
+pub(super) struct DirectoryFacts {
+    /// Files that legacy settings have put outside their usual places.
+    pub(super) files_elsewhere: Vec<NamedFile>,
+    /// Whether a legacy node has run here.
+    pub(super) is_legacy: bool,
+    /// The ids under which it ran, the latest one first.
+    pub(super) legacy_ids: Vec<u64>,
+    pub(super) has_start_empty: bool,
+    pub(super) live_migration: Option<UnfinishedLiveMigration>,
+    /// `None` if there is a state machine, or a part of one.
+    pub(super) without_state: Option<WithoutState>,
+}
+
+/// The files beside the marker of a live migration.
+pub(super) struct UnfinishedLiveMigration {
+    pub(super) state: Option<PathBuf>,
+    pub(super) has_log: bool,
+    pub(super) has_legacy_log: bool,
+}
+
+/// What there is in place of a state machine.
+pub(super) struct WithoutState {
+    /// With an absolute path, since messages must be true in any working directory.
+    pub(super) dir: DataDir,
+    pub(super) has_log_wal: bool,
+    pub(super) signs: Signs,
+    /// See [`Signs::namesakes`].
+    pub(super) namesakes: Vec<PathBuf>,
+}
+
+/// The node's two files.
+pub(super) struct DataFacts {
+    pub(super) files: DataFiles,
+    pub(super) contents: Result<Contents, StartObstacle>,
+    /// Those that storage opens for writing, and the directory, if this user may not write to them.
+    pub(super) unwritable: Vec<PathBuf>,
+}
+
+impl StartFacts {
+    pub(super) fn read(request: &StartRequest<'_>) -> Self {
+        let dir = request.dir;
+        let directory = match &request.node {
+            Some(node) => DirectoryFacts::read(dir, request.backend, node.config),
+            None => DirectoryFacts::default(),
+        };
+        let is_hot = |path: PathBuf| {
+            hot_journal(&path).is_ok_and(|it| it.is_some()) && durable::exists(&path)
+        };
+        if request.caller != Caller::Start && [dir.sqlite(), dir.redb()].into_iter().any(is_hot) {
+            return Self {
+                directory,
+                data: None,
+            };
+        }
+        let data = DataFiles::find(dir, request.backend).map(|files| DataFacts {
+            contents: Contents::read(&files, request),
+            unwritable: unwritable(dir, &files),
+            files,
+        });
+        Self {
+            directory,
+            data: Some(data),
+        }
+    }
+}
+
+impl DirectoryFacts {
+    fn read(dir: &DataDir, backend: Backend, config: &LoadedConfig) -> Self {
+        let mut facts = Self {
+            files_elsewhere: files_elsewhere(dir, config),
+            is_legacy: is_legacy_node(dir.path()),
+            legacy_ids: legacy_node_ids(&dir.legacy_metadata()),
+            has_start_empty: durable::exists(&dir.start_empty()),
+            live_migration: None,
+            without_state: None,
+        };
+        if durable::exists(&dir.live_migration_unfinished()) {
+            let states = [dir.redb(), dir.sqlite()];
+            facts.live_migration = Some(UnfinishedLiveMigration {
+                state: states.into_iter().find(|it| durable::exists(it)),
+                has_log: durable::exists(&dir.raft_log()),
+                has_legacy_log: identify(&dir.raft_log()).is_ok_and(|(_, it)| it.is_legacy()),
+            });
+        }
+        if !has_state(dir, backend) {
+            let also_meant = also_meant(dir, config);
+            let dir = dir.absolute();
+            facts.without_state = Some(WithoutState {
+                has_log_wal: durable::exists(&names::raft_log_wal(&dir.raft_log())),
+                signs: Signs::around(&dir, config.settings.node.id, &also_meant),
+                namesakes: Signs::namesakes(dir.path()),
+                dir,
+            });
+        }
+        facts
+    }
+}
+
+fn files_elsewhere(dir: &DataDir, config: &LoadedConfig) -> Vec<NamedFile> {
+    let mut files = config.legacy().files.clone();
+    files.retain(|file| {
+        let is_in_dir = durable::is_same_dir(durable::parent(&file.path), dir.path());
+        durable::exists(&file.path) && !(is_in_dir && file.path.ends_with(file.standard_name))
+    });
+    // The file and a variable may say the same.
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    files.dedup_by(|a, b| a.path == b.path);
+    files
+}
+
+/// Whether there is a file about which the decision table decides.
+fn has_state(dir: &DataDir, backend: Backend) -> bool {
+    let mut files = vec![dir.sqlite(), dir.redb(), names::retired(&dir.redb())];
+    files.push(dir.restoring());
+    match backend {
+        Backend::Sqlite => files.extend(names::sqlite_companions(&dir.sqlite())),
+        Backend::Redb => {}
+        Backend::Memory => files.extend(dir.data_files()),
+    }
+    // A file that cannot be examined is not missing.
+    let is_missing = |error: std::io::Error| error.kind() == ErrorKind::NotFound;
+    let mut found = files.iter().map(|file| durable::metadata(file));
+    found.any(|found| !found.is_err_and(is_missing))
+}
+
+/// Other directories that the configuration may mean.
+fn also_meant(dir: &DataDir, config: &LoadedConfig) -> Vec<PathBuf> {
+    let mut dirs = legacy_default_dirs(config);
+    // A relative path leads elsewhere if the node is not started in the directory of its file.
+    if let Some(file) = &config.file {
+        dirs.push(durable::parent(file).join(dir.path()));
+    }
+    dirs
+}
+
+/// Where the legacy release kept the data by default, unless a setting names the directory. Under
+/// systemd, Aspen's default is another one.
+fn legacy_default_dirs(config: &LoadedConfig) -> Vec<PathBuf> {
+    let data = Path::new("data");
+    if config.is_given("node.data_dir") {
+        return Vec::new();
+    }
+    if config.is_given("node.id") {
+        return vec![data.join(format!("node-{}", config.settings.node.id))];
+    }
+    let names = durable::list(data).unwrap_or_default();
+    let dirs = names.into_iter().map(|name| data.join(name));
+    dirs.filter(|dir| dir.ends_with("node-1") || is_legacy_node(dir))
+        .collect()
+}
+
+/// Legacy files in redb are only read, and then replaced.
+fn unwritable(dir: &DataDir, files: &DataFiles) -> Vec<PathBuf> {
+    let mut written = vec![dir.path().to_owned()];
+    if let Some(database) = files.database() {
+        written.extend(names::with_companions(database));
+    }
+    if files.decision == (Decision::OpenRedb { hard_linked: false }) {
+        written.extend(files.state.clone());
+    }
+    if !files.has_legacy_log() {
+        written.push(files.log.clone());
+    }
+    let is_denied = |path: &PathBuf| {
+        let allowed = access(path, AccessFlags::W_OK);
+        matches!(allowed, Err(Errno::EACCES | Errno::EPERM))
+    };
+    written.retain(is_denied);
+    written
+}

@@ -1,0 +1,72 @@
+//! What a start would make of one file, for the tools that read a state machine without starting a
+//! node.
+
+use std::path::{Path, PathBuf};
+
+use super::contents::{ContentsReader, identity_in};
+use super::data_files::log_of;
+use super::stored_log::{Disorder, StoredLog};
+use super::torn_commits;
+use crate::fs::durable;
+use crate::fs::names::{DataDir, is_among};
+use crate::statefile::reader::{CommitChoice, legacy_node_ids};
+
+/// What the Raft log beside a state machine says about it. The default is a file that is read as it is.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SourceView {
+    pub(crate) commit: CommitChoice,
+    pub(crate) log_commit: CommitChoice,
+    /// See [`stale_ttls`](super::stale_ttls).
+    pub(crate) stale_ttls: Vec<String>,
+    /// What is wrong with the order of the log, and the log's path.
+    pub(crate) disorder: Option<(Disorder, PathBuf)>,
+}
+
+impl SourceView {
+    /// Reads a few records of `state` and of its log. Whoever reads `state` next reports any failure.
+    pub(crate) fn of(state: &Path) -> Self {
+        let dir = DataDir::new(durable::parent(state));
+        if is_among(state, &[dir.raft_log(), dir.legacy_sqlite_log()]) {
+            // It is no state machine, and a torn commit must not make it seem damaged instead.
+            return Self::at(
+                StoredLog::peek(state)
+                    .map(|it| it.commit())
+                    .unwrap_or_default(),
+            );
+        }
+        let log = log_of(&dir, state);
+        let contents = ContentsReader::open(Some(state), Some(&log)).and_then(|it| it.read(None));
+        let Ok(contents) = contents else {
+            return Self::default();
+        };
+        let mut view = Self::default();
+        if torn_commits::lose_nothing(true, &contents) {
+            view.commit = contents.state_commit;
+            view.log_commit = contents.log_commit();
+        }
+        // A backup is older than the log beside it.
+        if is_among(state, &[dir.redb(), dir.sqlite()]) {
+            let disorder = contents.log.and_then(|log| log.disorder);
+            view.disorder = disorder.map(|disorder| (disorder, log));
+            view.stale_ttls = contents.stale_ttls;
+        }
+        view
+    }
+
+    /// A view of the given commit, and of all ttls.
+    pub(crate) fn at(commit: CommitChoice) -> Self {
+        Self {
+            commit,
+            ..Self::default()
+        }
+    }
+}
+
+/// The id of the node whose data is in `dir`, if a legacy node has run there.
+pub(crate) fn legacy_id(dir: &DataDir) -> Option<u64> {
+    let legacy = *legacy_node_ids(&dir.legacy_metadata()).first()?;
+    // The directory may have been given to another node since.
+    let log = StoredLog::peek(&dir.raft_log()).ok();
+    let recorded = log.and_then(|log| identity_in(&log).ok()?);
+    Some(recorded.map_or(legacy, |identity| identity.node_id))
+}

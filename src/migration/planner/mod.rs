@@ -1,0 +1,62 @@
+//! Decides a start. Every reason for which a node refuses its data or its settings for that data is
+//! in this folder.
+//!
+//! 1. `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
+//!    a few records of each, and `signs_of_data` looks around if there are none.
+//! 2. `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
+//!    obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
+//!    and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
+//! 3. `wording` turns obstacles, warnings and steps into text for the operator.
+//!
+//! The start and the live start hand the steps to the `executor`, and the dry run to the `rehearsal`.
+//! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
+//!
+//! `lone_file` gives the same answers to the tools that read one state machine.
+//!
+//! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
+
+mod contents;
+mod data_files;
+pub(crate) mod decide;
+mod facts;
+pub(crate) mod fit;
+pub(crate) mod last_writes;
+pub(crate) mod lone_file;
+pub(crate) mod members;
+mod node_checks;
+pub(crate) mod obstacle;
+mod peer_addresses;
+pub(crate) mod plan;
+pub(crate) mod request;
+mod rules;
+mod signs_of_data;
+mod stale_ttls;
+mod steps;
+pub(crate) mod stored_log;
+#[cfg(test)]
+mod tests;
+mod torn_commits;
+pub(crate) mod wording;
+
+use self::data_files::DataFiles;
+use self::facts::StartFacts;
+use self::obstacle::StartObstacle;
+use self::plan::{StartPlan, StartStep};
+use self::request::StartRequest;
+use crate::config::settings::Backend;
+use crate::fs::names::DataDir;
+use crate::statefile::reader::CommitChoice;
+
+/// Plans the start that `request` describes.
+pub(crate) fn plan_start(request: &StartRequest<'_>) -> StartPlan {
+    rules::plan(request, StartFacts::read(request))
+}
+
+/// The steps of another attempt at a live migration, whose node serves the `commit` of its source.
+pub(crate) fn plan_retry(
+    dir: &DataDir,
+    commit: CommitChoice,
+) -> Result<Vec<StartStep>, StartObstacle> {
+    let files = DataFiles::find(dir, Backend::Sqlite)?;
+    Ok(steps::of_retry(dir, files, commit))
+}

@@ -1,0 +1,206 @@
+//! Whether a node with these settings may run on the files. Nothing here touches a file.
+//!
+//! A node without a state machine:
+//!
+//! | the Raft log | signs of data | a start |
+//! |---|---|---|
+//! | has every entry | any | makes the state machine again |
+//! | was purged | any | is refused |
+//! | is missing or empty | some | is refused if the node is alone, unless `start-empty` exists |
+//! | is missing or empty | none | is empty |
+//!
+//! A member of a cluster may start empty: the others have its data, and bar it if they knew it. That
+//! does not hold beside the files of a legacy node: all members may have the same wrong directory.
+//! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
+
+use super::contents::Contents;
+use super::data_files::DataFiles;
+use super::decide::plan::Decision;
+use super::facts::{DirectoryFacts, WithoutState};
+use super::members;
+use super::obstacle::{NodeFiles, StartObstacle};
+use super::peer_addresses::{self, PeerAddresses};
+use super::plan::{Beginning, StartPlan, StartWarning};
+use super::request::{Caller, ConfiguredNode, StartRequest};
+use crate::config::LoadedConfig;
+use crate::config::settings::Backend;
+
+/// The id with which a single node usually runs.
+const FIRST_ID: u64 = 1;
+
+/// What is compared.
+pub(super) struct NodeChecks<'a> {
+    pub(super) request: &'a StartRequest<'a>,
+    pub(super) config: &'a LoadedConfig,
+    pub(super) node: &'a ConfiguredNode,
+    pub(super) directory: &'a DirectoryFacts,
+    pub(super) files: &'a DataFiles,
+    pub(super) contents: &'a Contents,
+}
+
+impl NodeChecks<'_> {
+    /// How a node without a state machine begins: the table above.
+    pub(super) fn beginning(&self, around: WithoutState) -> Result<Beginning, StartObstacle> {
+        let backend = self.request.backend;
+        let state = match backend {
+            Backend::Redb => around.dir.redb(),
+            Backend::Sqlite | Backend::Memory => around.dir.sqlite(),
+        };
+        // A legacy node in memory has stored no data.
+        let is_legacy = self.directory.is_legacy && backend != Backend::Memory;
+        if let Some(log) = &self.contents.log {
+            if is_legacy && self.files.has_legacy_log() && !self.directory.has_start_empty {
+                return Err(StartObstacle::LegacyFileMissing(around.dir.redb()));
+            }
+            if let Some(purged) = log.with_state.purged {
+                return Err(StartObstacle::StateMissing { state, purged });
+            }
+            if log.with_state.first.is_some() || around.has_log_wal {
+                return Ok(Beginning::FromLog(state));
+            }
+        }
+        let mut seen = around.signs.paths();
+        if backend == Backend::Memory {
+            seen.retain(|path| *path != around.dir.legacy_metadata());
+        }
+        let is_beside_legacy = is_legacy || around.signs.has_legacy_node();
+        if self.node.join || self.node.members.len() > 1 && !is_beside_legacy {
+            return Ok(Beginning::Empty(seen));
+        }
+        if seen.is_empty() || self.directory.has_start_empty {
+            seen.extend(around.namesakes);
+            return Ok(Beginning::Empty(seen));
+        }
+        if is_legacy && seen.len() == 1 {
+            return Err(StartObstacle::LegacyFilesMissing { state });
+        }
+        let signs = around.signs;
+        Err(StartObstacle::DataElsewhere { state, signs })
+    }
+
+    /// Adds all other obstacles and warnings to `plan`.
+    pub(super) fn run(&self, plan: &mut StartPlan) {
+        let mut peer = self.node.members.get(&self.node.id).cloned();
+        match (self.check_id(), self.contents.unadopted()) {
+            (Err(obstacle), _) => plan.obstacles.push(obstacle),
+            (Ok(()), None) => {}
+            (Ok(()), Some(stored)) => {
+                match peer_addresses::check(self.config, self.directory.is_legacy, &stored) {
+                    PeerAddresses::Usable => {}
+                    PeerAddresses::Unlisted(ids) => {
+                        plan.warnings.push(StartWarning::UnlistedMembers(ids));
+                    }
+                    PeerAddresses::Unusable(advice) => {
+                        peer = Some(advice.own.clone());
+                        plan.obstacles.push(StartObstacle::NoPeerAddresses(advice));
+                    }
+                }
+            }
+        }
+        if self.contents.is_new() && !self.node.join && self.node.members.is_empty() {
+            self.check_lone_founder(plan);
+        }
+        if self.contents.has_damaged_rows {
+            plan.warnings.push(StartWarning::DamagedRows);
+        }
+        self.check_log(peer, plan);
+    }
+
+    fn check_id(&self) -> Result<(), StartObstacle> {
+        let id = self.node.id;
+        let unadopted = self.contents.unadopted();
+        let legacy_ids = &self.directory.legacy_ids;
+        if let Some(own) = legacy_ids.first()
+            && !legacy_ids.contains(&id)
+            && unadopted.is_some()
+            && self.files.state.is_some()
+        {
+            let origin = self.config.origin("node.id");
+            return Err(StartObstacle::OtherLegacyId { own: *own, origin });
+        }
+        if self.contents.is_new() && !self.node.join && !self.node.members.is_empty() {
+            return members::check_initial(self.node);
+        }
+        let stored = unadopted.unwrap_or_default();
+        match members::check_owner(self.contents.identity(), &stored, id, &self.files.log) {
+            Err(StartObstacle::NoMember { members, .. }) if legacy_ids.first() == Some(&id) => {
+                Err(StartObstacle::Removed { members })
+            }
+            checked => checked,
+        }
+    }
+
+    /// The node has no cluster, and its settings name no other node.
+    ///
+    /// A legacy node without a cluster waited for `/init` or for a leader, and its files cannot tell for
+    /// which. Other nodes may count it as a voter, so only the first id begins to take writes alone.
+    fn check_lone_founder(&self, plan: &mut StartPlan) {
+        let has_legacy_files = self.directory.is_legacy && self.contents.log.is_some();
+        if let Some(setting) = &self.config.legacy().discovery {
+            plan.obstacles
+                .push(StartObstacle::NoDiscovery(setting.clone()));
+        } else if has_legacy_files && self.node.id != FIRST_ID {
+            plan.waits_for_leader = true;
+            plan.warnings.push(StartWarning::NeverReached);
+        } else if self.files.has_legacy_log() {
+            plan.warnings.push(StartWarning::NeverFormed);
+        }
+    }
+
+    /// Compares the log with the state machine. Peers are to reach the node at `peer`.
+    fn check_log(&self, peer: Option<String>, plan: &mut StartPlan) {
+        let files = self.node_files();
+        let Some(log) = &self.contents.log else {
+            plan.obstacles.extend(self.missing_log(&files));
+            return;
+        };
+        if let Some(disorder) = log.disorder {
+            if disorder.alone.is_none() {
+                plan.obstacles.push(StartObstacle::SetBack {
+                    disorder,
+                    peer,
+                    files,
+                });
+                return;
+            }
+            if disorder.shifted.is_some() {
+                plan.warnings.push(StartWarning::WritesLost(disorder));
+            }
+        }
+        if self.request.caller != Caller::BesideNode
+            && let Some(misfit) = log.with_state.misfit(files.backend)
+        {
+            plan.obstacles.push(StartObstacle::Misfit(misfit, files));
+        }
+    }
+
+    /// Legacy data has no cluster id, and may be the operator's only copy. A member starts on such
+    /// data without its log, but is barred.
+    fn missing_log(&self, files: &NodeFiles) -> Option<StartObstacle> {
+        let state = &self.contents.state;
+        if state.cluster.is_some() {
+            return members::without_log(&self.contents.applied_members(), self.node, files);
+        }
+        let is_legacy = self.directory.is_legacy && self.files.inventory.record().is_none();
+        if is_legacy && state.last_applied.is_some() {
+            return Some(StartObstacle::LegacyFileMissing(files.log.clone()));
+        }
+        None
+    }
+
+    fn node_files(&self) -> NodeFiles {
+        let dir = self.request.dir;
+        let (backend, usual) = match self.files.decision {
+            Decision::Memory => (Backend::Memory, dir.memory_snapshot()),
+            Decision::FreshSqlite | Decision::OpenSqlite | Decision::FinishRetiring => {
+                (Backend::Sqlite, dir.sqlite())
+            }
+            _ => (Backend::Redb, dir.redb()),
+        };
+        NodeFiles {
+            backend,
+            state: self.files.state.clone().unwrap_or(usual),
+            log: self.files.log.clone(),
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! What a start is going to do, as data.
+
+use std::path::PathBuf;
+
+use super::decide::plan::Decision;
+use super::obstacle::StartObstacle;
+use super::request::Caller;
+use super::stored_log::Disorder;
+use crate::format::Kind;
+use crate::fs::names::DataDir;
+use crate::migration::MigrationError;
+use crate::migration::history::Record;
+use crate::statefile::reader::{CommitChoice, FileRole, Metadata};
+
+/// The plan of a start. Its steps may be done only if there is no obstacle.
+#[derive(Debug, Default)]
+pub(crate) struct StartPlan {
+    /// Empty if an obstacle hides which files hold the data. Otherwise a rehearsal of the steps may
+    /// find further obstacles.
+    pub(crate) steps: Vec<StartStep>,
+    pub(crate) obstacles: Vec<StartObstacle>,
+    pub(crate) warnings: Vec<StartWarning>,
+    pub(crate) unchecked: Vec<Unchecked>,
+    pub(crate) beginning: Beginning,
+    /// Whether a node without a cluster waits for a leader, and does not form a cluster.
+    pub(crate) waits_for_leader: bool,
+}
+
+/// One step of a start. Paths are those that the files have before the first step.
+#[derive(Clone, Debug)]
+pub(crate) enum StartStep {
+    /// Gives a source that a killed run has left half retired its name back.
+    UndoPartialRetire,
+    RemoveLeftovers(Vec<PathBuf>),
+    /// Gives a file that a legacy node has left the name that fits it.
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    /// Tells the observer what the work is going to be.
+    Announce(Decision),
+    /// Opens the source of a live migration.
+    OpenSource(CommitChoice),
+    /// Reads and checks the log that is to be taken over.
+    CheckLog(LogToTakeOver),
+    /// Checks that the log can be replaced, unless a conversion checks both files together.
+    RequireRoomForLog,
+    /// Gives the SQLite state machine blocks of its own, if it has another hard link.
+    UnshareDatabase,
+    /// The same for a redb file.
+    Unshare(PathBuf),
+    /// Makes these keys permanent.
+    EndTtls(Vec<String>),
+    CreateEmpty(Kind),
+    /// Checks the redb state machine, backs it up, copies it and verifies the copy.
+    Convert(RedbToConvert),
+    TakeOverLog,
+    /// Renames the copy, which is the commit point, and retires the source.
+    Publish(Kind),
+    /// Retires the source of a copy that is published already.
+    RetireSource(Box<Record>),
+    /// Does what is missing of the record of a migration: this start's, or the given earlier one.
+    RecordMigration(Option<Box<Record>>),
+    /// The permission to start empty holds for one start. It must not cover a later loss.
+    RemoveStartEmpty,
+    /// Opens storage, which has redb recover these files, and starts the node. A live migration does
+    /// the remaining steps while the node serves.
+    Serve(Vec<OwnRedbFile>),
+}
+
+/// A log in the legacy format, or one that release 0.3.0 has taken over out of order.
+#[derive(Clone, Debug)]
+pub(crate) struct LogToTakeOver {
+    pub(crate) path: PathBuf,
+    pub(crate) commit: CommitChoice,
+    /// Of the state machine that the new log must continue.
+    pub(crate) state: Box<Metadata>,
+    /// Whether only a short tail is read and taken over, because clients wait for it.
+    pub(crate) is_tail_only: bool,
+}
+
+/// A redb state machine that is copied into a file of the `target` kind.
+#[derive(Clone, Debug)]
+pub(crate) struct RedbToConvert {
+    pub(crate) path: PathBuf,
+    pub(crate) commit: CommitChoice,
+    pub(crate) target: Kind,
+    pub(crate) keys: u64,
+}
+
+/// A redb file in Aspen's own format, which storage opens in place.
+#[derive(Clone, Debug)]
+pub(crate) struct OwnRedbFile {
+    pub(crate) path: PathBuf,
+    pub(crate) role: FileRole,
+    /// If not, redb verifies all of it when it opens the file.
+    pub(crate) closed_cleanly: bool,
+}
+
+/// Where the node's first data comes from.
+#[derive(Debug, Default)]
+pub(crate) enum Beginning {
+    /// From its state machine.
+    #[default]
+    Usual,
+    /// From its Raft log, which has all entries of this missing state machine.
+    FromLog(PathBuf),
+    /// From nowhere, although these paths may hold some.
+    Empty(Vec<PathBuf>),
+}
+
+/// What an operator should know of a start that goes ahead.
+#[derive(Debug)]
+pub(crate) enum StartWarning {
+    /// The commit before the torn last commit of this file is taken.
+    TornCommit(PathBuf),
+    /// The legacy release has lost writes.
+    WritesLost(Disorder),
+    /// The rows do not match their checksum. The node starts, to be repaired.
+    DamagedRows,
+    /// A legacy program has or may have overwritten so many keys that had a ttl.
+    TtlsEnded(usize),
+    /// The legacy node had no cluster, and this node forms one.
+    NeverFormed,
+    /// The legacy node had no cluster, and this node waits for one.
+    NeverReached,
+    /// These stored members are not in `cluster.initial_members`, and have no usable address.
+    UnlistedMembers(Vec<u64>),
+    /// SQLite's files without their database, beside a state machine in redb.
+    CompanionsLeft(Vec<PathBuf>),
+    /// A rehearsal has found what the node would meet only while it serves.
+    WouldServe(MigrationError),
+}
+
+/// What a dry run cannot tell.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Unchecked {
+    /// Only a start may roll back the transaction of a killed program.
+    HotJournal,
+    /// A read has failed beside a running node, which proves nothing.
+    BeingWritten,
+    /// All that needs the files at rest.
+    InUse,
+}
+
+impl StartPlan {
+    /// Adds an obstacle, unless the node that runs beside the `caller` may have caused it.
+    pub(crate) fn refuse(&mut self, obstacle: StartObstacle, caller: Caller) {
+        if caller == Caller::BesideNode && obstacle.may_come_from_a_writer() {
+            self.note(Unchecked::BeingWritten);
+        } else {
+            self.obstacles.push(obstacle);
+        }
+    }
+
+    pub(super) fn note(&mut self, unchecked: Unchecked) {
+        if !self.unchecked.contains(&unchecked) {
+            self.unchecked.push(unchecked);
+        }
+    }
+
+    /// The steps before the node serves.
+    pub(crate) fn before_serving(&self) -> &[StartStep] {
+        let is_serve = |step: &StartStep| matches!(step, StartStep::Serve(_));
+        let end = self.steps.iter().position(is_serve);
+        &self.steps[..end.unwrap_or(self.steps.len())]
+    }
+
+    /// Whether a legacy file is renamed or removed before the step that checks the data.
+    pub(crate) fn tidies_legacy_files(&self, dir: &DataDir) -> bool {
+        self.steps.iter().any(|step| match step {
+            StartStep::Rename { .. } => true,
+            StartStep::RemoveLeftovers(paths) => paths.contains(&dir.sqlite()),
+            _ => false,
+        })
+    }
+
+    /// Whether the node serves while it converts the state machine.
+    pub(crate) fn is_live(&self) -> bool {
+        let opens_source = |step: &StartStep| matches!(step, StartStep::OpenSource(_));
+        self.steps.iter().any(opens_source)
+    }
+}
+
+impl RedbToConvert {
+    /// The source in `dir` from which a node serves. Its keys are not counted.
+    pub(crate) fn served(dir: &DataDir, commit: CommitChoice) -> Self {
+        Self {
+            path: dir.redb(),
+            commit,
+            target: Kind::Sqlite,
+            keys: 0,
+        }
+    }
+
+    /// The steps of a live migration that follow [`StartStep::Serve`].
+    pub(crate) fn while_serving(self) -> Vec<StartStep> {
+        vec![
+            StartStep::Announce(Decision::Migrate),
+            StartStep::Convert(self),
+            StartStep::Publish(Kind::Sqlite),
+            StartStep::RecordMigration(None),
+        ]
+    }
+}

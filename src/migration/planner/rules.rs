@@ -1,0 +1,135 @@
+//! The plan of a start: a pure function from the facts to steps and obstacles.
+
+use std::path::Path;
+
+use super::contents::Contents;
+use super::data_files::DataFiles;
+use super::facts::{DataFacts, DirectoryFacts, StartFacts};
+use super::node_checks::NodeChecks;
+use super::obstacle::StartObstacle;
+use super::plan::{StartPlan, StartWarning, Unchecked};
+use super::request::{Caller, ConfiguredNode, StartRequest};
+use super::{steps, torn_commits};
+use crate::statefile::reader::CommitChoice;
+
+/// Decides what the start `request` does about `facts`.
+pub(super) fn plan(request: &StartRequest<'_>, facts: StartFacts) -> StartPlan {
+    let mut plan = StartPlan::default();
+    if let Err(obstacle) = plan_all(request, facts, &mut plan) {
+        plan.refuse(obstacle, request.caller);
+    }
+    plan
+}
+
+/// Fails with an obstacle that hides which files hold the data.
+fn plan_all(
+    request: &StartRequest<'_>,
+    facts: StartFacts,
+    plan: &mut StartPlan,
+) -> Result<(), StartObstacle> {
+    let mut directory = facts.directory;
+    if !directory.files_elsewhere.is_empty() {
+        let files = directory.files_elsewhere.into_iter();
+        plan.obstacles
+            .extend(files.map(StartObstacle::FileElsewhere));
+        return Ok(());
+    }
+    require_log_of_live_migration(&directory)?;
+    let Some(data) = facts.data else {
+        plan.unchecked.push(Unchecked::HotJournal);
+        return Ok(());
+    };
+    let DataFacts {
+        files,
+        contents,
+        unwritable,
+    } = data?;
+    let contents = match contents {
+        Ok(contents) => Some(contents),
+        // The step that needs the file reports why it cannot be read.
+        Err(_) if request.node.is_none() => None,
+        Err(obstacle) if request.caller == Caller::BesideNode => {
+            plan.refuse(obstacle, request.caller);
+            None
+        }
+        Err(obstacle) => return Err(obstacle),
+    };
+    let steps = steps::list(request, &directory, &files, contents.as_ref());
+    if let Some(contents) = &contents {
+        check_torn_commits(request.caller, &files, contents, plan)?;
+        if !contents.stale_ttls.is_empty() {
+            let count = contents.stale_ttls.len();
+            plan.warnings.push(StartWarning::TtlsEnded(count));
+        }
+    }
+    if !files.inventory.orphans.is_empty() {
+        let orphans = files.inventory.orphans.clone();
+        plan.warnings.push(StartWarning::CompanionsLeft(orphans));
+    }
+    if let (Some(node), Some(contents)) = (&request.node, &contents) {
+        let configured = ConfiguredNode::of(node.config);
+        let without_state = directory.without_state.take();
+        let checks = NodeChecks {
+            config: node.config,
+            node: &configured,
+            request,
+            directory: &directory,
+            files: &files,
+            contents,
+        };
+        if let Some(around) = without_state {
+            plan.beginning = checks.beginning(around)?;
+        }
+        checks.run(plan);
+        if !unwritable.is_empty() {
+            let database = files.database().map(Path::to_owned);
+            plan.obstacles.push(StartObstacle::Unwritable {
+                paths: unwritable,
+                database,
+            });
+        }
+    }
+    plan.steps = steps;
+    Ok(())
+}
+
+/// The writes since a live migration began are only in the log that it has made. A legacy log is taken
+/// over before the marker is made.
+fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), StartObstacle> {
+    let Some(live) = &directory.live_migration else {
+        return Ok(());
+    };
+    if live.has_legacy_log {
+        return Err(StartObstacle::LiveLogReplaced);
+    }
+    match live.state.clone() {
+        Some(state) if !live.has_log => Err(StartObstacle::LiveLogMissing { state }),
+        _ => Ok(()),
+    }
+}
+
+/// A file that storage opens in place is recovered by redb, and must then fit the other file like any.
+fn check_torn_commits(
+    caller: Caller,
+    files: &DataFiles,
+    contents: &Contents,
+    plan: &mut StartPlan,
+) -> Result<(), StartObstacle> {
+    let mut torn = Vec::new();
+    if contents.state_commit == CommitChoice::BeforeTorn && files.converts() {
+        torn.extend(files.state.clone());
+    }
+    if contents.log_commit() == CommitChoice::BeforeTorn && files.has_legacy_log() {
+        torn.push(files.log.clone());
+    }
+    for path in torn {
+        if caller == Caller::BesideNode {
+            plan.note(Unchecked::BeingWritten);
+        } else if torn_commits::lose_nothing(files.state.is_some(), contents) {
+            plan.warnings.push(StartWarning::TornCommit(path));
+        } else {
+            return Err(StartObstacle::LastCommitNeeded(path));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
+
+use super::contents::Contents;
+use super::data_files::DataFiles;
+use super::decide::plan::Decision;
+use super::facts::DirectoryFacts;
+use super::plan::{LogToTakeOver, OwnRedbFile, RedbToConvert, StartStep};
+use super::request::StartRequest;
+use crate::config::settings::MigrationMode;
+use crate::format::Kind;
+use crate::fs::names::{self, DataDir};
+use crate::statefile::reader::{CommitChoice, FileRole};
+
+/// `contents` is `None` if the files cannot be read.
+pub(super) fn list(
+    request: &StartRequest<'_>,
+    directory: &DirectoryFacts,
+    files: &DataFiles,
+    contents: Option<&Contents>,
+) -> Vec<StartStep> {
+    let unknown = Contents::default();
+    let contents = contents.unwrap_or(&unknown);
+    let is_live = request.mode == MigrationMode::Live && files.decision == Decision::Migrate;
+    let log = log_to_take_over(files, contents, is_live);
+    let opened = own_redb_files(files, log.is_some());
+
+    let mut steps = tidy(request.dir, files);
+    if is_live {
+        steps.push(StartStep::OpenSource(contents.state_commit));
+        if let Some(log) = log {
+            steps.push(StartStep::CheckLog(log));
+            steps.extend([StartStep::RequireRoomForLog, StartStep::TakeOverLog]);
+        }
+        steps.push(StartStep::Unshare(request.dir.raft_log()));
+    } else {
+        steps.push(StartStep::Announce(files.decision.clone()));
+        steps.extend(prepare_storage(request.dir, files, contents, log));
+    }
+    if directory.has_start_empty {
+        steps.push(StartStep::RemoveStartEmpty);
+    }
+    steps.push(StartStep::Serve(opened));
+    if is_live {
+        steps.extend(source(files, contents, Kind::Sqlite).while_serving());
+    }
+    steps
+}
+
+/// The steps of a live migration that has failed. It may have published its copy.
+pub(super) fn of_retry(
+    dir: &DataDir,
+    mut files: DataFiles,
+    commit: CommitChoice,
+) -> Vec<StartStep> {
+    let in_use = names::with_companions(&dir.changes_path());
+    files.inventory.leftovers.retain(|it| !in_use.contains(it));
+    let mut steps = tidy(dir, &files);
+    match (&files.decision, files.inventory.record()) {
+        (Decision::FinishRetiring, Some(record)) => {
+            steps.push(StartStep::RetireSource(record.clone().into()));
+            steps.push(StartStep::RecordMigration(None));
+        }
+        _ => steps.extend(RedbToConvert::served(dir, commit).while_serving()),
+    }
+    steps
+}
+
+/// After these steps, all files have their usual names. Each rename leaves a directory from which the
+/// next start comes to the same choice.
+fn tidy(dir: &DataDir, files: &DataFiles) -> Vec<StartStep> {
+    let mut steps = Vec::new();
+    if files.has_retired_source {
+        steps.push(StartStep::UndoPartialRetire);
+    }
+    if !files.inventory.leftovers.is_empty() {
+        steps.push(StartStep::RemoveLeftovers(
+            files.inventory.leftovers.clone(),
+        ));
+    }
+    let mut renames = Vec::new();
+    if let Some(database) = files.database() {
+        renames.push((database.to_owned(), dir.sqlite()));
+    }
+    renames.extend(files.outdated_log.clone());
+    renames.push((files.log.clone(), dir.raft_log()));
+    for (from, to) in renames {
+        if from != to {
+            steps.push(StartStep::Rename { from, to });
+        }
+    }
+    steps
+}
+
+/// The steps of a start that serves only when all is done.
+fn prepare_storage(
+    dir: &DataDir,
+    files: &DataFiles,
+    contents: &Contents,
+    log: Option<LogToTakeOver>,
+) -> Vec<StartStep> {
+    let has_log = log.is_some();
+    let earlier = files.inventory.record().cloned().map(Box::new);
+    let mut steps = Vec::from_iter(log.map(StartStep::CheckLog));
+    if files.database().is_some() {
+        steps.push(StartStep::UnshareDatabase);
+    }
+    // Retiring the source may free the space that the log needs.
+    if files.decision == Decision::FinishRetiring {
+        steps.extend(earlier.clone().map(StartStep::RetireSource));
+    }
+    if has_log && !files.converts() {
+        steps.push(StartStep::RequireRoomForLog);
+    }
+    // Once the log is taken over, nothing shows that the legacy program has run.
+    if !contents.stale_ttls.is_empty() && files.database().is_some() {
+        steps.push(StartStep::EndTtls(contents.stale_ttls.clone()));
+    }
+    let mut target = None;
+    match files.decision {
+        Decision::Migrate => target = Some(Kind::Sqlite),
+        Decision::UpgradeRedb => target = Some(Kind::Redb),
+        Decision::FreshSqlite => steps.push(StartStep::CreateEmpty(Kind::Sqlite)),
+        Decision::FreshRedb => steps.push(StartStep::CreateEmpty(Kind::Redb)),
+        Decision::OpenRedb { hard_linked: true } => steps.push(StartStep::Unshare(dir.redb())),
+        _ => {}
+    }
+    if let Some(target) = target {
+        steps.push(StartStep::Convert(source(files, contents, target)));
+    }
+    if has_log {
+        steps.push(StartStep::TakeOverLog);
+    }
+    steps.extend(target.map(StartStep::Publish));
+    steps.push(StartStep::Unshare(dir.raft_log()));
+    match files.decision {
+        Decision::Migrate | Decision::FinishRetiring => {
+            steps.push(StartStep::RecordMigration(None))
+        }
+        Decision::OpenSqlite if earlier.is_some() => {
+            steps.push(StartStep::RecordMigration(earlier))
+        }
+        _ => {}
+    }
+    steps
+}
+
+fn source(files: &DataFiles, contents: &Contents, target: Kind) -> RedbToConvert {
+    debug_assert!(files.converts() && files.state.is_some());
+    RedbToConvert {
+        path: files.state.clone().unwrap_or_default(),
+        commit: contents.state_commit,
+        target,
+        keys: contents.keys_in_redb,
+    }
+}
+
+fn log_to_take_over(
+    files: &DataFiles,
+    contents: &Contents,
+    is_live: bool,
+) -> Option<LogToTakeOver> {
+    let needs_order = contents.log.as_ref().is_some_and(|log| log.needs_order);
+    if !files.has_legacy_log() && !needs_order {
+        return None;
+    }
+    Some(LogToTakeOver {
+        path: files.log.clone(),
+        commit: contents.log_commit(),
+        state: Box::new(contents.state.clone()),
+        is_tail_only: is_live,
+    })
+}
+
+fn own_redb_files(files: &DataFiles, is_log_replaced: bool) -> Vec<OwnRedbFile> {
+    let mut opened = Vec::new();
+    if let Some(log) = files.inventory.log.as_ref().filter(|_| !is_log_replaced) {
+        opened.push(OwnRedbFile {
+            path: files.log.clone(),
+            role: FileRole::RaftLog,
+            closed_cleanly: log.closed_cleanly,
+        });
+    }
+    if let (Decision::OpenRedb { .. }, Some(redb), Some(path)) =
+        (&files.decision, &files.inventory.redb, &files.state)
+    {
+        opened.push(OwnRedbFile {
+            path: path.clone(),
+            role: FileRole::StateMachine,
+            closed_cleanly: redb.identity.closed_cleanly,
+        });
+    }
+    opened
+}

@@ -1,0 +1,204 @@
+//! The way out of a damaged file that loses least. A reader knows only its own file, and so advises a
+//! backup. The node's other file often allows more.
+//!
+//! The way depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
+
+use std::path::{Path, PathBuf};
+
+use super::commands::{set_files_aside, set_node_aside};
+use super::missing_state::put_back;
+use crate::format::log_records::PEER_INCARNATIONS;
+use crate::format::raft_metadata::RecordError;
+use crate::format::sqlite::OpenError;
+use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
+use crate::migration::MigrationError;
+use crate::migration::error::step::REMEDY;
+use crate::migration::planner::contents::identity_in;
+use crate::migration::planner::data_files::log_of;
+use crate::migration::planner::decide::inspect::InspectError;
+use crate::migration::planner::signs_of_data::{Signs, is_legacy_node};
+use crate::migration::planner::stored_log::StoredLog;
+use crate::os::exit::Exit;
+use crate::statefile::reader::sqlite::SqliteError;
+use crate::statefile::reader::{CommitChoice, FileRole, Source, SourceError, legacy_node_ids};
+use crate::telemetry::Chain;
+
+/// The advice of the readers.
+const RESTORE: &str = "restore it from a backup";
+
+/// The message of `error`, with the best way out if that is damage in a node's file.
+pub(crate) fn explain(error: &MigrationError) -> String {
+    let text = Chain(error).to_string();
+    match damaged_file(error) {
+        Some(path) => with_way_out(text, path, REMEDY),
+        None => text,
+    }
+}
+
+/// `text` says that `path` is damaged. If there is a better way out, this takes the place of the advice
+/// to restore a backup, and of the `general_advice` for a log.
+pub(crate) fn with_way_out(text: String, path: &Path, general_advice: &str) -> String {
+    let dir = DataDir::new(durable::parent(path)).absolute();
+    if durable::exists(&dir.live_migration_unfinished()) {
+        if names::is_among(path, &[dir.redb()]) {
+            return in_live_migration(&text);
+        }
+        return text;
+    }
+    let file = dir.path().join(path.file_name().unwrap_or_default());
+    let way = if [dir.redb(), dir.sqlite()].contains(&file) {
+        without_state(&dir, &file)
+    } else if [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file) {
+        without_log(&dir, &file)
+    } else {
+        None
+    };
+    let Some(way) = way else {
+        return text;
+    };
+    let mut finding = text;
+    for advice in [RESTORE, general_advice] {
+        for separator in [". What to do if it is damaged: ", "; ", ": "] {
+            finding = finding.replace(&format!("{separator}{advice}"), "");
+        }
+    }
+    format!("{finding}. Check its disk (journalctl -k). {way}")
+}
+
+/// `text` says that the source of an unfinished live migration is damaged.
+pub(crate) fn in_live_migration(text: &str) -> String {
+    text.replace(
+        RESTORE,
+        "only the Raft log has the writes since the live migration began, so keep that, and \
+         follow \"If the source is damaged\" in live-migration.md",
+    )
+}
+
+fn damaged_file(error: &MigrationError) -> Option<&Path> {
+    if error.exit() != Exit::Data || error.is_set_back() {
+        return None;
+    }
+    match error {
+        MigrationError::RaftLog(error) => return Some(error.path()),
+        MigrationError::Inspect(InspectError::Open(OpenError::Sqlite { path, .. }))
+        | MigrationError::Inspect(InspectError::Sqlite(SqliteError::Read { path, .. })) => {
+            return Some(path);
+        }
+        _ => {}
+    }
+    match error.source_error()? {
+        SourceError::NotADatabase { path, .. }
+        | SourceError::Header { path, .. }
+        | SourceError::Damaged { path, .. }
+        | SourceError::LastCommitDamaged { path, .. }
+        | SourceError::SqliteDamaged { path, .. }
+        | SourceError::SqliteOpen(OpenError::Sqlite { path, .. })
+        | SourceError::Sqlite(SqliteError::Read { path, .. })
+        | SourceError::Record {
+            path,
+            source: RecordError::Damaged { .. },
+        } => Some(path),
+        _ => None,
+    }
+}
+
+/// How the node in `dir` gets its data back without the damaged `state`.
+fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
+    if durable::exists(&dir.redb()) && durable::exists(&dir.sqlite()) {
+        return None;
+    }
+    let log = StoredLog::peek(&log_of(dir, state)).ok()?;
+    let mut commands = vec![set_files_aside(dir.path(), &names::with_companions(state))];
+    let begins_at_zero = log.purged.is_none() && log.first.is_some_and(|it| it.index == 0);
+    // A torn legacy log is taken only beside the state machine that shows it to be harmless.
+    let stands_alone = !log.is_legacy() || log.commit() == CommitChoice::Last;
+    let has_usual_name = log.path() == dir.raft_log();
+    if begins_at_zero && stands_alone && (has_usual_name || !durable::exists(&dir.raft_log())) {
+        if !has_usual_name {
+            let [from, to] = [log.path(), &dir.raft_log()].map(shell_quote::path);
+            commands.push(format!("mv -T {from} {to}"));
+        }
+        if log.is_legacy() && is_legacy_node(dir.path()) {
+            commands.push(format!("touch {}", shell_quote::path(&dir.start_empty())));
+        }
+        return Some(format!(
+            "The Raft log has every write, so a start can make the state machine again, and loses \
+             nothing. Stop the node, run this, and start it: {}",
+            commands.join(" && ")
+        ));
+    }
+    let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
+    let id = id.or_else(|| legacy_id(dir));
+    let voted_for_other = log
+        .vote
+        .zip(id)
+        .is_some_and(|(vote, id)| vote.node_id != id);
+    let met = log.records.get(PEER_INCARNATIONS);
+    if voted_for_other || met.is_some_and(|peers| peers != b"{}") {
+        return Some(replace_member(dir, id));
+    }
+    let purged = log.purged?;
+    let files = Signs::around(dir, id.unwrap_or_default(), &[]).state_files();
+    let older = files.iter().find(|file| {
+        let is_here = durable::parent(&file.path) == dir.path();
+        is_here && !file.is_backup && file.applied >= Some(purged.index) && !log.is_legacy()
+    })?;
+    commands.push(put_back(older, dir));
+    Some(format!(
+        "{} reaches the Raft log, which has the later writes, so nothing is lost. Stop the node, \
+         run this, and start it: {}",
+        older.path.display(),
+        commands.join(" && ")
+    ))
+}
+
+/// How the node in `dir` goes on without the damaged `log`.
+fn without_log(dir: &DataDir, log: &Path) -> Option<String> {
+    let peek = |path: PathBuf| Source::peek(&path, FileRole::StateMachine).ok();
+    let states = [dir.redb(), dir.sqlite()].into_iter().filter_map(peek);
+    let found = states.filter_map(|state| {
+        // A torn state machine needs its log.
+        let metadata = state.metadata_without_ttls().ok()?;
+        let is_whole = state.commit() == CommitChoice::Last;
+        Some((metadata.last_applied?, metadata.membership?, is_whole))
+    });
+    let (applied, members, is_whole) = found.max_by_key(|(applied, ..)| applied.index)?;
+    if members.membership.nodes.len() > 1 {
+        return Some(replace_member(dir, legacy_id(dir)));
+    }
+    let id = members
+        .membership
+        .nodes
+        .keys()
+        .next()
+        .filter(|_| is_whole)?;
+    let files = [
+        log.to_owned(),
+        names::raft_log_wal(log),
+        // With this file, a start would look for the legacy node's log.
+        dir.legacy_metadata(),
+    ];
+    Some(format!(
+        "This is the only node, and its state machine has applied up to {applied}. That is every \
+         confirmed write if the node had stopped cleanly; after a crash, the last writes may be \
+         missing. To go on without the log, stop the node, run this (mv, never rm), and start it \
+         with node.id = {id}: {}",
+        set_files_aside(dir.path(), &files)
+    ))
+}
+
+fn legacy_id(dir: &DataDir) -> Option<u64> {
+    legacy_node_ids(&dir.legacy_metadata()).first().copied()
+}
+
+fn replace_member(dir: &DataDir, id: Option<u64>) -> String {
+    let id = id.map_or("ID".to_owned(), |id| id.to_string());
+    format!(
+        "The other members of its cluster have every confirmed write, so do not restore a backup \
+         while they serve. Run `aspenctl members remove {id}` on one of them, move this node's files \
+         away with the command below, start it with an id that was never used and cluster.join = \
+         true, and add it with `aspenctl members add`. To move the files away: {}",
+        set_node_aside(dir.path())
+    )
+}

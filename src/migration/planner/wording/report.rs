@@ -1,0 +1,184 @@
+//! What a plan says besides its obstacles: steps, warnings, and what was not checked.
+
+use std::path::Path;
+
+use super::{WAYS_TO_A_CLUSTER, damage, ids, listed};
+use crate::config::LoadedConfig;
+use crate::format::Kind;
+use crate::fs::names::{self, DataDir};
+use crate::fs::shell_quote;
+use crate::migration::planner::decide::plan::Decision;
+use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::plan::{Beginning, StartPlan, StartStep, StartWarning, Unchecked};
+use crate::statefile::reader::CommitChoice;
+
+/// One line for each step that an operator would notice. A migration is recorded in `config_file`.
+pub(crate) fn steps(
+    plan: &StartPlan,
+    config: &LoadedConfig,
+    config_file: Option<&Path>,
+) -> Vec<String> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
+    let mut lines = Vec::new();
+    for step in &plan.steps {
+        match step {
+            StartStep::RemoveLeftovers(paths) => {
+                lines.extend(paths.iter().map(|it| format!("remove the leftover {}", name(it))));
+            }
+            StartStep::Rename { from, to } => {
+                lines.push(format!("rename {} to {}", name(from), name(to)));
+            }
+            StartStep::Announce(decision) => lines.extend(opening(decision, &plan.beginning)),
+            StartStep::EndTtls(keys) => lines.push(format!("end the ttl of {}", count(keys.len()))),
+            StartStep::Convert(source) if source.target == Kind::Sqlite => {
+                let meanwhile = if plan.is_live() { ", while it serves" } else { "" };
+                lines.push(format!(
+                    "back up state-machine.redb, copy its {} keys to state-machine.db, and verify \
+                     them{meanwhile}",
+                    source.keys
+                ));
+            }
+            StartStep::Convert(source) => lines.push(format!(
+                "back up state-machine.redb, and convert its {} keys to the current format of redb, \
+                 not to SQLite; for SQLite, set {}",
+                source.keys,
+                config.setting_for_sqlite()
+            )),
+            StartStep::TakeOverLog => lines.push("back up the Raft log, and take it over".into()),
+            StartStep::RetireSource(_) => lines.push(
+                "keep state-machine.redb as a backup, and open its copy state-machine.db".into(),
+            ),
+            StartStep::RecordMigration(None) => {
+                let record = |file: &Path| format!("record the migration in {}", file.display());
+                lines.extend(config_file.map(record));
+            }
+            StartStep::Serve(_) if plan.waits_for_leader => lines.push(format!(
+                "wait for a leader, and then serve on {}",
+                config.settings.http.listen
+            )),
+            StartStep::Serve(_) => lines.push(format!("serve on {}", config.settings.http.listen)),
+            _ => {}
+        }
+    }
+    lines
+}
+
+/// What becomes the state machine, unless a later step makes it from another.
+fn opening(decision: &Decision, beginning: &Beginning) -> Option<String> {
+    Some(match (decision, beginning) {
+        (Decision::Migrate | Decision::UpgradeRedb | Decision::FinishRetiring, _) => return None,
+        (Decision::OpenSqlite, _) => "open state-machine.db".to_owned(),
+        (Decision::OpenRedb { .. }, _) => "open state-machine.redb".to_owned(),
+        (_, Beginning::FromLog(_)) => {
+            "make the missing state machine again from the Raft log".to_owned()
+        }
+        (_, Beginning::Empty(signs)) if !signs.is_empty() => format!(
+            "begin with an empty store, although there are signs of data: {}",
+            listed(signs)
+        ),
+        (Decision::Memory, _) => "keep the state machine in memory".to_owned(),
+        _ => "begin with an empty store".to_owned(),
+    })
+}
+
+fn count(keys: usize) -> String {
+    match keys {
+        1 => "1 key".to_owned(),
+        _ => format!("{keys} keys"),
+    }
+}
+
+pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
+    match warning {
+        StartWarning::TornCommit(path) => torn_commit(path),
+        StartWarning::WritesLost(disorder) => disorder.cause(),
+        StartWarning::DamagedRows => {
+            "The state machine is damaged, or somebody has edited it. The \
+            node starts degraded: a member repairs itself, and damage.md has the ways out for a \
+            single node"
+                .to_owned()
+        }
+        StartWarning::TtlsEnded(keys) => ttls_ended(*keys),
+        StartWarning::NeverFormed => format!(
+            "The legacy node in {} was never a member of a cluster, so this node forms one of its \
+             own and takes writes. If it should not, stop it and empty that directory. Then, \
+             {WAYS_TO_A_CLUSTER}",
+            dir.path().display()
+        ),
+        StartWarning::NeverReached => format!(
+            "The legacy node in {} never received an entry, but other nodes may count it as a \
+             member. So this node waits for their leader, and takes no writes. Give it their \
+             cluster.initial_members and its own cluster.peer_listen, and restart it: it then gets \
+             the data from them. To run it alone, list only this node in cluster.initial_members",
+            dir.path().display()
+        ),
+        StartWarning::UnlistedMembers(members) => format!(
+            "The stored members include {}, which cluster.initial_members does not list. That is \
+             right if the cluster removed them while this node was down. Otherwise add them: this \
+             node cannot reach them at their stored addresses",
+            ids(members)
+        ),
+        StartWarning::CompanionsLeft(paths) => format!(
+            "A SQLite database is gone, but a companion file remains. It is harmless now, but \
+             prevents this node from going back to SQLite; remove it: {}",
+            shell_quote::remove(paths)
+        ),
+        StartWarning::WouldServe(error) => {
+            format!("the node would serve, but {}", damage::explain(error))
+        }
+    }
+}
+
+/// The warnings of a tool that reads this `view` of the state machine `path`.
+pub(crate) fn of_view(path: &Path, view: &SourceView) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if view.commit == CommitChoice::BeforeTorn {
+        warnings.push(format!(
+            "The last commit of {} is torn, as a stop during a write can leave it, so the commit \
+             before it is read. Its writes are only in the Raft log: a node that has this log \
+             applies them again",
+            path.display()
+        ));
+    }
+    if !view.stale_ttls.is_empty() {
+        warnings.push(ttls_ended(view.stale_ttls.len()));
+    }
+    warnings
+}
+
+fn ttls_ended(keys: usize) -> String {
+    format!(
+        "The legacy program has run on this database, and it knows no ttls. So the ttl of {} that it \
+         wrote, or may have written, is removed: such a key stays until it is deleted",
+        count(keys)
+    )
+}
+
+fn torn_commit(path: &Path) -> String {
+    let is_log = path.ends_with(names::RAFT_LOG) || path.ends_with(names::LEGACY_SQLITE_LOG);
+    let why = if is_log {
+        "The state machine shows that nothing was applied from it"
+    } else {
+        "The Raft log has its writes, and a node applies them again"
+    };
+    format!(
+        "The last commit of {} is torn, as a stop during a write can leave it, so the commit before \
+         it is taken. {why}: no confirmed write is lost",
+        path.display()
+    )
+}
+
+pub(crate) fn unchecked(what: &Unchecked) -> &'static str {
+    match what {
+        Unchecked::HotJournal => {
+            "the data: SQLite must first roll back the transaction of a killed program"
+        }
+        Unchecked::BeingWritten => {
+            "a part of the data, which the running node may have changed while it was read"
+        }
+        Unchecked::InUse => {
+            "the checksums, whether the Raft log fits the state machine, the disk space for that \
+             log, and the ports. A start checks them once the running node has stopped"
+        }
+    }
+}
