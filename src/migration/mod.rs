@@ -58,7 +58,7 @@ use self::executor::Executor;
 use self::history::Record;
 use self::planner::lone_file::SourceView;
 use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
-use self::planner::request::{Caller, StartRequest};
+use self::planner::request::{PlanCaller, StartRequest};
 use self::planner::wording;
 use self::progress::{Control, MigrationEvent};
 use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
@@ -180,7 +180,7 @@ fn plan_without_node(
         dir,
         backend: options.backend,
         mode,
-        caller: Caller::Start,
+        caller: PlanCaller::Start,
         node: None,
     });
     if let Some(obstacle) = plan.obstacles.pop() {

@@ -9,7 +9,7 @@ use super::executor::ConversionFiles;
 use super::history::RunInfo;
 use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::planner::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
-use super::planner::request::Caller;
+use super::planner::request::PlanCaller;
 use super::progress::Control;
 use super::{MigrationError, MigrationOptions, backup};
 use crate::format::Kind;
@@ -23,7 +23,7 @@ pub(crate) struct Rehearsal<'a> {
     pub(crate) options: &'a MigrationOptions,
     pub(crate) log_keep: u64,
     /// Beside a running node, only permissions and disk space can be checked.
-    pub(crate) caller: Caller,
+    pub(crate) caller: PlanCaller,
     pub(crate) control: &'a Control<'a>,
 }
 
@@ -71,7 +71,7 @@ impl Rehearsal<'_> {
             StartStep::RemoveLeftovers(paths) => so_far.removed.clone_from(paths),
             StartStep::CheckLog(log) => {
                 so_far.log_path = Some(log.path.clone());
-                if self.caller != Caller::BesideNode {
+                if self.caller != PlanCaller::BesideNode {
                     let backup = self.options.backup;
                     let keep = self.log_keep;
                     // A live start reads only the tail, and so does not depend on the rest.
@@ -96,7 +96,7 @@ impl Rehearsal<'_> {
         let mut files = ConversionFiles::new(self.dir, &source.path, source.target);
         files.retired.extend(so_far.log_path.clone());
         let info = RunInfo::now(&self.options.program);
-        if self.caller != Caller::BesideNode {
+        if self.caller != PlanCaller::BesideNode {
             files.extra_bytes = so_far.log.as_ref().map_or(0, LegacyLog::needed_bytes);
             let request = files.request(self.options, &info);
             return survey_at(&request, source.commit, self.control).map(drop);
@@ -122,7 +122,7 @@ impl Rehearsal<'_> {
     /// redb verifies all of a file that was not closed. In another file, the node meets damage only
     /// when it reads that page.
     fn open(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
-        if self.caller == Caller::BesideNode {
+        if self.caller == PlanCaller::BesideNode {
             return;
         }
         for file in files {

@@ -9,7 +9,7 @@ use super::decide::plan::Decision;
 use super::fit::LogAndState;
 use super::last_writes;
 use super::obstacle::StartObstacle;
-use super::request::{Caller, ReadWal, StartRequest};
+use super::request::{PlanCaller, ReadWal, StartRequest};
 use super::stale_ttls;
 use super::stored_log::{Disorder, StoredLog};
 use crate::format::Kind;
@@ -23,7 +23,7 @@ use crate::statefile::reader::{CommitChoice, FileRole, Metadata, Source, SourceE
 
 /// What the two files hold, at the commits that redb would recover.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(super) struct FileContents {
     /// Without the ttls; empty if there is no state machine.
     pub(super) state: Metadata,
     pub(super) state_commit: CommitChoice,
@@ -49,14 +49,14 @@ pub(super) struct LogFacts {
     pub(super) with_state: LogAndState,
 }
 
-impl Contents {
+impl FileContents {
     pub(super) fn read(
         files: &DataFiles,
         request: &StartRequest<'_>,
     ) -> Result<Self, StartObstacle> {
         let log = files.inventory.log.as_ref().map(|_| files.log.as_path());
         // Beside a running node, the two files are read at different moments.
-        let is_still = request.caller != Caller::BesideNode;
+        let is_still = request.caller != PlanCaller::BesideNode;
         let node = request.node.as_ref().filter(|_| is_still);
         let reader = ContentsReader::open(files.state.as_deref(), log)?;
         let mut contents = reader.read(node.map(|node| node.read_wal))?;
@@ -113,8 +113,8 @@ impl ContentsReader {
     }
 
     /// Without `read_wal`, the log seems to end where its write-ahead log begins.
-    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<Contents, StartObstacle> {
-        let mut contents = Contents::default();
+    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, StartObstacle> {
+        let mut contents = FileContents::default();
         let mut is_state_empty = true;
         if let Some(state) = &self.state {
             contents.state = state.metadata_without_ttls()?;
@@ -195,7 +195,7 @@ impl ContentsReader {
     /// explains it: such a node must start, to be repaired. A damaged source is never converted.
     fn compare_last_writes(
         self,
-        contents: &mut Contents,
+        contents: &mut FileContents,
         files: &DataFiles,
     ) -> Result<(), StartObstacle> {
         let (Some(log), Some(state), Some(facts)) = (&self.log, &self.state, &mut contents.log)

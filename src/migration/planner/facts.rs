@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 
-use super::contents::Contents;
+use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
 use super::obstacle::StartObstacle;
-use super::request::{Caller, StartRequest};
+use super::request::{PlanCaller, StartRequest};
 use super::signs_of_data::{Signs, is_legacy_node};
 use crate::config::LoadedConfig;
 use crate::config::legacy::NamedFile;
@@ -62,7 +62,7 @@ pub(super) struct WithoutState {
 /// The node's two files.
 pub(super) struct DataFacts {
     pub(super) files: DataFiles,
-    pub(super) contents: Result<Contents, StartObstacle>,
+    pub(super) contents: Result<FileContents, StartObstacle>,
     /// Those that storage opens for writing, and the directory, if this user may not write to them.
     pub(super) unwritable: Vec<PathBuf>,
 }
@@ -77,14 +77,14 @@ impl StartFacts {
         let is_hot = |path: PathBuf| {
             hot_journal(&path).is_ok_and(|it| it.is_some()) && durable::exists(&path)
         };
-        if request.caller != Caller::Start && [dir.sqlite(), dir.redb()].into_iter().any(is_hot) {
+        if request.caller != PlanCaller::Start && [dir.sqlite(), dir.redb()].into_iter().any(is_hot) {
             return Self {
                 directory,
                 data: None,
             };
         }
         let data = DataFiles::find(dir, request.backend).map(|files| DataFacts {
-            contents: Contents::read(&files, request),
+            contents: FileContents::read(&files, request),
             unwritable: unwritable(dir, &files),
             files,
         });

@@ -13,7 +13,7 @@
 //! does not hold beside the files of a legacy node: all members may have the same wrong directory.
 //! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
 
-use super::contents::Contents;
+use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
 use super::facts::{DirectoryFacts, WithoutState};
@@ -21,7 +21,7 @@ use super::members;
 use super::obstacle::{NodeFiles, StartObstacle};
 use super::peer_addresses::{self, PeerAddresses};
 use super::plan::{Beginning, StartPlan, StartWarning};
-use super::request::{Caller, ConfiguredNode, StartRequest};
+use super::request::{PlanCaller, ConfiguredNode, StartRequest};
 use crate::config::LoadedConfig;
 use crate::config::settings::Backend;
 
@@ -35,7 +35,7 @@ pub(super) struct NodeChecks<'a> {
     pub(super) node: &'a ConfiguredNode,
     pub(super) directory: &'a DirectoryFacts,
     pub(super) files: &'a DataFiles,
-    pub(super) contents: &'a Contents,
+    pub(super) contents: &'a FileContents,
 }
 
 impl NodeChecks<'_> {
@@ -82,6 +82,11 @@ impl NodeChecks<'_> {
     pub(super) fn run(&self, plan: &mut StartPlan) {
         let mut peer = self.node.members.get(&self.node.id).cloned();
         match (self.check_id(), self.contents.unadopted()) {
+            // That explains whatever else is wrong with the log.
+            (Err(obstacle @ StartObstacle::OtherNode { .. }), _) => {
+                plan.obstacles.push(obstacle);
+                return;
+            }
             (Err(obstacle), _) => plan.obstacles.push(obstacle),
             (Ok(()), None) => {}
             (Ok(()), Some(stored)) => {
@@ -167,7 +172,7 @@ impl NodeChecks<'_> {
                 plan.warnings.push(StartWarning::WritesLost(disorder));
             }
         }
-        if self.request.caller != Caller::BesideNode
+        if self.request.caller != PlanCaller::BesideNode
             && let Some(misfit) = log.with_state.misfit(files.backend)
         {
             plan.obstacles.push(StartObstacle::Misfit(misfit, files));

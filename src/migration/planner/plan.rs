@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::decide::plan::Decision;
 use super::obstacle::StartObstacle;
-use super::request::Caller;
+use super::request::PlanCaller;
 use super::stored_log::Disorder;
 use crate::format::Kind;
 use crate::fs::names::DataDir;
@@ -145,8 +145,8 @@ pub(crate) enum Unchecked {
 
 impl StartPlan {
     /// Adds an obstacle, unless the node that runs beside the `caller` may have caused it.
-    pub(crate) fn refuse(&mut self, obstacle: StartObstacle, caller: Caller) {
-        if caller == Caller::BesideNode && obstacle.may_come_from_a_writer() {
+    pub(crate) fn refuse(&mut self, obstacle: StartObstacle, caller: PlanCaller) {
+        if caller == PlanCaller::BesideNode && obstacle.may_come_from_a_writer() {
             self.note(Unchecked::BeingWritten);
         } else {
             self.obstacles.push(obstacle);

@@ -15,14 +15,14 @@ pub(crate) struct StartRequest<'a> {
     pub(crate) dir: &'a DataDir,
     pub(crate) backend: Backend,
     pub(crate) mode: MigrationMode,
-    pub(crate) caller: Caller,
+    pub(crate) caller: PlanCaller,
     /// `None` for a program that only prepares the files. Whether they suit a node is not checked.
     pub(crate) node: Option<NodeRequest<'a>>,
 }
 
 /// Who asks for the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum PlanCaller {
     /// A start that holds the lock of the data directory.
     Start,
     /// A dry run, or a start that fails anyway. No other process uses the directory.

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use super::contents::Contents;
+use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::facts::{DataFacts, DirectoryFacts, StartFacts};
 use super::node_checks::NodeChecks;
 use super::obstacle::StartObstacle;
 use super::plan::{StartPlan, StartWarning, Unchecked};
-use super::request::{Caller, ConfiguredNode, StartRequest};
+use super::request::{PlanCaller, ConfiguredNode, StartRequest};
 use super::{steps, torn_commits};
 use crate::statefile::reader::CommitChoice;
 
@@ -48,7 +48,7 @@ fn plan_all(
         Ok(contents) => Some(contents),
         // The step that needs the file reports why it cannot be read.
         Err(_) if request.node.is_none() => None,
-        Err(obstacle) if request.caller == Caller::BesideNode => {
+        Err(obstacle) if request.caller == PlanCaller::BesideNode => {
             plan.refuse(obstacle, request.caller);
             None
         }
@@ -110,9 +110,9 @@ fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), Start
 
 /// A file that storage opens in place is recovered by redb, and must then fit the other file like any.
 fn check_torn_commits(
-    caller: Caller,
+    caller: PlanCaller,
     files: &DataFiles,
-    contents: &Contents,
+    contents: &FileContents,
     plan: &mut StartPlan,
 ) -> Result<(), StartObstacle> {
     let mut torn = Vec::new();
@@ -123,7 +123,7 @@ fn check_torn_commits(
         torn.push(files.log.clone());
     }
     for path in torn {
-        if caller == Caller::BesideNode {
+        if caller == PlanCaller::BesideNode {
             plan.note(Unchecked::BeingWritten);
         } else if torn_commits::lose_nothing(files.state.is_some(), contents) {
             plan.warnings.push(StartWarning::TornCommit(path));

@@ -1,6 +1,6 @@
 //! Lists the steps of a start, in the order that `migration` explains. Nothing here touches a file.
 
-use super::contents::Contents;
+use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
 use super::facts::DirectoryFacts;
@@ -16,9 +16,9 @@ pub(super) fn list(
     request: &StartRequest<'_>,
     directory: &DirectoryFacts,
     files: &DataFiles,
-    contents: Option<&Contents>,
+    contents: Option<&FileContents>,
 ) -> Vec<StartStep> {
-    let unknown = Contents::default();
+    let unknown = FileContents::default();
     let contents = contents.unwrap_or(&unknown);
     let is_live = request.mode == MigrationMode::Live && files.decision == Decision::Migrate;
     let log = log_to_take_over(files, contents, is_live);
@@ -95,7 +95,7 @@ fn tidy(dir: &DataDir, files: &DataFiles) -> Vec<StartStep> {
 fn prepare_storage(
     dir: &DataDir,
     files: &DataFiles,
-    contents: &Contents,
+    contents: &FileContents,
     log: Option<LogToTakeOver>,
 ) -> Vec<StartStep> {
     let has_log = log.is_some();
@@ -144,7 +144,7 @@ fn prepare_storage(
     steps
 }
 
-fn source(files: &DataFiles, contents: &Contents, target: Kind) -> RedbToConvert {
+fn source(files: &DataFiles, contents: &FileContents, target: Kind) -> RedbToConvert {
     debug_assert!(files.converts() && files.state.is_some());
     RedbToConvert {
         path: files.state.clone().unwrap_or_default(),
@@ -156,7 +156,7 @@ fn source(files: &DataFiles, contents: &Contents, target: Kind) -> RedbToConvert
 
 fn log_to_take_over(
     files: &DataFiles,
-    contents: &Contents,
+    contents: &FileContents,
     is_live: bool,
 ) -> Option<LogToTakeOver> {
     let needs_order = contents.log.as_ref().is_some_and(|log| log.needs_order);

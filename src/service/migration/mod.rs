@@ -26,7 +26,7 @@ use crate::migration::MigrationError;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
 use crate::migration::planner::plan::Beginning;
-use crate::migration::planner::request::Caller;
+use crate::migration::planner::request::PlanCaller;
 use crate::migration::planner::wording;
 use crate::migration::progress::Control;
 use crate::os::threads;
@@ -110,7 +110,7 @@ fn prepare(
     control: &Control<'_>,
 ) -> Result<ReadyToOpen, NodeError> {
     let dir = locked.dir();
-    let (plan, obstacles) = preflight::run(loaded, Caller::Start, Arc::clone(&control.stop));
+    let (plan, obstacles) = preflight::run(loaded, PlanCaller::Start, Arc::clone(&control.stop));
     if let Some(refusal) = NodeError::of_all(obstacles) {
         return Err(if control.stopped() {
             MigrationError::Stopped.into()

@@ -12,7 +12,7 @@ use crate::fs::lock::{self, LockError};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, sqlite_vfs};
 use crate::migration::planner::plan::{StartPlan, Unchecked};
-use crate::migration::planner::request::Caller;
+use crate::migration::planner::request::PlanCaller;
 use crate::migration::planner::wording::report;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
@@ -87,12 +87,12 @@ fn rehearse(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     if let Err(held) = lock::require_unused(&dir) {
-        let (mut plan, mut obstacles) = super::run(loaded, Caller::BesideNode, Arc::default());
+        let (mut plan, mut obstacles) = super::run(loaded, PlanCaller::BesideNode, Arc::default());
         obstacles.insert(0, held.into());
         plan.unchecked.push(Unchecked::InUse);
         return (plan, obstacles);
     }
-    let (plan, mut obstacles) = super::run(loaded, Caller::DryRun, Arc::default());
+    let (plan, mut obstacles) = super::run(loaded, PlanCaller::DryRun, Arc::default());
     let address = settings.http.listen;
     let listen = try_port(address).map(|source| NodeError::Listen { address, source });
     obstacles.splice(0..0, try_lock(&dir).into_iter().chain(listen));
@@ -113,7 +113,8 @@ fn try_port(address: SocketAddr) -> Option<std::io::Error> {
 fn try_lock(dir: &DataDir) -> Option<NodeError> {
     let path = dir.lock();
     if durable::exists(&path) {
-        let source = durable::open_to_write(&path).err()?;
+        // Reading is enough to lock it.
+        let source = durable::open(&path).err()?;
         return Some(LockError::Io { path, source }.into());
     }
     let absolute = std::path::absolute(&path).ok()?;

@@ -22,7 +22,7 @@ use crate::fs::names::DataDir;
 use crate::migration::planner;
 use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
-use crate::migration::planner::request::{Caller, ConfiguredNode, NodeRequest, StartRequest};
+use crate::migration::planner::request::{PlanCaller, ConfiguredNode, NodeRequest, StartRequest};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording::{self, damage};
 use crate::migration::progress::{Control, NoObserver};
@@ -36,7 +36,7 @@ use crate::telemetry::Chain;
 /// that only a person can remove.
 pub(super) fn run(
     loaded: &LoadedConfig,
-    caller: Caller,
+    caller: PlanCaller,
     stop: Arc<AtomicBool>,
 ) -> (StartPlan, Vec<NodeError>) {
     let settings = &loaded.settings;
@@ -60,7 +60,7 @@ pub(super) fn run(
     let is_refused = !obstacles.is_empty() || !plan.obstacles.is_empty();
     // In the live mode, clients would wait for what the node is going to find while it serves.
     let changes_files_first = plan.tidies_legacy_files(&dir) && !plan.is_live();
-    if caller != Caller::Start || is_refused || changes_files_first {
+    if caller != PlanCaller::Start || is_refused || changes_files_first {
         let rehearsal = Rehearsal {
             dir: &dir,
             options: &migration_options(loaded),

@@ -89,8 +89,8 @@ pub(super) fn removed(dir: &DataDir, id: u64, members: &[u64]) -> String {
         "node {id} is not among the members in its own data, which are {}: the legacy cluster has \
          removed it, or had added it just before it stopped. The members have all writes. If it was \
          removed, do not start it. To make it a member, move its files away:\n    {}\n\
-         Then start it with node.id = {id} and cluster.join = true, and run this on a member, with \
-         this node's peer address:\n    aspenctl members add {id} HOST:PORT",
+         Then start it with node.id = {id}, cluster.join = true and the cluster.initial_members of the \
+         others, and run this on a member, with this node's peer address:\n    aspenctl members add {id} HOST:PORT",
         ids(members),
         set_node_aside(dir.path())
     )
