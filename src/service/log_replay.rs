@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
-use super::progress::{Progress, Stage};
+use super::progress::{StartProgress, StartStage};
 use crate::http::NodePhase;
 use crate::raft::{LockReport, Options};
 use crate::storage::StateMachine;
@@ -21,7 +21,7 @@ pub(super) struct ReplayWatcher<'a> {
     lock: LockReport,
     was_locked: bool,
     /// As of the previous check.
-    progress: Progress,
+    progress: StartProgress,
 }
 
 impl<'a> ReplayWatcher<'a> {
@@ -31,8 +31,8 @@ impl<'a> ReplayWatcher<'a> {
         state_machine: Arc<dyn StateMachine>,
         options: &Options,
     ) -> Self {
-        service.watchdog.step(Stage::Replay.name());
-        let mut progress = Progress::default();
+        service.watchdog.step(StartStage::Replay.name());
+        let mut progress = StartProgress::default();
         progress.replayed = applied_index(state_machine.as_ref());
         Self {
             service,
@@ -55,7 +55,7 @@ impl<'a> ReplayWatcher<'a> {
             return;
         }
         if std::mem::take(&mut self.was_locked) {
-            service.watchdog.step(Stage::Replay.name());
+            service.watchdog.step(StartStage::Replay.name());
             service.app_state.set(NodePhase::Starting);
         }
         let current = applied_index(self.state_machine.as_ref());

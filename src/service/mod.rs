@@ -31,7 +31,7 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::preflight::check_manual_start;
-use self::progress::{Stage, StartAudience};
+use self::progress::{StartAudience, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
@@ -58,7 +58,7 @@ struct Lifecycle {
     stop: Arc<AtomicBool>,
     began: Instant,
     /// The stage in which a migration failed.
-    failed_in: Option<Stage>,
+    failed_in: Option<StartStage>,
     /// See [`raft::Options::waits_for_leader`]. The plan of the start decides it.
     waits_for_leader: bool,
 }

@@ -32,7 +32,7 @@ use super::http_socket::{self, HttpSocket};
 use super::log_replay::{self, ReplayWatcher};
 use super::migration::advice;
 use super::preflight::{check_manual_start, dry_run};
-use super::progress::Stage;
+use super::progress::StartStage;
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
@@ -189,7 +189,7 @@ impl Lifecycle {
             ASPEN_EXIT = error.exit().code(),
             ASPEN_DATA_DIR = %dir.path().display(),
             ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
-            ASPEN_PHASE = self.failed_in.map(Stage::name),
+            ASPEN_PHASE = self.failed_in.map(StartStage::name),
             "{message}"
         );
         if is_printed {

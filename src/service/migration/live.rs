@@ -29,7 +29,7 @@ use crate::os::blocking_pool::blocking;
 use crate::os::{panics, threads};
 use crate::raft::Node;
 use crate::service::error::NodeError;
-use crate::service::progress::Progress;
+use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
 use crate::service::{Lifecycle, migration_options};
 use crate::storage::{CatchUp, LiveEngine, StateMachine};
@@ -58,7 +58,7 @@ impl Lifecycle {
             return Ok(());
         };
         let owner = LiveOwner {
-            state: watch::Sender::new(Some(Progress::default().for_serving_node())),
+            state: watch::Sender::new(Some(StartProgress::default().for_serving_node())),
             reporter: Reporter::new(None, locked.dir()),
             configuration: Arc::clone(&self.configuration),
             locked: Arc::clone(locked),

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use self::reporter::Reporter;
 use super::error::NodeError;
 use super::preflight;
-use super::progress::{Stage, for_peers};
+use super::progress::{StartStage, for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
@@ -42,7 +42,7 @@ impl Lifecycle {
         signals: &mut Signals,
     ) -> Result<Option<Begun>, NodeError> {
         let configuration = Arc::clone(&self.configuration);
-        self.watchdog.step(Stage::Inspect.name());
+        self.watchdog.step(StartStage::Inspect.name());
         let reporter = Arc::new(Reporter::new(Some(self.audience()), locked.dir()));
         let (locked, stop) = (Arc::clone(locked), Arc::clone(&self.stop));
         let observer = Arc::clone(&reporter);

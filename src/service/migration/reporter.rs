@@ -1,4 +1,4 @@
-//! Turns the reports of a migration into its [`Progress`], and into messages of the journal.
+//! Turns the reports of a migration into its [`StartProgress`], and into messages of the journal.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::http::KeptFile;
 use crate::migration::Prepared;
 use crate::migration::planner::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::service::progress::{Progress, Stage, StartAudience, Work};
+use crate::service::progress::{PhaseWork, StartAudience, StartProgress, StartStage};
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.
@@ -24,14 +24,14 @@ pub(super) struct Reporter {
     audience: Option<StartAudience>,
     dir: DataDir,
     pub(super) began: Instant,
-    pub(super) progress: Mutex<Progress>,
+    pub(super) progress: Mutex<StartProgress>,
     reported_at: Mutex<Option<Instant>>,
 }
 
 impl Reporter {
     /// Without an `audience`, the migration is a live one, and this only logs.
     pub(super) fn new(audience: Option<StartAudience>, dir: &DataDir) -> Self {
-        let mut progress = Progress::default();
+        let mut progress = StartProgress::default();
         progress.is_live = audience.is_none();
         Self {
             audience,
@@ -42,7 +42,7 @@ impl Reporter {
         }
     }
 
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> StartStage {
         self.progress.lock().stage()
     }
 
@@ -125,7 +125,7 @@ impl Reporter {
         }
     }
 
-    fn report(&self, progress: &mut Progress) {
+    fn report(&self, progress: &mut StartProgress) {
         if let Some(audience) = &self.audience {
             // Before the node serves, the migration has all the time, and no client writes.
             progress.estimate(self.began.elapsed(), 100, 0);
@@ -139,7 +139,7 @@ impl Reporter {
             .is_none_or(|at| at.elapsed() >= INTERVAL)
     }
 
-    fn log_finished(phase: Phase, work: &Work) {
+    fn log_finished(phase: Phase, work: &PhaseWork) {
         let milliseconds = milliseconds(work.since.elapsed());
         let (keys, bytes, amount) = match phase.unit() {
             Unit::Keys => (Some(work.total), None, format!("{} keys", work.total)),

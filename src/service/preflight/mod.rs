@@ -22,7 +22,7 @@ use crate::fs::names::DataDir;
 use crate::migration::planner;
 use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
-use crate::migration::planner::request::{PlanCaller, ConfiguredNode, NodeRequest, StartRequest};
+use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording::{self, damage};
 use crate::migration::progress::{Control, NoObserver};

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 pub(super) use self::render::{StartAudience, for_peers};
-use self::time_left::Sample;
+use self::time_left::SpeedSample;
 use crate::http::KeptFile;
 use crate::migration::progress::Phase;
 
@@ -19,7 +19,7 @@ const CATCH_UP_PERCENT: f64 = 10.0;
 
 /// What is being done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum StartStage {
     Inspect,
     Convert(Phase),
     /// All phases that have begun are finished. More may follow.
@@ -28,7 +28,7 @@ pub(super) enum Stage {
     Replay,
 }
 
-impl Stage {
+impl StartStage {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Inspect => "inspect",
@@ -41,14 +41,14 @@ impl Stage {
 }
 
 /// The work of one phase, in the phase's unit.
-pub(super) struct Work {
+pub(super) struct PhaseWork {
     pub(super) done: u64,
     pub(super) total: u64,
     pub(super) since: Instant,
     pub(super) ended: Option<Instant>,
 }
 
-impl Work {
+impl PhaseWork {
     fn part(&self) -> f64 {
         match (self.ended, self.total) {
             (Some(_), _) => 1.0,
@@ -60,7 +60,7 @@ impl Work {
 
 /// The progress of one attempt at a migration, or of a replay.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct StartProgress {
     /// Whether the node serves meanwhile.
     pub(super) is_live: bool,
     /// The size of the state machine's redb file; 0 if that file is not being migrated.
@@ -70,20 +70,20 @@ pub(super) struct Progress {
     /// The files that are being migrated, as shown to operators.
     pub(super) files: Vec<KeptFile>,
     /// The phases that have begun. Several may be under way.
-    pub(super) phases: BTreeMap<Phase, Work>,
+    pub(super) phases: BTreeMap<Phase, PhaseWork>,
     /// The part of the clients' writes that the copy has, once the catch-up has begun.
     pub(super) caught_up: Option<f64>,
     /// The index of the last applied entry, in a replay.
     pub(super) replayed: Option<u64>,
     /// Where the measurement of the current stage's speed began.
-    first_sample: Option<Sample>,
+    first_sample: Option<SpeedSample>,
     seconds_left: Option<u64>,
 }
 
-impl Progress {
+impl StartProgress {
     /// The work of `phase`, which begins now unless it has begun.
-    pub(super) fn work(&mut self, phase: Phase) -> &mut Work {
-        self.phases.entry(phase).or_insert_with(|| Work {
+    pub(super) fn work(&mut self, phase: Phase) -> &mut PhaseWork {
+        self.phases.entry(phase).or_insert_with(|| PhaseWork {
             done: 0,
             total: 0,
             since: Instant::now(),
@@ -92,21 +92,21 @@ impl Progress {
     }
 
     /// The stage for the journal and the watchdog: of several phases under way, the earliest.
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> StartStage {
         match self.shown() {
-            (Stage::Convert(_), Some(work)) if work.ended.is_some() => Stage::Publish,
+            (StartStage::Convert(_), Some(work)) if work.ended.is_some() => StartStage::Publish,
             (stage, _) => stage,
         }
     }
 
     /// Like [`Self::stage`], but a finished phase stays until the next begins.
-    fn shown(&self) -> (Stage, Option<&Work>) {
+    fn shown(&self) -> (StartStage, Option<&PhaseWork>) {
         let under_way = self.phases.iter().find(|(_, work)| work.ended.is_none());
         match under_way.or_else(|| self.phases.last_key_value()) {
-            _ if self.replayed.is_some() => (Stage::Replay, None),
-            _ if self.caught_up.is_some() => (Stage::CatchUp, None),
-            Some((phase, work)) => (Stage::Convert(*phase), Some(work)),
-            None => (Stage::Inspect, None),
+            _ if self.replayed.is_some() => (StartStage::Replay, None),
+            _ if self.caught_up.is_some() => (StartStage::CatchUp, None),
+            Some((phase, work)) => (StartStage::Convert(*phase), Some(work)),
+            None => (StartStage::Inspect, None),
         }
     }
 
@@ -119,7 +119,7 @@ impl Progress {
 
     /// How much of all phases is done, in percent.
     fn converted(&self) -> f64 {
-        let done = |(phase, work): (&Phase, &Work)| self.weight(*phase) * work.part();
+        let done = |(phase, work): (&Phase, &PhaseWork)| self.weight(*phase) * work.part();
         self.phases.iter().map(done).sum()
     }
 

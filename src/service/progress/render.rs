@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{Progress, Stage};
+use super::{StartProgress, StartStage};
 use crate::format::wire::api::answers::LiveMigration;
 use crate::http::{self, AppState, NodePhase};
 use crate::migration::progress::{Phase, Unit};
@@ -19,8 +19,8 @@ pub(in crate::service) struct StartAudience {
 
 impl StartAudience {
     /// Call it for completed work, never from a timer: it keeps the watchdog from ending the start.
-    pub(crate) fn report(&self, progress: &Progress) {
-        if progress.stage() != Stage::Replay {
+    pub(crate) fn report(&self, progress: &StartProgress) {
+        if progress.stage() != StartStage::Replay {
             self.app_state
                 .set(NodePhase::Migrating(progress.for_http()));
         }
@@ -40,7 +40,7 @@ pub(in crate::service) fn for_peers(app_state: &AppState) -> Option<MigrationPro
     })
 }
 
-impl Progress {
+impl StartProgress {
     /// What HTTP, the journal and systemd say while the node serves.
     pub(crate) fn for_serving_node(&self) -> LiveMigration {
         LiveMigration {
@@ -91,7 +91,7 @@ impl Progress {
         if let Some(index) = self.replayed {
             return format!("Applying the Raft log: at entry {index}");
         }
-        let (Stage::Convert(phase), Some(work)) = self.shown() else {
+        let (StartStage::Convert(phase), Some(work)) = self.shown() else {
             return "Migrating: inspecting the data".to_owned();
         };
         let (unit, size) = match phase.unit() {

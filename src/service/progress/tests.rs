@@ -4,15 +4,15 @@ use super::*;
 
 const PHASES: [Phase; 4] = [Phase::Check, Phase::Backup, Phase::Copy, Phase::Verify];
 
-fn migration(is_live: bool) -> Progress {
-    Progress {
+fn migration(is_live: bool) -> StartProgress {
+    StartProgress {
         is_live,
         redb_bytes: 1 << 30,
-        ..Progress::default()
+        ..StartProgress::default()
     }
 }
 
-fn set(progress: &mut Progress, phase: Phase, done: u64, total: u64) {
+fn set(progress: &mut StartProgress, phase: Phase, done: u64, total: u64) {
     let work = progress.work(phase);
     work.done = done;
     work.total = total;
@@ -79,7 +79,7 @@ fn all_forms_show_the_same_stage_and_amount() {
     assert_eq!(progress.for_http(), inspecting);
 
     set(&mut progress, Phase::Check, 1, 1);
-    assert_eq!(progress.stage(), Stage::Publish);
+    assert_eq!(progress.stage(), StartStage::Publish);
     assert_eq!(progress.for_http().phase, "check");
 
     set(&mut progress, Phase::Copy, 600, 1200);
@@ -110,9 +110,9 @@ fn all_forms_show_the_same_stage_and_amount() {
 
 #[test]
 fn a_replay_names_its_entry() {
-    let progress = Progress {
+    let progress = StartProgress {
         replayed: Some(7),
-        ..Progress::default()
+        ..StartProgress::default()
     };
     assert_eq!(progress.for_systemd(), "Applying the Raft log: at entry 7");
     assert_eq!(progress.stage().name(), "replay");

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Progress, Stage, Work};
+use super::{PhaseWork, StartProgress, StartStage};
 
 /// A speed is known after this time, and after [`MEASURED_PART`] of the stage.
 const MEASURED_TIME: Duration = Duration::from_secs(1);
@@ -20,20 +20,23 @@ const CATCH_UP_GROWTH: f64 = 1.4;
 const WORK_PER_SECOND: f64 = 90e6;
 
 #[derive(Clone, Copy)]
-pub(super) struct Sample {
-    stage: Stage,
+pub(super) struct SpeedSample {
+    stage: StartStage,
     share_percent: u8,
     at: Duration,
     part: f64,
 }
 
-impl Progress {
+impl StartProgress {
     /// Renews the time left. The migration began `at` ago, and works for `share_percent` of the
     /// time. Clients have written `client_work` since.
     pub(crate) fn estimate(&mut self, at: Duration, share_percent: u8, client_work: u64) {
         let (stage, work) = self.shown();
-        let part = self.caught_up.or(work.map(Work::part)).unwrap_or_default();
-        let now = Sample {
+        let part = self
+            .caught_up
+            .or(work.map(PhaseWork::part))
+            .unwrap_or_default();
+        let now = SpeedSample {
             stage,
             share_percent,
             at,
@@ -52,7 +55,7 @@ impl Progress {
         }
         let whole = took.as_secs_f64() / (part - first.part);
         let rest = whole * (1.0 - part);
-        let guessed = if let Stage::Convert(phase) = stage {
+        let guessed = if let StartStage::Convert(phase) = stage {
             let all_left = whole * (100.0 - self.converted()) / self.weight(phase);
             (all_left - rest).max(0.0) + client_work as f64 / WORK_PER_SECOND
         } else {
