@@ -37,7 +37,7 @@ where
 {
     let local = peers.local();
     let (hello, introduction): (Hello, Introduction) = read_introduced(stream).await?;
-    let verdict = match check_hello(&hello, local, certificates) {
+    let verdict = match check_hello(&hello, peers, certificates) {
         Err(refusal @ Verdict::OtherCluster(_)) => {
             accidental_cluster::bar_if_listed(local, &hello).await;
             local.cluster.barred().map_or(refusal, Verdict::Refused)
@@ -206,9 +206,10 @@ fn id_in_use_message(id: u64) -> String {
 /// Returns the protocol that both nodes speak and the cluster that both belong to, or the refusal.
 fn check_hello(
     hello: &Hello,
-    local: &LocalNode,
+    peers: &Peers,
     certificates: Option<&PeerCertificates>,
 ) -> Result<Common, Verdict> {
+    let local = peers.local();
     let refused = |why| Err(Verdict::Refused(why));
     let (own, from) = (local.id(), hello.from);
     let Some(protocol) = compatibility::common_protocol(hello.protocols) else {
@@ -256,7 +257,7 @@ fn check_hello(
             (cluster, !provisional || !hello.provisional)
         }
         Some(cluster) => {
-            choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
+            choose_cluster_id(hello, peers, cluster).map_err(|verdict| match verdict {
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
                 // clusters from serving clients at once. A barred node serves no clients, so it
                 // answers with a plain refusal.
@@ -303,12 +304,14 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
 /// that was behind when it was upgraded has an older membership, and so a different id. An agreed
 /// id wins over a provisional one. Of two provisional ids, that of the later membership wins. In
 /// both cases, the two memberships must list the same addresses for both nodes. Otherwise the nodes
-/// belong to different clusters. Returns the chosen id, and whether it is the agreed one.
+/// belong to different clusters, unless this node's configuration vouches for the other one. Returns
+/// the chosen id, and whether it is the agreed one.
 fn choose_cluster_id(
     hello: &Hello,
-    local: &LocalNode,
+    peers: &Peers,
     (ours, provisional): (String, bool),
 ) -> Result<(String, bool), Verdict> {
+    let local = peers.local();
     let (own, from) = (local.id(), hello.from);
     let known_addresses = [
         local.cluster.address_of(from),
@@ -318,11 +321,31 @@ fn choose_cluster_id(
         && known_addresses.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
     let (our_index, their_index) = (local.cluster.membership_index(), hello.members_at);
+    let is_listed = local.cluster.is_member(from);
+    // A member that the legacy cluster never reached knows only the configured addresses, and those
+    // that the legacy release has stored are others.
+    let was_never_reached = is_listed
+        && !related
+        && their_index == Some(0)
+        && hello.addresses == [peers.address(from, ""), peers.address(own, "")];
+    // This node was down when the legacy cluster added the other one, and only its configuration has it.
+    let was_added_since = !is_listed
+        && our_index < their_index
+        && !peers.address(from, "").is_empty()
+        && !known_addresses[1].is_empty()
+        && hello.addresses[1] == known_addresses[1];
     match (provisional, hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
         (true, true) if related && our_index > their_index => Ok((ours, false)),
         (true, true) if related && our_index < their_index => Ok((theirs(), false)),
+        (_, true) if was_never_reached => Ok((ours, !provisional)),
+        (true, _) if was_added_since => Ok((theirs(), !hello.provisional)),
+        (_, true) if !is_listed && our_index > their_index => Err(Verdict::OtherCluster(format!(
+            "node {own} has a later membership than node {from}, and does not list node {from} as \
+             a member. If it was one, it was removed: stop it. To add it, give it an empty data \
+             directory and cluster.join = true, and run aspenctl members add on a member"
+        ))),
         _ if known_addresses[0].is_empty() => Err(Verdict::OtherCluster(format!(
             "node {own} belongs to cluster {ours}, not {}, and does not list node {from} as a \
              member. If the cluster of node {from} serves clients, keep the data of that node: \
