@@ -5,4 +5,4 @@ mod api;
 mod disk;
 pub(crate) mod monitoring;
 mod process;
-mod start;
+pub(crate) mod start;

@@ -252,10 +252,23 @@ fn only_aspen_migrate_imports_the_offline_module() {
 
 #[test]
 fn the_migration_plan_does_no_input_or_output() {
-    let text = std::fs::read_to_string("src/migration/decide/plan.rs").unwrap();
-    let code = code(&text);
-    for part in ["std::", "fs::", "tracing", "unsafe", "static"] {
-        assert!(!code.contains(part), "{part}");
+    let pure = [
+        "decide/plan",
+        "rules",
+        "steps",
+        "node_checks",
+        "fit",
+        "members",
+        "torn_commits",
+    ];
+    for name in pure {
+        let text = std::fs::read_to_string(format!("src/migration/planner/{name}.rs")).unwrap();
+        let code = code(&text);
+        for part in [
+            "std::fs", "std::io", "durable", "Source::", "tracing", "unsafe", "static",
+        ] {
+            assert!(!code.contains(part), "{name}: {part}");
+        }
     }
 }
 

@@ -6,4 +6,5 @@ mod majority_lost;
 mod power_cuts;
 mod restarts;
 mod rolling_migration;
+mod torn_commit;
 mod unit;

@@ -10,15 +10,15 @@ use nix::sys::signal::Signal;
 
 use super::{MODES, Rows, edit, lines_to_copy, refusal, rows};
 
-/// Three recorded nodes, on a loopback address of their own.
-struct Members {
-    installation: Installation,
-    host: String,
+/// Recorded nodes, on a loopback address of their own.
+pub(super) struct Members {
+    pub(super) installation: Installation,
+    pub(super) host: String,
     mode: &'static str,
 }
 
 impl Members {
-    fn of(name: &str, mode: &'static str) -> Self {
+    pub(super) fn of(name: &str, mode: &'static str) -> Self {
         let (installation, (a, b)) = (Installation::unpack(name), own_network());
         let host = format!("127.{a}.{b}.1");
         installation.shell(&format!("sed -i s/127.0.0.1/{host}/ node-?.toml"));
@@ -29,7 +29,7 @@ impl Members {
         }
     }
 
-    fn launch(&self, id: u64) -> Launch {
+    pub(super) fn launch(&self, id: u64) -> Launch {
         let node = bare_node()
             .cwd(&self.installation.dir)
             .config(&self.installation.config(id));
@@ -37,7 +37,7 @@ impl Members {
             .env("ASPEN_MIGRATION__MODE", self.mode)
     }
 
-    fn address(&self, id: u64) -> SocketAddr {
+    pub(super) fn address(&self, id: u64) -> SocketAddr {
         format!("{}:2200{id}", self.host).parse().unwrap()
     }
 
@@ -53,7 +53,7 @@ impl Members {
         commands.iter().map(|it| (*it).to_owned()).collect()
     }
 
-    fn start(&self, ids: &[u64]) -> Vec<Node> {
+    pub(super) fn start(&self, ids: &[u64]) -> Vec<Node> {
         let mut nodes: Vec<_> = ids.iter().map(|id| self.launch(*id).start()).collect();
         for node in &mut nodes {
             node.ready();

@@ -1,13 +1,17 @@
-//! The dry run and the start agree, on recorded directories after random mishaps.
+//! The dry run and the start agree, on legacy directories and on Aspen's own after random mishaps. The
+//! command that a refusal prints works.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use common::each;
-use common::node::{bare_node, reserved_address};
+use common::client::put;
+use common::node::{Launch, bare_node, reserved_address};
 use common::recorded::Installation;
+use common::{each, read};
 use nix::sys::signal::Signal;
 
-const RECORDINGS: [&str; 7] = [
+use crate::node::start::permissions::{as_user, give_to_user};
+
+const RECORDINGS: [&str; 11] = [
     "young",
     "restarted",
     "sqlite",
@@ -15,10 +19,19 @@ const RECORDINGS: [&str; 7] = [
     "never-formed",
     "cluster",
     "cluster-sqlite",
+    "sigterm-tore-redb-log",
+    "kill-tore-state-machine",
+    "swapped-back",
+    "version-c-redb",
 ];
 
+/// The key that Aspen writes last if it has run, and a part of its value.
+const LAST: &str = "written-last";
+/// Stands for an edit of that row with the `sqlite3` shell.
+const EDIT: &str = "# edit";
+
 /// What may happen in a data directory. `$OTHER` is that of another recording.
-const MISHAPS: [&str; 14] = [
+const MISHAPS: [&str; 23] = [
     "true",
     "rm -f metadata.redb",
     "rm -f raft-log.redb",
@@ -33,7 +46,19 @@ const MISHAPS: [&str; 14] = [
     "for f in raft-log.*; do printf x | dd of=$f bs=1 seek=4200 conv=notrunc; done",
     "for f in *.redb; do truncate -c -s 5000 $f; break; done",
     "aspen-migrate --source state-machine.redb --target state-machine.db || true",
+    "for f in state-machine.*db; do dd if=/dev/zero of=$f bs=100 count=1 conv=notrunc,nocreat || true; done",
+    "for f in raft-log.*db; do dd if=/dev/zero of=$f bs=100 count=1 conv=notrunc,nocreat || true; done",
+    "LC_ALL=C sed -i s/value-written-last/Value-written-last/ raft-log.redb || true",
+    EDIT,
+    "chmod -f a-w state-machine.* || true",
+    "chmod -f a-w state-machine.*-wal state-machine.*-shm || true",
+    "chmod -f a-w raft-log.* || true",
+    "chmod -f a-w aspen.lock || true",
+    "chmod a-w .",
 ];
+
+/// How the commands in a refusal begin.
+const COMMANDS: [&str; 6] = ["mkdir ", "mv ", "cp ", "rm ", "chown ", "aspenctl restore "];
 
 const VARIABLES: [(&str, &str); 6] = [
     ("ASPEN_MIGRATION__MODE", "offline"),
@@ -44,67 +69,109 @@ const VARIABLES: [(&str, &str); 6] = [
     ("ASPEN_CLUSTER__JOIN", "true"),
 ];
 
+/// The first command in `message` that needs neither another node nor a word from the operator.
+fn first_command(message: &str) -> Option<&str> {
+    let starts = message
+        .match_indices(": ")
+        .chain(message.match_indices("\n    "));
+    let mut commands = Vec::from_iter(starts.map(|(at, separator)| at + separator.len()));
+    commands.sort_unstable();
+    let lines = commands
+        .into_iter()
+        .filter_map(|at| message[at..].lines().next());
+    lines
+        .filter(|line| COMMANDS.iter().any(|start| line.starts_with(start)))
+        .find(|line| !line.contains("--node-id ID") && !line.contains("HOST"))
+}
+
+/// Lets Aspen run on the directory, write if it is alone, and end by `signal`.
+fn run_once(launch: Launch, name: &str, signal: Signal) {
+    let mut node = launch.start();
+    if !name.starts_with("cluster") {
+        put(node.ready(), LAST, &format!("value-{LAST}"));
+        node.signal(signal);
+    }
+    node.end();
+}
+
+/// Returns whether the node has started.
+fn check_case(seed: &[u8]) -> bool {
+    let draw = |n: u64, of: usize| {
+        usize::try_from(xxhash_rust::xxh3::xxh3_64_with_seed(seed, n) % of as u64).unwrap()
+    };
+    let [name, other] = [0, 1].map(|n| RECORDINGS[draw(n, RECORDINGS.len())]);
+    let mut mishaps = [2, 3].map(|n| MISHAPS[draw(n, MISHAPS.len())]);
+    // Nothing else can happen to files that are read-only.
+    mishaps.sort_by_key(|it| (*it != EDIT, it.starts_with("chmod")));
+    let (variable, value) = VARIABLES[draw(4, VARIABLES.len())];
+    let ended_by = [None, None, Some(Signal::SIGKILL), Some(Signal::SIGTERM)][draw(5, 4)];
+    let story = format!("{name}, {ended_by:?}, {mishaps:?} of {other}, {variable}={value}");
+
+    let [installation, other] = [name, other].map(Installation::unpack);
+    let peer = reserved_address().to_string();
+    let launch = || {
+        let node = as_user(bare_node()).env("ASPEN_DATA_DIR", installation.data(1));
+        node.env("ASPEN_HTTP_ADDR", "127.0.0.1:0")
+            .env("ASPEN_CLUSTER__PEER_LISTEN", &peer)
+    };
+    give_to_user(&installation.dir);
+    if let Some(signal) = ended_by {
+        run_once(launch(), name, signal);
+    }
+    let database = installation.data(1).join("state-machine.db");
+    if mishaps.contains(&EDIT) && database.exists() {
+        let rows = format!("key = '{LAST}' OR key LIKE 'hot/%'");
+        read::query(
+            &database,
+            &format!("UPDATE state_machine_kv SET value = '' WHERE {rows}"),
+        );
+    }
+    let other = other.data(1).display().to_string();
+    let script = mishaps.join("\n");
+    installation.shell(&format!("OTHER={other}; cd data/node-1\n{script}"));
+    // What root has made belongs to the node, as after `chown -R`.
+    installation.shell("chown -R --reference=. data");
+
+    let before = installation.hashes(1);
+    let dry_run = launch().env(variable, value).dry_run();
+    assert_eq!(installation.hashes(1), before, "{story}");
+    let mut node = launch().env(variable, value).start();
+    let is_ready = node.wait_for_notification("READY=1");
+    let ended = if is_ready { node.stop() } else { node.end() };
+    assert_eq!(
+        ended.code(),
+        Some(dry_run.code),
+        "{story}: {dry_run:?}, {ended:?}"
+    );
+    assert!(
+        is_ready || installation.hashes(1) == before,
+        "{story}: {ended:?}"
+    );
+
+    installation.shell("chmod -R u+w data");
+    if let Some(command) = first_command(&dry_run.err) {
+        println!("{story}: {}", dry_run.err);
+        installation.shell(command);
+        let again = launch().env(variable, value).dry_run();
+        assert_ne!(again.err, dry_run.err, "{story}");
+    }
+    is_ready
+}
+
 #[test]
 fn a_start_ends_as_its_dry_run_and_a_refusal_changes_no_byte() {
-    let count = if std::env::var_os("ASPEN_TEST_EXHAUSTIVE").is_some() {
-        2_000
-    } else {
-        80
+    let count = match std::env::var_os("ASPEN_TEST_EXHAUSTIVE") {
+        Some(_) => 2_000,
+        None => 80,
     };
     let cases: Vec<u64> = (0..count).collect();
-    let (seed, passed) = (common::seed::seed(), AtomicUsize::new(0));
+    let seed = common::seed::seed();
+    let passed = AtomicUsize::new(0);
     each(
         &cases,
         |case| format!("case {case}"),
         |case| {
-            let seed = [seed, *case].map(u64::to_le_bytes).concat();
-            let draw = |n: u64, of: usize| {
-                usize::try_from(xxhash_rust::xxh3::xxh3_64_with_seed(&seed, n) % of as u64).unwrap()
-            };
-            let [name, other] = [0, 1].map(|n| RECORDINGS[draw(n, RECORDINGS.len())]);
-            let mishaps = [2, 3].map(|n| MISHAPS[draw(n, MISHAPS.len())]);
-            let (variable, value) = VARIABLES[draw(4, VARIABLES.len())];
-            let has_run = draw(5, 4) == 0;
-            let story =
-                format!("{name}, has run: {has_run}, {mishaps:?} of {other}, {variable}={value}");
-
-            let [installation, other] = [name, other].map(Installation::unpack);
-            let peer = reserved_address().to_string();
-            let launch = || {
-                let node = bare_node().env("ASPEN_DATA_DIR", installation.data(1));
-                node.env("ASPEN_HTTP_ADDR", "127.0.0.1:0")
-                    .env("ASPEN_CLUSTER__PEER_LISTEN", &peer)
-            };
-            if has_run {
-                let mut node = launch().start();
-                if node.wait_for_notification("READY=1") {
-                    node.signal(Signal::SIGKILL);
-                }
-                node.end();
-            }
-            let other = other.data(1).display().to_string();
-            installation.shell(&format!(
-                "OTHER={other}; cd data/node-1; {}",
-                mishaps.join("; ")
-            ));
-
-            let before = installation.hashes(1);
-            let dry_run = launch().env(variable, value).dry_run();
-            assert_eq!(installation.hashes(1), before, "{story}");
-            let mut node = launch().env(variable, value).start();
-            let is_ready = node.wait_for_notification("READY=1");
-            let ended = if is_ready { node.stop() } else { node.end() };
-            assert_eq!(
-                ended.code(),
-                Some(dry_run.code),
-                "{story}: {dry_run:?}, {ended:?}"
-            );
-            // A start that only opens Aspen's own files recovers them from the kill first.
-            let has_recovered = has_run && ended.log.contains("State machine loaded");
-            assert!(
-                is_ready || has_recovered || installation.hashes(1) == before,
-                "{story}: {ended:?}"
-            );
+            let is_ready = check_case(&[seed, *case].map(u64::to_le_bytes).concat());
             passed.fetch_add(usize::from(is_ready), Ordering::Relaxed);
         },
     );

@@ -70,6 +70,15 @@ pub(super) fn remove_entries(log: &Path) {
     change::<u64>(log, "raft_log", |table| table.retain(|_, _| false).unwrap());
 }
 
+/// The last entry that a legacy state machine has applied.
+pub(super) fn applied(state: &Database) -> Position {
+    let meta = TableDefinition::<&str, &[u8]>::new("sm_meta");
+    let table = state.begin_read().unwrap().open_table(meta).unwrap();
+    let record = table.get("last_applied_log").unwrap().unwrap();
+    let (numbers, _) = record.value()[1..].as_chunks();
+    [0, 1, 2].map(|n| u64::from_le_bytes(numbers[n]))
+}
+
 pub(super) fn set_applied(data: &Path, at: Position) {
     let bytes = [vec![1], numbers(&at)].concat();
     put_record(
@@ -98,4 +107,23 @@ pub(super) fn sqlite_into_redb_name(installation: &Installation) {
     installation.shell(
         "cd data/node-1; for s in '' -wal -shm; do mv state-machine.db$s state-machine.redb$s; done",
     );
+}
+
+/// Appends the entry with which a leader begins to change the voters from the first set to the second.
+/// The addresses are the recordings' HTTP addresses.
+pub(super) fn append_joint_membership(data: &Path, voters: [&[u64]; 2]) {
+    let [term, node, last] = applied(&Database::open(data.join("state-machine.redb")).unwrap());
+    let mut entry = numbers(&[term, node, last + 1]);
+    entry.extend(2_u32.to_le_bytes());
+    entry.extend(numbers(&[2]));
+    for set in voters {
+        entry.extend(numbers(&[set.len() as u64]));
+        entry.extend(numbers(set));
+    }
+    entry.extend(numbers(&[voters[0].len() as u64]));
+    for id in voters[0] {
+        entry.extend(numbers(&[*id]));
+        entry.extend(text(&format!("127.0.0.1:2200{id}")));
+    }
+    put_entry(&data.join("raft-log.redb"), last + 1, &entry);
 }

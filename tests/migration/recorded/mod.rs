@@ -5,8 +5,12 @@ mod clusters;
 mod dry_run;
 mod edit;
 mod file_names;
+mod members;
 mod refusals;
 mod shifted;
+mod swapped_back;
+mod torn;
+mod ways_out;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,6 +20,7 @@ use common::each;
 use common::node::Launch;
 use common::recorded::Installation;
 use nix::sys::signal::Signal;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 type Rows = BTreeMap<String, String>;
 
@@ -24,13 +29,20 @@ const LOST_WRITES: &str = "the legacy release has lost writes";
 
 /// All rows, by a linearizable listing.
 fn rows(address: SocketAddr) -> Rows {
-    let page = ask_with_retry(address, "GET", "/api/kv?limit=1000", None).json();
-    assert!(page["next"].is_null(), "{page}");
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
-    let pairs = page["pairs"].as_array().unwrap().iter();
-    pairs
-        .map(|it| (text(&it["key"]), text(&it["value"])))
-        .collect()
+    let mut rows = Rows::new();
+    let mut target = "/api/kv?limit=1000".to_owned();
+    loop {
+        let page = ask_with_retry(address, "GET", &target, None).json();
+        for pair in page["pairs"].as_array().unwrap() {
+            rows.insert(text(&pair["key"]), text(&pair["value"]));
+        }
+        let Some(next) = page["next"].as_str() else {
+            return rows;
+        };
+        let next = utf8_percent_encode(next, NON_ALPHANUMERIC);
+        target = format!("/api/kv?limit=1000&after={next}");
+    }
 }
 
 /// The node serves `expected`, and keeps a write through a kill and two more starts. Returns the
@@ -82,6 +94,7 @@ fn each_single_node_serves_its_rows_and_keeps_new_writes() {
         "restarted",
         "sqlite",
         "after-the-guide",
+        "version-c-redb",
     ];
     let cases: Vec<_> = names
         .iter()

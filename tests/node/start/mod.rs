@@ -3,7 +3,7 @@
 mod configuration;
 mod legacy_settings;
 mod missing_data;
-mod permissions;
+pub(crate) mod permissions;
 mod restored_files;
 mod start_checks;
 mod typed_input;

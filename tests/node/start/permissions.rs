@@ -28,7 +28,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 /// Runs the node as [`USER`] if the test runs as root, because permissions do not restrict root.
-fn as_user(launch: Launch) -> Launch {
+pub(crate) fn as_user(launch: Launch) -> Launch {
     if !nix::unistd::geteuid().is_root() {
         return launch;
     }
@@ -37,7 +37,7 @@ fn as_user(launch: Launch) -> Launch {
 }
 
 /// Gives everything in `root` to that user.
-fn give_to_user(root: &Path) {
+pub(crate) fn give_to_user(root: &Path) {
     give(root, USER);
 }
 
