@@ -77,7 +77,8 @@ impl StartFacts {
         let is_hot = |path: PathBuf| {
             hot_journal(&path).is_ok_and(|it| it.is_some()) && durable::exists(&path)
         };
-        if request.caller != PlanCaller::Start && [dir.sqlite(), dir.redb()].into_iter().any(is_hot) {
+        if request.caller != PlanCaller::Start && [dir.sqlite(), dir.redb()].into_iter().any(is_hot)
+        {
             return Self {
                 directory,
                 data: None,

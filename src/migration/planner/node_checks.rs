@@ -21,7 +21,7 @@ use super::members;
 use super::obstacle::{NodeFiles, StartObstacle};
 use super::peer_addresses::{self, PeerAddresses};
 use super::plan::{Beginning, StartPlan, StartWarning};
-use super::request::{PlanCaller, ConfiguredNode, StartRequest};
+use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::config::LoadedConfig;
 use crate::config::settings::Backend;
 

@@ -8,7 +8,7 @@ use super::facts::{DataFacts, DirectoryFacts, StartFacts};
 use super::node_checks::NodeChecks;
 use super::obstacle::StartObstacle;
 use super::plan::{StartPlan, StartWarning, Unchecked};
-use super::request::{PlanCaller, ConfiguredNode, StartRequest};
+use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use super::{steps, torn_commits};
 use crate::statefile::reader::CommitChoice;
 
