@@ -97,7 +97,8 @@ impl NodeChecks<'_> {
                     }
                     PeerAddresses::Unusable(advice) => {
                         peer = Some(advice.own.clone());
-                        plan.obstacles.push(StartObstacle::NoPeerAddresses(advice));
+                        plan.obstacles
+                            .push(StartObstacle::NoPeerAddresses(advice.into()));
                     }
                 }
             }
@@ -164,7 +165,7 @@ impl NodeChecks<'_> {
                 plan.obstacles.push(StartObstacle::SetBack {
                     disorder,
                     peer,
-                    files,
+                    files: files.into(),
                 });
                 return;
             }

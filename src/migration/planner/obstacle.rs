@@ -59,7 +59,7 @@ pub(crate) enum StartObstacle {
     SetBack {
         disorder: Disorder,
         peer: Option<String>,
-        files: NodeFiles,
+        files: Box<NodeFiles>,
     },
 
     // Whether the settings belong to the data.
@@ -82,7 +82,7 @@ pub(crate) enum StartObstacle {
     /// The node would form a cluster alone, although this legacy setting names other nodes.
     NoDiscovery(String),
     /// The other members could not reach this one at its stored address.
-    NoPeerAddresses(PeerAdvice),
+    NoPeerAddresses(Box<PeerAdvice>),
 }
 
 /// How a log and a state machine differ.
