@@ -2,7 +2,7 @@
 //! HTTP address, else a label or the address of the actors. Aspen dials them, unless
 //! `cluster.initial_members` names others.
 //!
-//! The suggested addresses depend on the membership alone, so every member prints the same list.
+//! The suggested addresses depend on the membership alone, so members that agree on it print one list.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,9 +12,12 @@ use crate::config::LoadedConfig;
 use crate::format::raft_metadata::Membership;
 use crate::typed::address;
 
-/// The suggested ports. Further members on the same host get the next ones.
+/// The suggested ports. Members that share a host add their id less one, so that a node's ports are the
+/// same in the list of a member that has missed a change.
 const PEER_PORT: u16 = 7000;
 const HTTP_PORT: u16 = 8080;
+/// If an id is higher, members that share a host are numbered in order instead.
+const MAX_ID_IN_PORT: u64 = 1000;
 
 /// Whether the members can reach each other.
 pub(super) enum PeerAddresses {
@@ -109,26 +112,31 @@ fn listen_address(peer: &str) -> SocketAddr {
 
 /// The peer address and the HTTP address of each member.
 fn suggest(members: &Membership, keeps_stored: bool) -> BTreeMap<u64, SuggestedAddresses> {
-    let mut on_host = BTreeMap::<String, u16>::new();
-    let suggested = members.nodes.iter().map(|(id, node)| {
-        let stored = Stored::of(&node.addr);
-        let host = stored
-            .host
-            .map_or_else(|| format!("HOST-OF-NODE-{id}"), str::to_owned);
-        let before = *on_host
-            .entry(host.clone())
-            .and_modify(|n| *n += 1)
-            .or_default();
-        let (peer, http) = (PEER_PORT + before, HTTP_PORT + before);
-        let (peer, http) = match keeps_stored {
-            true => (stored.port.unwrap_or(peer), http),
-            false => (peer, stored.port.unwrap_or(http)),
+    let host_of = |id: &u64| match Stored::of(&members.nodes[id].addr).host {
+        Some(host) => host.to_owned(),
+        None => format!("HOST-OF-NODE-{id}"),
+    };
+    let mut suggested = BTreeMap::new();
+    for (id, node) in &members.nodes {
+        let host = host_of(id);
+        let on_host = Vec::from_iter(members.nodes.keys().filter(|it| host_of(it) == host));
+        let offset = if on_host.len() > 1 && on_host.iter().all(|it| **it <= MAX_ID_IN_PORT) {
+            id.saturating_sub(1)
+        } else {
+            on_host.iter().filter(|it| **it < id).count() as u64
         };
+        let mut peer = u64::from(PEER_PORT) + offset;
+        let mut http = u64::from(HTTP_PORT) + offset;
+        match Stored::of(&node.addr).port {
+            Some(port) if keeps_stored => peer = port.into(),
+            Some(port) => http = port.into(),
+            None => {}
+        }
         let addresses = SuggestedAddresses {
             peer: format!("{host}:{peer}"),
             http: format!("{host}:{http}"),
         };
-        (*id, addresses)
-    });
-    suggested.collect()
+        suggested.insert(*id, addresses);
+    }
+    suggested
 }

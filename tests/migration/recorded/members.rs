@@ -98,6 +98,18 @@ fn a_member_that_missed_a_change_serves_also_with_the_new_member_alone() {
 }
 
 #[test]
+fn the_printed_lists_give_a_node_one_address_although_their_members_differ() {
+    let members = Members::of("missed-member-change", "offline");
+    for id in [1, 3, 4] {
+        let message = refusal(&members.installation, id, || members.launch(id), 78);
+        assert!(
+            message.contains("3 = { peer = \"127.0.0.1:7002\""),
+            "{message}"
+        );
+    }
+}
+
+#[test]
 fn a_learner_stays_a_learner_and_a_removed_member_is_told_so() {
     let members = Members::of("learner-and-removed", "offline");
     let present = [1, 2, 4, 5];

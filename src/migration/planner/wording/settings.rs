@@ -130,7 +130,8 @@ pub(super) fn no_peer_addresses(id: u64, advice: &PeerAdvice) -> String {
     text += &format!(
         "the stored address of node {id} is {:?}, where it does not listen for other nodes: \
          the legacy release never dialled these addresses. Each member needs a TCP port that the \
-         others can reach; check the hosts and ports below. ",
+         others can reach; check the hosts and ports below. All members need the same list; a \
+         node that was down may print an outdated one. ",
         advice.stored
     );
     let mut keys = vec![("peer_listen", advice.listen.to_string())];
