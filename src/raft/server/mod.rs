@@ -52,8 +52,7 @@ pub(super) async fn listen(
     local: &LocalNode,
     options: &Options,
 ) -> Result<Option<Box<dyn Listener>>, StartError> {
-    let may_get_peers = options.expects_peers || options.waits_for_leader;
-    match (options.names_peers(), may_get_peers) {
+    match (options.names_peers(), options.expects_peers) {
         (true, _) => local.connector.listen(options.peer_listen).await.map(Some),
         (false, true) => Ok(local.connector.listen(options.peer_listen).await.ok()),
         (false, false) => Ok(None),
