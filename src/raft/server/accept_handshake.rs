@@ -334,6 +334,9 @@ fn choose_cluster_id(
         && !peers.address(from, "").is_empty()
         && !known_addresses[1].is_empty()
         && hello.addresses[1] == known_addresses[1];
+    // Only a node with the legacy cluster's data has stored another address than the configured one.
+    let has_legacy_data =
+        hello.addresses[1] == known_addresses[1] && known_addresses[1] != peers.address(own, "");
     match (provisional, hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
@@ -341,11 +344,21 @@ fn choose_cluster_id(
         (true, true) if related && our_index < their_index => Ok((theirs(), false)),
         (_, true) if was_never_reached => Ok((ours, !provisional)),
         (true, _) if was_added_since => Ok((theirs(), !hello.provisional)),
-        (_, true) if !is_listed && our_index > their_index => Err(Verdict::OtherCluster(format!(
-            "node {own} has a later membership than node {from}, and does not list node {from} as \
-             a member. If it was one, it was removed: stop it. To add it, give it an empty data \
-             directory and cluster.join = true, and run aspenctl members add on a member"
-        ))),
+        (_, true) if !is_listed && our_index > their_index && has_legacy_data => {
+            Err(Verdict::Barred(format!(
+                "node {own} has a later membership than node {from}, which does not list node \
+                 {from}: it was removed, so stop it. To add it again, give it an empty data \
+                 directory and cluster.join = true, and run aspenctl members add on a member"
+            )))
+        }
+        (true, _) if is_listed && !related && our_index == Some(0) => {
+            Err(Verdict::OtherCluster(format!(
+                "node {own} belongs to cluster {ours}, not {}. If a legacy cluster never reached \
+                 node {own}, this ends by itself within seconds. Otherwise all nodes that form a \
+                 cluster need the same cluster.initial_members",
+                sanitize(&hello.cluster)
+            )))
+        }
         _ if known_addresses[0].is_empty() => Err(Verdict::OtherCluster(format!(
             "node {own} belongs to cluster {ours}, not {}, and does not list node {from} as a \
              member. If the cluster of node {from} serves clients, keep the data of that node: \

@@ -132,9 +132,10 @@ fn a_learner_stays_a_learner_and_a_removed_member_is_told_so() {
     configure(&members, 3, &[1, 2, 3, 4, 5]);
     let _removed = members.start(&[3]);
     eventually("node 3 learns of its removal", || {
-        let status = get(members.address(3), "/status").json().to_string();
-        status.contains("it was removed") || status.contains("\"removed\"")
+        get(members.address(3), "/status").json()["membership"] == "barred"
     });
+    let refused = get(members.address(3), "/api/kv/key").json().to_string();
+    assert!(refused.contains("it was removed"), "{refused}");
     assert_serve(&members, &present);
 }
 
