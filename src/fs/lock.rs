@@ -64,7 +64,7 @@ pub enum LockError {
         owner: String,
     },
     /// The lock file cannot be opened or locked.
-    #[error("cannot lock {}{}", path.display(), advice(source))]
+    #[error("cannot lock {}{}", path.display(), advice(path, source))]
     Io {
         /// The lock file.
         path: PathBuf,
@@ -73,7 +73,7 @@ pub enum LockError {
     },
 }
 
-fn advice(error: &io::Error) -> String {
+fn advice(path: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
         // systemd's sandbox causes the same error for a directory that the unit may not write to.
         io::ErrorKind::ReadOnlyFilesystem => {
@@ -91,6 +91,10 @@ fn advice(error: &io::Error) -> String {
         {
             "root is bound by permissions here, as in a container without CAP_DAC_OVERRIDE or on \
              NFS: run as the owner of the directory and its files"
+        }
+        io::ErrorKind::PermissionDenied if durable::exists(path) => {
+            "this user may not read it: make this user the owner of its directory and of all files \
+             in it (chown -R)"
         }
         _ => cure(error, "check that this user may write to its directory"),
     };

@@ -170,6 +170,7 @@ impl<'a> Executor<'a> {
         if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
             && let Some(config) = self.options.config_file.as_deref()
             && records_migration(config)
+            && !durable::exists(&self.dir.raft_log())
         {
             observer.event(&MigrationEvent::DataMissing(config));
         }

@@ -64,6 +64,11 @@ impl Rehearsal<'_> {
                 Some(error) => plan.refuse(error.into(), self.caller),
             }
         }
+        // It would not serve.
+        if !plan.obstacles.is_empty() {
+            plan.warnings
+                .retain(|it| !matches!(it, StartWarning::WouldServe(_)));
+        }
     }
 
     fn rehearse(&self, step: &StartStep, so_far: &mut StepsSoFar) -> Result<(), MigrationError> {

@@ -157,7 +157,13 @@ impl NodeChecks<'_> {
     fn check_log(&self, peer: Option<String>, plan: &mut StartPlan) {
         let files = self.node_files();
         let Some(log) = &self.contents.log else {
-            plan.obstacles.extend(self.missing_log(&files));
+            match self.missing_log(&files) {
+                Some(obstacle) => plan.obstacles.push(obstacle),
+                None if self.contents.state.last_applied.is_some() => {
+                    plan.warnings.push(StartWarning::LogMissing);
+                }
+                None => {}
+            }
             return;
         };
         if let Some(disorder) = log.disorder {

@@ -116,6 +116,8 @@ pub(crate) enum StartWarning {
     TornCommit(PathBuf),
     /// The legacy release has lost writes.
     WritesLost(Disorder),
+    /// The state machine has applied entries, and a new log begins after them.
+    LogMissing,
     /// The rows do not match their checksum. The node starts, to be repaired.
     DamagedRows,
     /// A legacy program has or may have overwritten so many keys that had a ttl.

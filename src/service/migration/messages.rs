@@ -36,7 +36,10 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
         StartWarning::NeverReached => (events::LEGACY_NEVER_REACHED, None, None),
         StartWarning::UnlistedMembers(_) => (events::MEMBERS_UNLISTED, None, None),
         StartWarning::CompanionsLeft(paths) => (events::COMPANIONS_LEFT, None, Some(paths.len())),
-        StartWarning::WritesLost(_) | StartWarning::DamagedRows | StartWarning::WouldServe(_) => {
+        StartWarning::WritesLost(_)
+        | StartWarning::LogMissing
+        | StartWarning::DamagedRows
+        | StartWarning::WouldServe(_) => {
             return;
         }
     };
@@ -146,7 +149,7 @@ fn log_renamed(from: &Path, to: &Path) {
         MESSAGE_ID = events::LEGACY_FILE_RENAMED,
         ASPEN_SOURCE = %from,
         ASPEN_TARGET = %to,
-        "Renamed the legacy file {from} to {to}"
+        "Renamed {from} to {to}"
     );
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The way depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::commands::{set_files_aside, set_node_aside};
 use super::missing_state::put_back;
@@ -155,30 +155,27 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
 
 /// How the node in `dir` goes on without the damaged `log`.
 fn without_log(dir: &DataDir, log: &Path) -> Option<String> {
-    let peek = |path: PathBuf| Source::peek(&path, FileRole::StateMachine).ok();
-    let states = [dir.redb(), dir.sqlite()].into_iter().filter_map(peek);
-    let found = states.filter_map(|state| {
-        // A torn state machine needs its log.
-        let metadata = state.metadata_without_ttls().ok()?;
-        let is_whole = state.commit() == CommitChoice::Last;
-        Some((metadata.last_applied?, metadata.membership?, is_whole))
+    let states = [dir.redb(), dir.sqlite()].into_iter();
+    let states = states.filter_map(|path| {
+        let state = Source::peek(&path, FileRole::StateMachine).ok()?;
+        Some((state.metadata_without_ttls().ok()?, state))
     });
-    let (applied, members, is_whole) = found.max_by_key(|(applied, ..)| applied.index)?;
-    if members.membership.nodes.len() > 1 {
+    let (metadata, state) = states.max_by_key(|(it, _)| it.last_applied.map(|id| id.index))?;
+    let applied = metadata.last_applied?;
+    let members = metadata.membership?.membership.nodes;
+    if members.len() > 1 {
         return Some(replace_member(dir, legacy_id(dir)));
     }
-    let id = members
-        .membership
-        .nodes
-        .keys()
-        .next()
-        .filter(|_| is_whole)?;
-    let files = [
-        log.to_owned(),
-        names::raft_log_wal(log),
+    // A torn state machine needs its log.
+    if state.commit() == CommitChoice::BeforeTorn {
+        return None;
+    }
+    let id = members.keys().next()?;
+    let mut files = vec![log.to_owned(), names::raft_log_wal(log)];
+    if metadata.cluster.is_none() && matches!(state.newest_record(), Ok(None)) {
         // With this file, a start would look for the legacy node's log.
-        dir.legacy_metadata(),
-    ];
+        files.push(dir.legacy_metadata());
+    }
     Some(format!(
         "This is the only node, and its state machine has applied up to {applied}. That is every \
          confirmed write if the node had stopped cleanly; after a crash, the last writes may be \

@@ -92,6 +92,10 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
     match warning {
         StartWarning::TornCommit(path) => torn_commit(path),
         StartWarning::WritesLost(disorder) => disorder.cause(),
+        StartWarning::LogMissing => format!(
+            "There is no Raft log {}, so a new one begins after the last applied entry",
+            dir.raft_log().display()
+        ),
         StartWarning::DamagedRows => {
             "The state machine is damaged, or somebody has edited it. The \
             node starts degraded: a member repairs itself, and damage.md has the ways out for a \
