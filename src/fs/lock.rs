@@ -334,8 +334,14 @@ mod tests {
     #[test]
     fn an_error_gets_advice_unless_it_has_its_own() {
         let denied = io::ErrorKind::PermissionDenied;
-        assert!(advice(&denied.into()).contains("may write"));
-        assert_eq!(advice(&io::Error::new(denied, "remove the link")), "");
+        assert!(advice(Path::new("missing"), &denied.into()).contains("may write"));
+        assert_eq!(
+            advice(
+                Path::new("missing"),
+                &io::Error::new(denied, "remove the link")
+            ),
+            ""
+        );
     }
 
     #[test]
