@@ -116,14 +116,14 @@ impl fmt::Display for LegacyLimit {
                 write!(
                     f,
                     "a legacy node sends a snapshot as one message of at most 10 MiB \
-                     ({MAX_MESSAGE_BYTES} bytes), and that of this data has {snapshot_bytes} \
+                     ({MAX_MESSAGE_BYTES} bytes), and a snapshot of this data has {snapshot_bytes} \
                      bytes. {consequence}"
                 )
             }
             Self::ValueSize { snapshot_bytes } => write!(
                 f,
                 "on SQLite, a legacy node keeps its snapshot as one value of at most 1 GB, and \
-                 that of this data has {snapshot_bytes} bytes. It makes the snapshot at its first \
+                 a snapshot of this data has {snapshot_bytes} bytes. It makes the snapshot at its first \
                  start: delete keys before you go back"
             ),
         }
