@@ -31,9 +31,9 @@ const EXTENSION: Duration = Duration::from_secs(120);
 
 /// A handle to the start's watchdog. All clones report to the same thread.
 #[derive(Clone)]
-pub(super) struct StartWatchdog(Arc<StartProgress>);
+pub(super) struct StartWatchdog(Arc<WatchedStart>);
 
-struct StartProgress {
+struct WatchedStart {
     notify: Notify,
     /// The number of reports so far.
     progress: AtomicU64,
@@ -60,7 +60,7 @@ impl StartWatchdog {
     /// # Errors
     /// When the thread cannot be started.
     pub(super) fn start(notify: &Notify) -> Result<Self, NoThread> {
-        let start = Arc::new(StartProgress {
+        let start = Arc::new(WatchedStart {
             notify: notify.clone(),
             progress: AtomicU64::new(0),
             step: Mutex::new("configuration"),
@@ -89,7 +89,7 @@ impl StartWatchdog {
     }
 }
 
-impl StartProgress {
+impl WatchedStart {
     fn watch(&self, limit: Duration) {
         let (mut previous, mut idle_polls) = ((0, 0), 0);
         while idle_polls < POLLS_PER_LIMIT {
