@@ -126,7 +126,7 @@ fn a_failed_migration_keeps_the_package_installed_and_the_data_unchanged_and_giv
     assert_eq!(host.property("aspen-node", "NRestarts"), "0");
     let status = host.printed("systemctl status --full --no-pager aspen-node");
     assert!(
-        status.contains(SOURCE) && status.contains("restore"),
+        status.contains(SOURCE) && status.contains("loses nothing"),
         "{status}"
     );
     // The failure does not block dpkg, and the next upgrade tries again.
