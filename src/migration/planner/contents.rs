@@ -1,5 +1,5 @@
 //! Reads a few records of a node's state machine and Raft log. The time that this takes does not
-//! depend on the amount of data, unless a key differs from the log.
+//! grow with the amount of data, unless a key differs from the log.
 
 use std::cell::OnceCell;
 use std::path::Path;
@@ -58,7 +58,10 @@ impl FileContents {
         // Beside a running node, the two files are read at different moments.
         let is_still = request.caller != PlanCaller::BesideNode;
         let node = request.node.as_ref().filter(|_| is_still);
-        let reader = ContentsReader::open(files.state.as_deref(), log)?;
+        let mut reader = ContentsReader::open(files.state.as_deref(), log)?;
+        if let Some(log) = reader.log.as_mut().filter(|_| node.is_some()) {
+            log.verify_if_short()?;
+        }
         let mut contents = reader.read(node.map(|node| node.read_wal))?;
         if node.is_some() {
             reader.compare_last_writes(&mut contents, files)?;

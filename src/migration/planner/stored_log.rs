@@ -19,6 +19,9 @@ use crate::statefile::reader::{
     CommitChoice, EntryScan, FileRole, Metadata, Source, SourceError, StopScan,
 };
 
+/// Up to this length, verifying a log's file adds no noticeable time to a start.
+const SHORT_LOG_BYTES: u64 = 32 << 20;
+
 /// A log that is open for reading, and not locked.
 pub(crate) struct StoredLog {
     source: Source,
@@ -73,6 +76,17 @@ impl StoredLog {
 
     pub(crate) fn is_legacy(&self) -> bool {
         self.source.identity().is_legacy()
+    }
+
+    /// Verifies all pages of a short log that Aspen has closed. Raft reads scattered entries at its
+    /// start, so damage would otherwise end one start and not another. Any other log is verified when
+    /// it is taken over or recovered.
+    pub(super) fn verify_if_short(&mut self) -> Result<(), SourceError> {
+        let file = self.source.identity();
+        if file.is_legacy() || !file.closed_cleanly || file.length > SHORT_LOG_BYTES {
+            return Ok(());
+        }
+        self.source.check_integrity(FileRole::RaftLog)
     }
 
     /// The commit that is read: see [`Source::peek`].
