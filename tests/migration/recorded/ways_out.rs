@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use common::client::{put, value};
+use common::client::{eventually, put, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::paths::ctl_program;
@@ -158,7 +158,14 @@ fn whatever_the_node_must_write_it_finds_unwritable_before_it_is_ready() {
         let installation = Installation::unpack(name);
         if has_run {
             let mut node = installation.node(1).start();
-            put(node.ready(), "own", "written by Aspen");
+            let address = node.ready();
+            // The log makes its write-ahead log in the background, and uses it from then on.
+            eventually("a write reaches the write-ahead log", || {
+                put(address, "own", "written by Aspen");
+                let wal = std::fs::read(installation.data(1).join("raft-log.journal"));
+                let wal = wal.unwrap_or_default();
+                wal.windows(16).any(|part| part == b"written by Aspen")
+            });
             node.signal(Signal::SIGKILL);
             node.end().killed();
         }
