@@ -119,7 +119,8 @@ fn check_case(seed: &[u8]) -> bool {
         run_once(launch(), name, signal);
     }
     let database = installation.data(1).join("state-machine.db");
-    if mishaps.contains(&EDIT) && database.exists() {
+    let is_edited = mishaps.contains(&EDIT) && database.exists();
+    if is_edited {
         let rows = format!("key = '{LAST}' OR key LIKE 'hot/%'");
         read::query(
             &database,
@@ -149,7 +150,9 @@ fn check_case(seed: &[u8]) -> bool {
     );
 
     installation.shell("chmod -R u+w data");
-    if let Some(command) = first_command(&dry_run.err) {
+    // A refusal for another cause does not read all rows, so only the restore finds the edit.
+    let can_work = |command: &&str| !(is_edited && command.starts_with("aspenctl restore"));
+    if let Some(command) = first_command(&dry_run.err).filter(can_work) {
         println!("{story}: {}", dry_run.err);
         installation.shell(command);
         let again = launch().env(variable, value).dry_run();
