@@ -274,7 +274,12 @@ impl ScenarioCopy<'_> {
         let outcome = self.outcome();
         let text = std::fs::read_to_string(&trace).unwrap_or_default();
         std::fs::remove_file(&trace).unwrap_or_default();
-        let operations = text.lines().map(|line| self.operation(line)).collect();
+        let mut operations: Vec<_> = text.lines().map(|line| self.operation(line)).collect();
+        // A node that serves repeats the last sync of its start by a timer. Whether it gets to that
+        // before its stop differs from run to run, so the repetitions do not count.
+        while matches!(&operations[..], [.., before, last] if before == last) {
+            operations.pop();
+        }
         (outcome, operations)
     }
 
