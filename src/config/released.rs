@@ -13,7 +13,10 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::loader::extraction_problems;
-use super::sections::{ClientTable, HttpSection, LogSection, members_by_id, milliseconds, seconds};
+use super::sections::{
+    ClientTable, ClusterSection, HttpSection, LogSection, MemberSection, SqliteSection,
+    members_by_id, milliseconds, seconds,
+};
 use super::values::{
     Backend, BackupKind, LogFormat, MigrationMode, PeerFiles, Protection, Secret, Verify,
 };
@@ -138,7 +141,7 @@ impl Settings {
             ("[http]", self.http.needs_a_restart_for(&newer.http)),
             (
                 "[cluster]",
-                self.cluster.needs_a_restart_for(&newer.cluster),
+                ClusterSection::from(&self.cluster).needs_a_restart_for(&(&newer.cluster).into()),
             ),
             ("[raft]", self.raft != newer.raft),
             (
@@ -255,55 +258,20 @@ impl ClusterSettings {
     /// The files for TLS between nodes; `None` unless certificate, key and authorities are all set.
     #[must_use]
     pub fn tls(&self) -> Option<PeerFiles> {
-        Some(PeerFiles {
-            certificate: self.tls_certificate.clone()?,
-            key: self.tls_key.clone()?,
-            ca: self.tls_ca.clone()?,
-            crl: self.tls_crl.clone(),
-        })
+        ClusterSection::from(self).tls()
     }
 
     /// How the nodes authenticate each other; `None` if they do not.
     #[must_use]
     pub fn protection(&self) -> Option<Protection> {
-        if let Some(files) = self.tls() {
-            return Some(Protection::Certificates(files));
-        }
-        Some(Protection::Secret {
-            own: self.secret.clone()?,
-            second: self.second_secret.clone(),
-        })
+        ClusterSection::from(self).protection()
     }
 
     /// The file descriptors that the pool of read connections needs. Only SQLite has a pool. Each
     /// connection opens the database and its WAL.
     #[must_use]
     pub fn pool_descriptors(&self) -> usize {
-        match self.storage_backend {
-            Backend::Sqlite => 2 * self.sqlite.pool_size as usize,
-            Backend::Redb | Backend::Memory => 0,
-        }
-    }
-
-    /// Whether a running node needs a restart to apply `newer`. The node can load a new secret or
-    /// new certificates. It cannot switch between a secret, certificates and no protection, or
-    /// apply any other key of `[cluster]`.
-    fn needs_a_restart_for(&self, newer: &Self) -> bool {
-        let restart_only = |cluster: &Self| {
-            let kind = cluster.protection();
-            let kind = kind.as_ref().map(std::mem::discriminant);
-            let rest = Self {
-                secret: None,
-                second_secret: None,
-                tls_certificate: None,
-                tls_key: None,
-                tls_ca: None,
-                tls_crl: None,
-                ..cluster.clone()
-            };
-            (kind, rest)
-        };
-        restart_only(self) != restart_only(newer)
+        ClusterSection::from(self).pool_descriptors()
     }
 }
 
@@ -375,6 +343,33 @@ impl From<&HttpSettings> for HttpSection {
             second_token: http.second_token.clone(),
             second_admin_token: http.second_admin_token.clone(),
             clients: ClientTable::new(),
+        }
+    }
+}
+
+impl From<&ClusterSettings> for ClusterSection {
+    fn from(cluster: &ClusterSettings) -> Self {
+        let members = cluster.initial_members.iter().map(|(id, member)| {
+            let member = MemberSection {
+                peer: member.peer.clone(),
+                http: member.http.clone(),
+            };
+            (*id, member)
+        });
+        Self {
+            storage_backend: cluster.storage_backend,
+            sqlite: SqliteSection {
+                pool_size: cluster.sqlite.pool_size,
+            },
+            peer_listen: cluster.peer_listen,
+            join: cluster.join,
+            secret: cluster.secret.clone(),
+            second_secret: cluster.second_secret.clone(),
+            tls_certificate: cluster.tls_certificate.clone(),
+            tls_key: cluster.tls_key.clone(),
+            tls_ca: cluster.tls_ca.clone(),
+            tls_crl: cluster.tls_crl.clone(),
+            initial_members: members.collect(),
         }
     }
 }

@@ -213,7 +213,7 @@ impl ClusterSection {
     /// Whether a running node needs a restart to apply `newer`. The node can load a new secret or
     /// new certificates. It cannot switch between a secret, certificates and no protection, or
     /// apply any other key of `[cluster]`.
-    fn needs_a_restart_for(&self, newer: &Self) -> bool {
+    pub(super) fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let restart_only = |cluster: &Self| {
             let kind = cluster.protection();
             let kind = kind.as_ref().map(std::mem::discriminant);
