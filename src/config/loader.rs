@@ -37,18 +37,27 @@ impl Loader<'_> {
         &self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
-        let (default_file, reader) = (self.default_file, self.reader);
         let variables: Vec<_> = environment.into_iter().collect();
-        let file = config_file::read_file(self.overrides, &variables, default_file)?;
+        let file = config_file::read_file(self.overrides, &variables, self.default_file)?;
+        self.load_with_file(file, &variables)
+    }
 
+    /// Like [`Self::load`], with the path and the content of the file.
+    pub(super) fn load_with_file(
+        &self,
+        file: Option<(PathBuf, Vec<u8>)>,
+        variables: &[(OsString, OsString)],
+    ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
+        let default_file = self.default_file;
+        let reader = self.reader;
         let from_file = file
             .as_ref()
             .map(|(path, bytes)| ConfigSource::file(path, bytes));
         let from_file = from_file.unwrap_or_default().with_secret_files(reader);
         let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
         let prefixes = credential_prefixes(self.credential_stores, config_path, default_file);
-        let credentials = ConfigSource::credentials(&variables, &prefixes);
-        let environment = ConfigSource::environment(&variables).with_secret_files(reader);
+        let credentials = ConfigSource::credentials(variables, &prefixes);
+        let environment = ConfigSource::environment(variables).with_secret_files(reader);
         let command_line =
             ConfigSource::command_line(self.overrides).with_legacy_flags(self.legacy_flags);
 
@@ -67,7 +76,7 @@ impl Loader<'_> {
         let mut figment = fragments::merge(&given, environment.members_origin.is_some());
         // The one default that depends on another value.
         let id = figment.extract_inner("node.id").unwrap_or(MIN_NODE_ID);
-        let fallback = ConfigSource::default_data_dir(&variables, id);
+        let fallback = ConfigSource::default_data_dir(variables, id);
         for fragment in &fallback.fragments {
             figment = figment.join(fragment);
         }
@@ -97,7 +106,7 @@ impl Loader<'_> {
             given,
             members_origin: environment.members_origin,
             foreign_variables: environment.foreign_variables,
-            empty_variables: sources::environment::empty_variables(&variables),
+            empty_variables: sources::environment::empty_variables(variables),
             legacy,
             adopted_id,
         };

@@ -11,7 +11,8 @@
 //! - `loader` runs these steps.
 //! - `sections` and `values` have the types that the rest of the program sees.
 //! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
-//! - [`rewrite`] records a migration in the file.
+//! - [`rewrite`] records a migration in the file, and sets keys there.
+//! - `launch` loads the settings of another process, and `translate` those of a legacy node.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -23,6 +24,7 @@ use figment::Figment;
 mod clients;
 mod cross_key_checks;
 mod keys;
+pub(crate) mod launch;
 pub(crate) mod legacy;
 mod legacy_rules;
 mod loader;
@@ -35,6 +37,7 @@ pub mod settings;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod translate;
 mod values;
 
 pub use self::released::{Loaded, Settings, load, load_as_service, of_local_node};

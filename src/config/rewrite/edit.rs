@@ -15,7 +15,7 @@ use std::path::Path;
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
 use super::{Migrated, RewriteFailure};
-use crate::config::sources::fragments::{ConfigSource, Origin};
+use crate::config::sources::fragments::{ConfigSource, Origin, RECORD_KEYS};
 use crate::config::sources::legacy;
 use crate::config::values::Backend;
 use crate::typed::words;
@@ -30,9 +30,9 @@ const RECORD: &str = "cluster.migrated";
 const RECORD_COMMENT: &str = "# Written by aspen-node after it migrated this node's data.";
 
 /// A key and the value that it should have.
-type KeyAndValue = (&'static str, Value);
+type KeyAndValue<'k> = (&'k str, Value);
 
-fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue> {
+fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue<'static>> {
     // TOML's integers end at `i64::MAX`. No real count of keys reaches that, but a legacy index may.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
@@ -53,11 +53,11 @@ fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue> {
     rows
 }
 
-fn backend_row(migrated: &Migrated) -> KeyAndValue {
+fn backend_row(migrated: &Migrated) -> KeyAndValue<'static> {
     (BACKEND, migrated.to.name().into())
 }
 
-fn line((key, value): &KeyAndValue) -> String {
+fn line((key, value): &KeyAndValue<'_>) -> String {
     format!("{key} = {value}")
 }
 
@@ -83,7 +83,7 @@ pub(super) fn by_hand(text: &str, migrated: &Migrated) -> String {
 }
 
 /// The item that the loader takes for `name`, and its key as it is written.
-fn find<'a>(table: &'a dyn TableLike, name: &str) -> Option<(&'a str, &'a Item)> {
+pub(super) fn find<'a>(table: &'a dyn TableLike, name: &str) -> Option<(&'a str, &'a Item)> {
     table.iter().find(|(key, _)| words::name(key) == name)
 }
 
@@ -149,7 +149,7 @@ fn with_legacy_backend(text: &str, migrated: &Migrated) -> Result<String, Rewrit
 }
 
 /// The byte offset of the last header among the tables in `table`.
-fn last_header(table: &Table) -> Option<usize> {
+pub(super) fn last_header(table: &Table) -> Option<usize> {
     let inner = table.iter().flat_map(|(_, item)| {
         let array = item.as_array_of_tables().into_iter().flatten();
         array.chain(item.as_table())
@@ -162,7 +162,7 @@ fn last_header(table: &Table) -> Option<usize> {
     headers.max()?
 }
 
-fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
+pub(super) fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
     Document::parse(text).map_err(|error| {
         let start = error.span().map_or(text.len(), |span| span.start);
         RewriteFailure::Parse {
@@ -173,7 +173,7 @@ fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
 }
 
 /// How a table is written, which decides how it is extended.
-enum Form<'a> {
+pub(super) enum Form<'a> {
     Absent,
     /// Without a header of its own: only the tables inside it have headers, such as
     /// `[cluster.sqlite]`.
@@ -187,7 +187,7 @@ enum Form<'a> {
 }
 
 impl<'a> Form<'a> {
-    fn of(item: Option<&'a Item>, key: &'static str) -> Result<Self, RewriteFailure> {
+    pub(super) fn of(item: Option<&'a Item>, key: &'static str) -> Result<Self, RewriteFailure> {
         match (item, item.and_then(Item::span)) {
             (None, _) => Ok(Self::Absent),
             (Some(Item::Table(table)), _) if table.is_dotted() => Ok(Self::Dotted(table)),
@@ -210,7 +210,7 @@ impl<'a> Form<'a> {
 }
 
 /// Changes to a text, collected and then made together.
-struct Edits<'a> {
+pub(super) struct Edits<'a> {
     text: &'a str,
     line_end: &'static str,
     splices: Vec<(Range<usize>, String)>,
@@ -223,7 +223,7 @@ struct Edits<'a> {
 }
 
 impl<'a> Edits<'a> {
-    fn new(text: &'a str, last_header: Option<usize>) -> Self {
+    pub(super) fn new(text: &'a str, last_header: Option<usize>) -> Self {
         let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
         Self {
             text,
@@ -236,11 +236,11 @@ impl<'a> Edits<'a> {
     }
 
     /// Sets the keys of a table to these values. If the table has to be created, it gets `name`.
-    fn set(
+    pub(super) fn set(
         &mut self,
         form: &Form<'_>,
         name: &str,
-        rows: &[KeyAndValue],
+        rows: &[KeyAndValue<'_>],
     ) -> Result<(), RewriteFailure> {
         let mut missing = Vec::new();
         for row in rows {
@@ -249,10 +249,10 @@ impl<'a> Edits<'a> {
                 None => missing.push(line(row)),
                 Some(Item::Value(old)) if is_same_value(old, &row.1) => {}
                 Some(item @ Item::Value(_)) => {
-                    let span = item.span().ok_or(RewriteFailure::Form { key: row.0 })?;
+                    let span = item.span().ok_or(not_editable(row.0))?;
                     self.splices.push((span, row.1.to_string()));
                 }
-                Some(_) => return Err(RewriteFailure::Form { key: row.0 }),
+                Some(_) => return Err(not_editable(row.0)),
             }
         }
         if missing.is_empty() {
@@ -370,7 +370,7 @@ impl<'a> Edits<'a> {
             .map_or(self.text.len(), |at| offset + at + 1)
     }
 
-    fn apply(mut self) -> String {
+    pub(super) fn apply(mut self) -> String {
         if let Some(header) = self.last_header.filter(|_| !self.new_tables.is_empty()) {
             let start = self.table_start(header);
             let before = self.text.get(..start).unwrap_or_default();
@@ -399,6 +399,13 @@ impl<'a> Edits<'a> {
         }
         new
     }
+}
+
+/// The error can name only keys that are known at compile time.
+fn not_editable(key: &str) -> RewriteFailure {
+    let mut known = RECORD_KEYS.into_iter().chain([BACKEND, MIGRATED]);
+    let key = known.find(|it| *it == key).unwrap_or("a setting");
+    RewriteFailure::Form { key }
 }
 
 /// Whether two values are equal. Always false for types that a record does not hold.

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Gid, Uid};
 use xattr::FileExt as _;
 
+pub(crate) use self::set::{NewSetting, with_settings};
 use super::sources::config_file::MAX_FILE;
 use super::sources::near_toml::repaired;
 use super::values::Backend;
@@ -26,6 +27,7 @@ use crate::typed::encoding::decode;
 
 mod edit;
 mod named_data_dir;
+mod set;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -157,18 +159,24 @@ pub enum RewriteFailure {
 /// # Errors
 /// When the file cannot be rewritten. The error has the setting that the operator should write by hand.
 pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteError> {
-    let mut rewritten = rewrite(path, migrated);
+    let record = |text: &str| edit::edit(text, migrated);
+    let mut rewritten = rewrite(path, &record);
     for _ in 1..MAX_ATTEMPTS {
         if !matches!(rewritten, Err(RewriteFailure::Changed { .. })) {
             break;
         }
-        rewritten = rewrite(path, migrated);
+        rewritten = rewrite(path, &record);
     }
     rewritten.map_err(|failure| RewriteError {
         path: path.to_owned(),
         by_hand: edit::by_hand(&text_of(path), migrated),
         failure,
     })
+}
+
+/// Sets keys in the configuration file `path`, or in the file that it is a link to.
+pub(crate) fn set(path: &Path, settings: &[NewSetting]) -> Result<RewriteOutcome, RewriteFailure> {
+    rewrite(path, &|text| with_settings(text, settings))
 }
 
 /// Whether a configuration file records a migration. False if it cannot be read.
@@ -182,13 +190,16 @@ pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
     edit::backend_in(&text_of(path)).is_some_and(|(named, _)| named != backend)
 }
 
-/// Empty if the file cannot be read.
-fn text_of(path: &Path) -> String {
+/// The text of a configuration file, as TOML. Empty if the file cannot be read.
+pub(crate) fn text_of(path: &Path) -> String {
     let read = durable::follow(path).ok().and_then(|path| read(&path).ok());
     read.map_or_else(String::new, |(_, bytes)| repaired(&decode(&bytes).0))
 }
 
-fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFailure> {
+fn rewrite(
+    path: &Path,
+    edit: &dyn Fn(&str) -> Result<String, RewriteFailure>,
+) -> Result<RewriteOutcome, RewriteFailure> {
     let resolved = durable::follow(path).and_then(|path| durable::metadata(&path).map(|_| path));
     let path = resolved.map_err(|source| RewriteFailure::Find {
         path: path.to_owned(),
@@ -214,7 +225,7 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFa
     let (old, bytes) = read(&path)?;
     let (text, encoding) = decode(&bytes);
     let text = repaired(&text);
-    let new_text = edit::edit(&text, migrated)?;
+    let new_text = edit(&text)?;
     if new_text == text {
         return Ok(RewriteOutcome::Unchanged);
     }

@@ -20,7 +20,7 @@ use crate::typed::words::{self, Misread};
 /// The path of the table of members. One environment variable can set the whole table.
 const MEMBERS: &str = "cluster.initial_members";
 /// The keys that any release has written into `[cluster.migrated]`.
-const RECORD_KEYS: [&str; 8] = [
+pub(crate) const RECORD_KEYS: [&str; 8] = [
     "from",
     "to",
     "at",

@@ -1,0 +1,110 @@
+//! The settings of a node that another process runs, or that a unit would start.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::{Args as _, FromArgMatches as _};
+use serde::{Deserialize, Serialize};
+
+use super::sources::config_file;
+use super::{
+    CREDENTIAL_STORES, ConfigError, ConfigProblem, DEFAULT_FILE, LegacyFlags, LoadedConfig, Loader,
+    Overrides, ReadBy,
+};
+
+/// How a node's program is started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Launch {
+    /// The command line. Words that are no flags of a node are skipped, such as an interpreter's.
+    pub(crate) arguments: Vec<String>,
+    pub(crate) variables: BTreeMap<String, String>,
+    /// The working directory.
+    pub(crate) directory: PathBuf,
+}
+
+impl Launch {
+    /// Whether the command line has a flag of a node.
+    pub(crate) fn has_flags(&self) -> bool {
+        !self.own_words(&parser()).is_empty()
+    }
+
+    /// The configuration that this release reads, and its conflicts. `planned` is a file that is not
+    /// written yet, and its content. The data directory is absolute.
+    pub(crate) fn load(
+        &self,
+        planned: Option<(&Path, &str)>,
+    ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
+        let (overrides, legacy_flags) = self.flags()?;
+        let variables = self.os_variables();
+        let default_file = Path::new(DEFAULT_FILE);
+        let file = match planned {
+            Some((path, text)) => Some((path.to_owned(), text.into())),
+            None => config_file::read_file(&overrides, &variables, default_file)?,
+        };
+        let loader = Loader {
+            overrides: &overrides,
+            legacy_flags: &legacy_flags,
+            default_file,
+            credential_stores: &CREDENTIAL_STORES.map(Path::new),
+            reader: ReadBy::Node,
+            stored_id: &|_| None,
+        };
+        let (mut loaded, conflicts) = loader.load_with_file(file, &variables)?;
+        loaded.settings.node.data_dir = self.absolute(&loaded.settings.node.data_dir);
+        Ok((loaded, conflicts))
+    }
+
+    pub(super) fn flags(&self) -> Result<(Overrides, LegacyFlags), ConfigError> {
+        let invalid = |error: clap::Error| {
+            ConfigError::Invalid(vec![ConfigProblem {
+                place: "command line".into(),
+                key: None,
+                message: error.kind().to_string(),
+            }])
+        };
+        let parser = parser();
+        let words = self.own_words(&parser);
+        let matches = parser.try_get_matches_from(words).map_err(invalid)?;
+        let mut overrides = Overrides::from_arg_matches(&matches).map_err(invalid)?;
+        overrides.config = overrides.config.map(|file| self.absolute(&file));
+        let legacy_flags = LegacyFlags::from_arg_matches(&matches).map_err(invalid)?;
+        Ok((overrides, legacy_flags))
+    }
+
+    pub(super) fn os_variables(&self) -> Vec<(OsString, OsString)> {
+        let variables = self.variables.iter();
+        variables
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
+    }
+
+    /// `path` as the program finds it, without `.` parts.
+    pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
+        self.directory.join(path).components().collect()
+    }
+
+    /// The flags that `parser` knows, with their values.
+    fn own_words(&self, parser: &clap::Command) -> Vec<&String> {
+        let mut own = Vec::new();
+        let mut words = self.arguments.iter();
+        while let Some(word) = words.next() {
+            let name = word.strip_prefix("--").and_then(|it| it.split('=').next());
+            let mut flags = parser.get_arguments();
+            let Some(flag) = flags.find(|flag| name.is_some() && flag.get_long() == name) else {
+                continue;
+            };
+            own.push(word);
+            let takes_value = flag.get_num_args().is_none_or(|count| count.takes_values());
+            if takes_value && !word.contains('=') {
+                own.extend(words.next());
+            }
+        }
+        own
+    }
+}
+
+fn parser() -> clap::Command {
+    let parser = clap::Command::new("aspen-node").no_binary_name(true);
+    LegacyFlags::augment_args(Overrides::augment_args(parser))
+}
