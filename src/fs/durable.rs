@@ -18,6 +18,7 @@ mod copy;
 mod direct;
 mod open_and_inspect;
 mod reflink;
+pub(crate) mod system_files;
 mod write_behind;
 
 use std::fs::File;

@@ -24,6 +24,7 @@ pub const RECOVERIES: &str = "recoveries.jsonl";
 pub const RESTORING: &str = "restore-unfinished";
 /// Exists while the configuration file still names the old backend, because it could not be written.
 pub(crate) const CONFIG_PENDING: &str = "configuration-pending";
+const LIVE_UNFINISHED: &str = "live-migration-unfinished";
 /// Made by the operator: the next start may be empty, whatever signs of data it sees.
 pub(crate) const START_EMPTY: &str = "start-empty";
 
@@ -120,7 +121,7 @@ impl DataDir {
 
     /// Exists while the state machine lacks the writes since a live migration began.
     pub(crate) fn live_migration_unfinished(&self) -> PathBuf {
-        self.0.join("live-migration-unfinished")
+        self.0.join(LIVE_UNFINISHED)
     }
 
     /// The state machine of each engine, and the Raft log.
@@ -145,6 +146,25 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Whether `path` has the file name of one of `files`.
 pub(crate) fn is_among(path: &Path, files: &[PathBuf]) -> bool {
     files.iter().any(|it| it.file_name() == path.file_name())
+}
+
+/// Whether `name` is that of a state machine or a Raft log, of a backup or a temporary file of one, or
+/// of a note about them. The lock and a legacy node's `metadata.redb` are none of these.
+pub(crate) fn is_data_file(name: &str) -> bool {
+    let is_note = [
+        HISTORY,
+        RECOVERIES,
+        RESTORING,
+        CONFIG_PENDING,
+        START_EMPTY,
+        LIVE_UNFINISHED,
+    ]
+    .contains(&name);
+    is_note
+        || name.starts_with("state-machine.")
+        || name.starts_with("raft-log.")
+        || name.starts_with(MEMORY_SNAPSHOT)
+        || name.contains(&format!(".db{TEMPORARY}"))
 }
 
 /// The directory that holds `path`.

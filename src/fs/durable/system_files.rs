@@ -1,0 +1,100 @@
+//! The operations with which root sets a service up: units, configuration, the owner of its data.
+
+use std::fs::{File, Metadata, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Result, context, crash_point, create_dir, create_new, fsync, fsync_parent, is_dir,
+    open_to_write, parent, remove, rename_over,
+};
+use crate::fs::directory_handle::{self, DirectoryEntry};
+use crate::fs::names;
+
+/// Mode of a directory of drop-ins, which `systemctl cat` reads for any user.
+const PUBLIC_DIR_MODE: u32 = 0o755;
+
+/// A user and a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileOwner {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+impl FileOwner {
+    pub(crate) fn of(metadata: &Metadata) -> Self {
+        Self {
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+        }
+    }
+}
+
+/// Makes or replaces the file `path`, and its directory. Without an `owner`, it gets the directory's.
+pub(crate) fn write_file(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    owner: Option<FileOwner>,
+) -> Result<()> {
+    let dir = parent(path);
+    if !is_dir(dir) {
+        create_dir(dir)?;
+        let opened = directory_handle::open_to_read(dir);
+        let changed =
+            opened.and_then(|it| it.set_permissions(Permissions::from_mode(PUBLIC_DIR_MODE)));
+        context(changed, "set the mode of", dir)?;
+    }
+    let temporary = names::temporary(path);
+    remove(&temporary)?;
+    let mut file = create_new(&temporary)?;
+    let mut fill = || {
+        if let Some(owner) = owner {
+            fchown(&file, Some(owner.uid), Some(owner.gid))?;
+        }
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(bytes)
+    };
+    let written = context(fill(), "write", path).and_then(|()| fsync(&file, &temporary));
+    if written.is_err() {
+        let _ = remove(&temporary);
+    }
+    written?;
+    rename_over(&temporary, path)?;
+    fsync_parent(path)
+}
+
+/// Gives a regular file to `owner`. Durable after the next [`set_dir_owner`] on its directory.
+pub(crate) fn set_file_owner(path: &Path, owner: FileOwner) -> Result<()> {
+    set_owner(open_to_write(path), path, owner).map(drop)
+}
+
+/// Gives a directory to `owner`, and nothing in it.
+pub(crate) fn set_dir_owner(dir: &Path, owner: FileOwner) -> Result<()> {
+    let opened = set_owner(directory_handle::open_to_read(dir), dir, owner)?;
+    fsync(&opened, dir)
+}
+
+fn set_owner(opened: io::Result<File>, path: &Path, owner: FileOwner) -> Result<File> {
+    crash_point("chown", path);
+    let file = context(opened, "open", path)?;
+    let changed = fchown(&file, Some(owner.uid), Some(owner.gid));
+    context(changed, "change the owner of", path)?;
+    Ok(file)
+}
+
+/// Removes an empty directory.
+pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
+    crash_point("remove directory", dir);
+    let removed = DirectoryEntry::of(dir).and_then(|entry| entry.remove_dir());
+    context(removed, "remove", dir)?;
+    fsync_parent(dir)
+}
+
+/// A crash point before the step `number` of a command that changes the machine.
+pub(crate) fn step_point(number: usize) {
+    crash_point("step", Path::new(&number.to_string()));
+}
