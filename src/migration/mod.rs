@@ -46,6 +46,7 @@ pub mod original_file;
 pub(crate) mod planner;
 pub mod progress;
 pub(crate) mod rehearsal;
+pub(crate) mod summary;
 
 mod error;
 mod finish;

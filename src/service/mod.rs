@@ -31,6 +31,7 @@ use std::time::Instant;
 
 pub use self::arguments::NodeArguments;
 use self::preflight::check_manual_start;
+pub(crate) use self::preflight::forecast::StartForecast;
 use self::progress::{StartAudience, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;

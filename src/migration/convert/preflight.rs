@@ -240,7 +240,7 @@ fn measure_with_fallback(
 
 /// Returns the free bytes that the migration needs, and a problem for each row that SQLite cannot
 /// hold.
-fn measure(
+pub(in crate::migration) fn measure(
     source: &Source,
     planned: PlannedWrites<'_>,
 ) -> Result<(u64, Vec<Problem>), SourceError> {

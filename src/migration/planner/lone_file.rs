@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use super::contents::{ContentsReader, identity_in};
-use super::data_files::log_of;
+use super::data_files::{DataFiles, log_of};
 use super::stored_log::{Disorder, StoredLog};
 use super::torn_commits;
+use crate::config::settings::Backend;
 use crate::fs::durable;
 use crate::fs::names::{DataDir, is_among};
 use crate::statefile::reader::{CommitChoice, legacy_node_ids};
@@ -69,4 +70,10 @@ pub(crate) fn legacy_id(dir: &DataDir) -> Option<u64> {
     let log = StoredLog::peek(&dir.raft_log()).ok();
     let recorded = log.and_then(|log| identity_in(&log).ok()?);
     Some(recorded.map_or(legacy, |identity| identity.node_id))
+}
+
+/// The state machine and the Raft log that a start on SQLite would read.
+pub(crate) fn state_and_log(dir: &DataDir) -> Option<(PathBuf, PathBuf)> {
+    let files = DataFiles::find(dir, Backend::Sqlite).ok()?;
+    Some((files.state?, files.log))
 }

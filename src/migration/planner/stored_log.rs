@@ -137,7 +137,7 @@ impl StoredLog {
     }
 
     /// Hands the entries from the index `first` on to `visit`.
-    pub(super) fn for_each_entry(
+    pub(crate) fn for_each_entry(
         &self,
         first: u64,
         mut visit: impl FnMut(Entry),

@@ -28,6 +28,18 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         node.id,
         dir.absolute().path().display()
     )];
+    let is_held = matches!(
+        obstacles.first(),
+        Some(NodeError::Lock(LockError::Held { .. }))
+    );
+    let is_legacy = durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
+    if is_held && is_legacy && !durable::has_node_data(dir.path()) {
+        lines.push(
+            "Warning: The legacy node that runs there has no data files in this directory. If it \
+             keeps its data in memory, a stop loses every key: leave it running"
+                .to_owned(),
+        );
+    }
     let heading = match obstacles[..] {
         [] => Some("No obstacle was found. A start would:"),
         [NodeError::Lock(LockError::Held { .. })] => Some(
@@ -82,7 +94,7 @@ pub(in crate::service) fn with_other_obstacles(
 }
 
 /// The obstacles are in the order in which a start would meet them.
-fn rehearse(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
+pub(super) fn rehearse(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
     sqlite_vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);

@@ -4,11 +4,12 @@
 //! A start leaves the rehearsal out, because its steps make the same checks before their own first
 //! change, and the data would be read twice. But once there is an obstacle, it looks for all others.
 //!
-//! - `dry_run`: prints the result.
+//! - `dry_run` prints the result, and `forecast` returns it.
 //! - `check_manual_start`: a start by hand that would miss the service's data.
 
 pub(super) mod check_manual_start;
 pub(super) mod dry_run;
+pub(super) mod forecast;
 
 use std::path::Path;
 use std::sync::Arc;

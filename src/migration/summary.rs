@@ -1,0 +1,99 @@
+//! What a data directory holds, for a plan that an operator reads. Its node may be running.
+
+use std::path::PathBuf;
+
+use super::MigrationError;
+use super::convert::preflight::{self, PlannedWrites};
+use super::planner::lone_file;
+use super::planner::stored_log::StoredLog;
+use crate::format::Kind;
+use crate::format::raft_metadata::Membership;
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::statefile::reader::{FileRole, Source};
+use crate::statefile::writer::legacy_snapshot;
+
+/// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
+const ATTEMPTS: usize = 5;
+
+/// The figures of a state machine and its Raft log.
+#[derive(Clone, Debug)]
+pub(crate) struct DataSummary {
+    pub(crate) state: PathBuf,
+    pub(crate) log: PathBuf,
+    /// By the content of `state`, whatever its name.
+    pub(crate) engine: Kind,
+    pub(crate) keys: u64,
+    /// The lengths of both files.
+    pub(crate) bytes: u64,
+    pub(crate) membership: Membership,
+}
+
+impl DataSummary {
+    /// Reads a few records. `None` if a start would find no state machine, or could not choose one.
+    pub(crate) fn read(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
+        let mut read = Self::read_once(dir);
+        for _ in 1..ATTEMPTS {
+            read = read.or_else(|_| Self::read_once(dir));
+        }
+        read
+    }
+
+    fn read_once(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
+        let Some((state, log)) = lone_file::state_and_log(dir) else {
+            return Ok(None);
+        };
+        let source = Source::peek(&state, FileRole::StateMachine)?;
+        let metadata = source.metadata_without_ttls()?;
+        let membership = if durable::exists(&log) {
+            StoredLog::peek(&log)?.membership(&metadata)?
+        } else {
+            metadata.membership.clone().unwrap_or_default().membership
+        };
+        let log_bytes = durable::metadata(&log).map_or(0, |it| it.len());
+        Ok(Some(Self {
+            engine: source.identity().kind,
+            keys: source.rows()?,
+            bytes: source.identity().length + log_bytes,
+            membership,
+            state,
+            log,
+        }))
+    }
+
+    /// The free bytes that a copy in SQLite needs. Reads all rows. If a writer disturbs that, the
+    /// result is an estimate: the length of the state machine.
+    pub(crate) fn bytes_for_copy(&self) -> u64 {
+        let planned = PlannedWrites {
+            target: &self.state,
+            kind: Kind::Sqlite,
+            backup: None,
+            extra_bytes: 0,
+            files_to_retire: &[],
+        };
+        let measured = self
+            .open()
+            .and_then(|source| preflight::measure(&source, planned).ok());
+        match measured {
+            Some((bytes, _)) => bytes,
+            None => self.state_length() + preflight::RESERVE_BYTES,
+        }
+    }
+
+    /// The length of the snapshot that a legacy node makes of these rows; measured or estimated as
+    /// in [`Self::bytes_for_copy`].
+    pub(crate) fn legacy_snapshot_bytes(&self) -> u64 {
+        let measured = self
+            .open()
+            .and_then(|source| legacy_snapshot::measure(&source).ok());
+        measured.unwrap_or_else(|| self.state_length())
+    }
+
+    fn open(&self) -> Option<Source> {
+        Source::peek(&self.state, FileRole::StateMachine).ok()
+    }
+
+    fn state_length(&self) -> u64 {
+        durable::metadata(&self.state).map_or(0, |it| it.len())
+    }
+}

@@ -1,0 +1,44 @@
+//! The result of a dry run as a value, for the commands that are about to start a node.
+
+use super::dry_run::rehearse;
+use crate::config::LoadedConfig;
+use crate::fs::lock::LockError;
+use crate::fs::names::DataDir;
+use crate::http::ListenerAccess;
+use crate::migration::planner::wording::report;
+use crate::os::exit::Exit;
+use crate::service::error::NodeError;
+use crate::telemetry::Chain;
+
+/// What a start with some settings would do.
+#[derive(Debug, Default)]
+pub(crate) struct StartForecast {
+    pub(crate) steps: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    /// The message and the exit code of each.
+    pub(crate) obstacles: Vec<(String, Exit)>,
+}
+
+impl StartForecast {
+    /// If `replaces_running_node`, the node that uses the data directory now is no obstacle.
+    pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
+        let (plan, errors) = rehearse(loaded);
+        let dir = DataDir::new(&loaded.settings.node.data_dir);
+        let mut obstacles = Vec::new();
+        if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
+            obstacles.push((Chain(&error).to_string(), error.exit()));
+        }
+        for error in errors {
+            let is_held = matches!(error, NodeError::Lock(LockError::Held { .. }));
+            if !(is_held && replaces_running_node) {
+                obstacles.push((Chain(&error).to_string(), error.exit()));
+            }
+        }
+        let warnings = plan.warnings.iter().map(|it| report::warning(it, &dir));
+        Self {
+            steps: report::steps(&plan, loaded, None),
+            warnings: warnings.collect(),
+            obstacles,
+        }
+    }
+}
