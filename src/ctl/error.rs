@@ -3,7 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::machine::obstacle::{self, MachineObstacle};
 use crate::config::ConfigError;
+use crate::config::rewrite::RewriteFailure;
 use crate::format::sqlite::OpenError;
 use crate::format::wire::api::damage::DAMAGED;
 use crate::fs::durable::DurableError;
@@ -120,6 +122,12 @@ pub(super) enum CtlError {
         "the configuration of the node on this machine cannot be used; name a node with --endpoint"
     )]
     Config(#[from] ConfigError),
+    /// A configuration file cannot be changed.
+    #[error(transparent)]
+    Rewrite(#[from] RewriteFailure),
+    /// A command that changes this machine does not begin. There is at least one obstacle.
+    #[error("{}", obstacle::message(.0))]
+    Machine(Vec<MachineObstacle>),
     /// The data directory is in use, or its lock cannot be taken.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -138,6 +146,12 @@ pub(super) enum CtlError {
     /// The Raft log cannot be read, or written for a new cluster.
     #[error(transparent)]
     NewCluster(#[from] NewClusterError),
+}
+
+impl From<MachineObstacle> for CtlError {
+    fn from(obstacle: MachineObstacle) -> Self {
+        Self::Machine(vec![obstacle])
+    }
 }
 
 /// Advice to append to a node's error. It names options and commands of `aspenctl`, which the
@@ -247,6 +261,10 @@ impl CtlError {
                 Exit::of_io(source)
             }
             Self::Config(error) => error.exit(),
+            Self::Rewrite(_) => Exit::Config,
+            Self::Machine(obstacles) => obstacles
+                .first()
+                .map_or(Exit::Software, MachineObstacle::exit),
             Self::Lock(error) => error.exit(),
             Self::Durable(error) => error.exit(),
             Self::Open(error) => error.exit(),

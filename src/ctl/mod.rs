@@ -1,6 +1,7 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
 //! `commands` use `connection` to ask nodes, and `files` for what they read and make.
+//! `machine` has the commands that change this machine's services.
 //!
 //! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
 //! prints one for each key). Progress and errors go to standard error. So does the result, if
@@ -10,6 +11,7 @@ mod commands;
 mod connection;
 mod error;
 mod files;
+mod machine;
 mod output;
 mod progress;
 
@@ -27,6 +29,7 @@ use self::commands::{
 };
 use self::connection::client::Client;
 use self::error::CtlError;
+use self::machine::procedures::{rollback, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::os::system_resources;
@@ -53,7 +56,7 @@ pub struct CtlArguments {
 }
 
 /// How nodes are reached.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Connection")]
 struct ConnectionOptions {
     /// URL of a node's API, such as http://10.0.0.1:8080; may be a list, or be repeated
@@ -79,6 +82,7 @@ impl ConnectionOptions {
 
 const EXAMPLES: &str = "\
 Examples:
+  aspenctl upgrade                              replace the legacy node of this machine
   aspenctl status                               show the state of every member
   aspenctl put motd 'hello'; aspenctl get motd  write and read a key
   aspenctl backup /var/backups/aspen --keep 7   make a backup, keep the newest 7
@@ -161,6 +165,22 @@ enum CtlCommand {
     Digest,
     /// Make a backup of the running cluster; the file appears only once it is verified
     Backup(backup::BackupOptions),
+    /// Replace the legacy node of this machine by the packaged service, and migrate its data
+    ///
+    /// aspenctl finds the legacy node, running or stopped, and checks that its data can be taken over.
+    /// It prints a plan, and asks once. Then it stops that node, keeps it from starting again, and
+    /// starts the packaged service with the same settings on the same data. A node of this release on
+    /// redb is migrated to SQLite.
+    ///
+    /// Run it as root. If it fails or is interrupted, run it again, or run aspenctl rollback.
+    Upgrade(upgrade::UpgradeOptions),
+    /// Go back to the legacy node that upgrade has replaced, with all writes since
+    ///
+    /// The legacy node comes back with its own unit, user and paths, on its SQLite backend. aspenctl
+    /// prints a plan with the limits of the legacy release, and asks once.
+    ///
+    /// Run it as root. If it fails or is interrupted, run it again, or run aspenctl upgrade.
+    Rollback(rollback::RollbackOptions),
     /// Restart all members one after another while the cluster serves
     RollingRestart(rolling_restart::RestartOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
@@ -284,6 +304,22 @@ fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError>
     Ok(())
 }
 
+fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), CtlError> {
+    let what = match arguments.command {
+        CtlCommand::Verify { .. }
+        | CtlCommand::Salvage(_)
+        | CtlCommand::Restore(_)
+        | CtlCommand::NewCluster(_) => "works on files and asks no node",
+        CtlCommand::Upgrade(_) | CtlCommand::Rollback(_) => "works on this machine",
+        _ => return Ok(()),
+    };
+    if arguments.connection.is_given() {
+        let why = format!("this command {what}: leave out --endpoint, --token-file and --cacert");
+        return Err(CtlError::Usage(why));
+    }
+    Ok(())
+}
+
 fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
     let json = arguments.json;
     require_one_reader_of_input(arguments)?;
@@ -299,15 +335,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
     let client = || Client::new(&connection);
-    if let CtlCommand::Verify { .. }
-    | CtlCommand::Salvage(_)
-    | CtlCommand::Restore(_)
-    | CtlCommand::NewCluster(_) = arguments.command
-        && arguments.connection.is_given()
-    {
-        let why = "this command works on files and asks no node: leave out --endpoint, --token-file and --cacert";
-        return Err(CtlError::Usage(why.to_owned()));
-    }
+    require_no_connection_for_local_work(arguments)?;
     let is_well = match &arguments.command {
         CtlCommand::Status => cluster::status(&client()?, json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
@@ -338,6 +366,8 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::WaitMigration(options) => {
             wait_migration::wait(&client()?, options, connection.timeout, json)
         }
+        CtlCommand::Upgrade(options) => upgrade::run(options, json),
+        CtlCommand::Rollback(options) => rollback::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),

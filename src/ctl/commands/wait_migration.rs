@@ -63,7 +63,8 @@ pub(crate) fn wait(
     })
 }
 
-fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
+/// Has a node whose live migration has failed try again.
+pub(crate) fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
     if health(client, endpoint)?.migration.is_some() {
         client.ask_one::<IgnoredAny>(endpoint, HttpRequest::post("/admin/migration", None))?;
     }
@@ -71,7 +72,7 @@ fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
 }
 
 /// Waits until the node serves and does not migrate. Returns its engine.
-pub(super) fn until_settled(
+pub(crate) fn until_settled(
     client: &Client,
     endpoint: &str,
     deadline: Option<Instant>,

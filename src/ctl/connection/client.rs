@@ -16,9 +16,10 @@ use serde::de::DeserializeOwned;
 use ureq::Body;
 use ureq::http::Response;
 
-use super::endpoints::Endpoints;
+use super::endpoints::{self, Endpoints};
 use super::request::{Sender, Wait, require_success};
 use super::tls::ClientTls;
+use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::{ConnectionOptions, output};
 use crate::format::wire::api::answers::{NEWCOMER_UNREACHABLE, Status};
@@ -55,7 +56,15 @@ struct Seen {
 
 impl Client {
     pub(crate) fn new(connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        let found = Endpoints::of(connection)?;
+        Self::for_endpoints(Endpoints::of(connection)?, connection)
+    }
+
+    /// Asks the node on this machine that has these settings.
+    pub(crate) fn of_node(settings: &Sections) -> Result<Self, CtlError> {
+        Self::for_endpoints(endpoints::of_node(settings), &ConnectionOptions::default())
+    }
+
+    fn for_endpoints(found: Endpoints, connection: &ConnectionOptions) -> Result<Self, CtlError> {
         let tls = ClientTls::new(connection.cacert.as_deref(), found.tls_pin)?;
         // A deadline must not overflow.
         let seconds = connection.timeout.map(|it| it.min(u32::MAX.into()));

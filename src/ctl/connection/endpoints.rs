@@ -6,6 +6,7 @@ use std::path::Path;
 use super::tls::LocalCertificate;
 use super::token::BearerToken;
 use crate::config;
+use crate::config::sections::Sections;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
 use crate::typed::address;
@@ -106,7 +107,12 @@ fn is_url(text: &str) -> bool {
 fn local_node() -> Result<Endpoints, CtlError> {
     let file = Path::new(config::DEFAULT_FILE);
     let settings = config::LoadedConfig::of_local_node(std::env::vars_os(), file)?.settings;
-    let http = settings.http;
+    Ok(of_node(&settings))
+}
+
+/// The node on this machine that has these settings.
+pub(super) fn of_node(settings: &Sections) -> Endpoints {
+    let http = &settings.http;
     let mut address = http.listen;
     if address.ip().is_unspecified() {
         address.set_ip(match address {
@@ -122,15 +128,15 @@ fn local_node() -> Result<Endpoints, CtlError> {
         Some(_) => "https",
         None => "http",
     };
-    let token = BearerToken::of_local_node(&http);
-    let members = settings.cluster.initial_members.into_iter();
-    let others = members.filter(|(id, _)| *id != settings.node.id);
-    Ok(Endpoints {
+    let token = BearerToken::of_local_node(http);
+    let members = settings.cluster.initial_members.iter();
+    let others = members.filter(|(id, _)| **id != settings.node.id);
+    Endpoints {
         urls: vec![format!("{scheme}://{address}")],
         tls_pin,
         others: others
             .map(|(_, member)| format!("{scheme}://{}", member.http))
             .collect(),
         token,
-    })
+    }
 }

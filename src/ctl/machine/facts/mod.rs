@@ -1,0 +1,24 @@
+//! Reads the machine, and changes nothing.
+//!
+//! `processes` finds the nodes that run. `unit_command` reads what a unit would start, and `wrapper`
+//! follows that through shell scripts. `nodes` joins the two views. `programs` finds legacy programs
+//! that hide the packaged ones.
+
+pub(super) mod nodes;
+pub(super) mod processes;
+pub(super) mod programs;
+pub(super) mod unit_command;
+pub(super) mod wrapper;
+
+use std::path::Path;
+
+use crate::fs::durable;
+
+/// No unit, environment file or wrapper script is longer. A program is.
+const MAX_TEXT_BYTES: u64 = 1 << 20;
+
+/// The content of a small text file, through links.
+pub(super) fn read_text(path: &Path) -> Option<String> {
+    let bytes = durable::read_regular_following_links(path, MAX_TEXT_BYTES).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}

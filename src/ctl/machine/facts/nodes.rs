@@ -1,0 +1,178 @@
+//! The nodes of this machine: a running one by its open files, a stopped one by its unit.
+
+use std::path::PathBuf;
+
+use super::processes::NodeProcess;
+use super::wrapper::{self, WrappedNode};
+use super::{programs, unit_command};
+use crate::config::launch::Launch;
+use crate::config::translate::Translation;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::service::is_packaged_unit;
+use crate::ctl::machine::systemd::{self, UnitFacts};
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+
+/// A service that runs a node, or would.
+#[derive(Clone, Debug)]
+pub(in crate::ctl::machine) struct FoundNode {
+    pub(crate) unit: UnitFacts,
+    /// What the unit starts, and the node to which that leads.
+    pub(crate) command: Launch,
+    pub(crate) wrapped: WrappedNode,
+    pub(crate) process: Option<NodeProcess>,
+    pub(crate) is_legacy: bool,
+    /// It may hold no data, and may not exist.
+    pub(crate) data_dir: PathBuf,
+}
+
+/// All that the procedures know of nodes.
+#[derive(Debug)]
+pub(in crate::ctl::machine) struct MachineFacts {
+    pub(crate) nodes: Vec<FoundNode>,
+    /// Legacy nodes that run without a service of their own.
+    pub(crate) unsupervised: Vec<NodeProcess>,
+    pub(crate) replacements: Vec<Replacement>,
+}
+
+impl MachineFacts {
+    /// `named` is a unit that systemd may not list: an instance that is neither running nor enabled.
+    pub(crate) fn read(named: Option<&String>) -> Result<Self, CtlError> {
+        let mut names = systemd::service_names()?;
+        names.extend(named.cloned());
+        let mut units = UnitFacts::of_all(&names)?;
+        // An alias leads to a unit that is listed already.
+        units.sort_by(|a, b| a.name.cmp(&b.name));
+        units.dedup_by(|a, b| a.name == b.name);
+
+        let mut processes = NodeProcess::all();
+        let used_dirs: Vec<_> = processes.iter().map(|it| it.data_dir.clone()).collect();
+        let mut nodes = Vec::new();
+        for unit in units {
+            let process = take_process_of(&unit, &mut processes);
+            nodes.extend(FoundNode::of(unit, process));
+        }
+        // A legacy unit whose data another process uses has been replaced.
+        nodes.retain(|node| {
+            let is_used = used_dirs
+                .iter()
+                .any(|dir| durable::is_same_dir(dir, &node.data_dir));
+            node.process.is_some() || !node.is_legacy || !is_used
+        });
+        processes.retain(|process| process.is_legacy);
+        Ok(Self {
+            nodes,
+            unsupervised: processes,
+            replacements: Replacement::read_all()?,
+        })
+    }
+
+    pub(crate) fn node(&self, unit: &str) -> Option<&FoundNode> {
+        self.nodes.iter().find(|node| node.unit.name == unit)
+    }
+
+    pub(crate) fn running_legacy_node(&self, unit: &str) -> Option<&FoundNode> {
+        self.node(unit)
+            .filter(|node| node.is_legacy && node.process.is_some())
+    }
+
+    /// The legacy nodes that have run, and that no upgrade has begun to replace.
+    pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
+        self.nodes.iter().filter(|node| {
+            let is_replaced = self
+                .replacements
+                .iter()
+                .any(|it| it.legacy.unit == node.unit.name);
+            node.is_legacy && node.has_run() && !is_replaced
+        })
+    }
+}
+
+/// The one node that runs in `unit`.
+fn take_process_of(unit: &UnitFacts, processes: &mut Vec<NodeProcess>) -> Option<NodeProcess> {
+    let is_in_unit = |process: &NodeProcess| process.unit.as_ref() == Some(&unit.name);
+    let at = processes.iter().position(is_in_unit)?;
+    let is_alone = processes.iter().filter(|it| is_in_unit(it)).count() == 1;
+    (is_alone && processes[at].is_purpose_of(unit.main_pid)).then(|| processes.remove(at))
+}
+
+impl FoundNode {
+    fn of(unit: UnitFacts, process: Option<NodeProcess>) -> Option<Self> {
+        let command = unit_command::of(&unit)?;
+        let wrapped = wrapper::follow(&command, &|text| text);
+        let (is_legacy, data_dir) = match &process {
+            Some(process) => (process.is_legacy, process.data_dir.clone()),
+            None => kind_and_dir_when_stopped(&unit, &wrapped)?,
+        };
+        Some(Self {
+            unit,
+            command,
+            wrapped,
+            process,
+            is_legacy,
+            data_dir: durable::resolved_dir(&data_dir).unwrap_or(data_dir),
+        })
+    }
+
+    /// How the node was started if it runs, and else how it would be.
+    pub(crate) fn launch(&self) -> Launch {
+        match &self.process {
+            Some(process) if process.launch.has_flags() => process.launch.clone(),
+            // A program can overwrite its command line.
+            Some(process) => Launch {
+                variables: process.launch.variables.clone(),
+                ..self.wrapped.launch.clone()
+            },
+            None => self.wrapped.launch.clone(),
+        }
+    }
+
+    pub(crate) fn has_run(&self) -> bool {
+        let dir = DataDir::new(&self.data_dir);
+        durable::exists(&dir.legacy_metadata()) || durable::has_node_data(dir.path())
+    }
+
+    /// The files in which its variables and flags may be set.
+    pub(crate) fn setting_files(&self) -> Vec<PathBuf> {
+        let unit = &self.unit;
+        let own_file = unit.file.iter().filter(|file| !is_packaged_unit(file));
+        let files = own_file
+            .chain(&unit.drop_ins)
+            .chain(&unit.environment_files);
+        files.chain(&self.wrapped.scripts).cloned().collect()
+    }
+}
+
+/// Whether a unit would start a legacy node, and on which directory. `None` if it starts no node.
+fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<(bool, PathBuf)> {
+    let launch = &wrapped.launch;
+    let has_name = wrapped
+        .program
+        .file_name()?
+        .to_string_lossy()
+        .starts_with("aspen-node");
+    let has_id = launch
+        .arguments
+        .iter()
+        .any(|word| word.starts_with("--node-id"));
+    let has_variable = launch.variables.contains_key("ASPEN_STORAGE_BACKEND");
+    if !has_name && !has_id && !has_variable {
+        return None;
+    }
+    if programs::is_packaged_node(&wrapped.program) {
+        let own_dir = launch
+            .load(None)
+            .ok()
+            .map(|(loaded, _)| loaded.settings.node.data_dir);
+        let has_run = own_dir
+            .as_ref()
+            .is_some_and(|dir| durable::exists(&DataDir::new(dir).lock()));
+        // Otherwise the package may have overwritten the legacy program.
+        if has_run || unit.file.as_deref().is_some_and(is_packaged_unit) {
+            return Some((false, own_dir.unwrap_or_default()));
+        }
+    }
+    let dir = Translation::of(launch).map(|it| it.data_dir);
+    Some((true, dir.unwrap_or_default()))
+}

@@ -1,0 +1,160 @@
+//! Why a procedure does not begin, and what the operator can do. Nothing was changed then.
+
+use std::path::PathBuf;
+
+use crate::os::exit::Exit;
+
+/// The steps by hand, as the packages install them.
+const BY_HAND: &str = "/usr/share/doc/aspen/docs/by-hand.md";
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::ctl) enum MachineObstacle {
+    #[error("this command reads and changes services, so it needs root: run it with sudo")]
+    NotRoot,
+    #[error(
+        "systemd does not run on this machine. For a container or another supervisor, see {BY_HAND}"
+    )]
+    NoSystemd,
+    #[error("the package aspen is not installed. Install it, or see {BY_HAND}")]
+    NoPackage,
+    #[error("another aspenctl is changing this machine; wait until it has ended")]
+    Busy,
+    #[error(
+        "no legacy node was found: no process has a legacy node's files open, and no unit leads to \
+         any. Do not start the legacy node for that. Name its unit with --unit, or see {BY_HAND}"
+    )]
+    NoNode,
+    #[error("there is no unit {0}; systemctl list-units --all --type=service lists them")]
+    NoSuchUnit(String),
+    #[error(
+        "{unit} does not lead to a legacy node's data{}. Do not start the legacy node to find out; \
+         see {BY_HAND}",
+        looked_in.as_ref().map(|dir| format!(": there is none in {}", dir.display())).unwrap_or_default()
+    )]
+    NoNodeInUnit {
+        unit: String,
+        looked_in: Option<PathBuf>,
+    },
+    #[error(
+        "this machine has several nodes. Name one at a time:{}",
+        units.iter().map(|unit| format!("\n    aspenctl {command} --unit {}", crate::fs::shell_quote::word(unit))).collect::<String>()
+    )]
+    SeveralNodes {
+        command: &'static str,
+        units: Vec<String>,
+    },
+    #[error(
+        "the legacy node on {} (process {pid}) has no systemd service of its own, so this command \
+         could not keep it from starting again. See {BY_HAND}",
+        data_dir.display()
+    )]
+    Unsupervised { pid: i32, data_dir: PathBuf },
+    #[error(
+        "{0} keeps its keys in memory. Stopping it loses every key, and there is no file to \
+         migrate. Leave it running, start a new node on another port, and have your clients write \
+         their keys there"
+    )]
+    InMemory(String),
+    #[error("the settings of {unit} cannot be used: {why}")]
+    Settings { unit: String, why: String },
+    #[error(
+        "the path {0:?} has a character that a unit cannot hold. Move the data, or see {BY_HAND}"
+    )]
+    UnusablePath(PathBuf),
+    #[error("{0} is masked. Run systemctl unmask {0}")]
+    Masked(String),
+    #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
+    SharedConfig { file: PathBuf, other: String },
+    #[error(
+        "this node is one of {0} members of a cluster, and its configuration does not list them. See \
+         /usr/share/doc/aspen/docs/migrating.md, \"Migrating a cluster\""
+    )]
+    MembersNotListed(usize),
+    #[error(
+        "this node is one of {0} members of a cluster, which must all get the same data. See {BY_HAND}"
+    )]
+    RollbackOfMember(usize),
+    #[error("the node would not start: {why}")]
+    Start { why: String, exit: Exit },
+    #[error(
+        "aspenctl upgrade has replaced no legacy node on this machine, so there is no unit to go back \
+         to. See {BY_HAND}"
+    )]
+    NoUpgrade,
+    #[error("the legacy node needs {}, which is gone. Put it back, or see {BY_HAND}", .0.display())]
+    LegacyFileGone(PathBuf),
+    #[error(
+        "the package has overwritten the legacy node's {0}, so this command cannot bring that node \
+         back. See {BY_HAND}"
+    )]
+    Overwritten(&'static str),
+    #[error(
+        "{} chooses the backend of {unit}, and this command cannot change that{}. Have it keep a value \
+         that is set already: ASPEN_STORAGE_BACKEND=${{ASPEN_STORAGE_BACKEND:-redb}}",
+        file.display(),
+        other.as_ref().map(|other| format!(" without changing {other} too")).unwrap_or_default()
+    )]
+    FixedBackend {
+        unit: String,
+        file: PathBuf,
+        other: Option<String>,
+    },
+    #[error(
+        "the service has its data in {} now, but the legacy node would look for it in {}. Move it \
+         back, or see {BY_HAND}",
+        present.display(),
+        former.display()
+    )]
+    DataMoved { former: PathBuf, present: PathBuf },
+    #[error("{} needs {needed} bytes free, and has {found}. Make room there", dir.display())]
+    Space {
+        dir: PathBuf,
+        needed: u64,
+        found: u64,
+    },
+    #[error("{} has no state machine. See /usr/share/doc/aspen/docs/troubleshooting.md", .0.display())]
+    NoData(PathBuf),
+}
+
+impl MachineObstacle {
+    pub(in crate::ctl) fn exit(&self) -> Exit {
+        match self {
+            Self::NotRoot => Exit::Permission,
+            Self::Busy => Exit::TemporaryFailure,
+            Self::SeveralNodes { .. } | Self::NoSuchUnit(_) => Exit::Usage,
+            Self::NoNode
+            | Self::NoNodeInUnit { .. }
+            | Self::NoUpgrade
+            | Self::LegacyFileGone(_)
+            | Self::Overwritten(_)
+            | Self::NoData(_) => Exit::NoInput,
+            Self::Start { exit, .. } => *exit,
+            Self::Space { .. } => Exit::Io,
+            Self::NoSystemd
+            | Self::NoPackage
+            | Self::Unsupervised { .. }
+            | Self::InMemory(_)
+            | Self::Settings { .. }
+            | Self::UnusablePath(_)
+            | Self::Masked(_)
+            | Self::SharedConfig { .. }
+            | Self::MembersNotListed(_)
+            | Self::RollbackOfMember(_)
+            | Self::DataMoved { .. }
+            | Self::FixedBackend { .. } => Exit::Config,
+        }
+    }
+}
+
+/// One message for all of them.
+pub(in crate::ctl) fn message(obstacles: &[MachineObstacle]) -> String {
+    if let [only] = obstacles {
+        return format!("{only}\nNothing was changed.");
+    }
+    let numbered = (1..).zip(obstacles).map(|(n, it)| format!("\n({n}) {it}"));
+    let numbered: String = numbered.collect();
+    format!(
+        "there are {} obstacles:{numbered}\nNothing was changed.",
+        obstacles.len()
+    )
+}

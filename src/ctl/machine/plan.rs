@@ -1,0 +1,175 @@
+//! A plan: what was found, and the steps. It is shown, agreed to, and carried out.
+
+use std::fs::File;
+use std::path::Path;
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::obstacle::MachineObstacle;
+use super::steps::{self, MachineStep};
+use super::systemd;
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
+use crate::fs::durable;
+
+const LOCK: &str = "/run/aspenctl.lock";
+
+/// The options that all procedures have.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConsentOptions {
+    /// Do not ask
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    /// Print the plan, and change nothing; exit 0 if the command would go through
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+/// Facts under a headline, for people and for programs.
+#[derive(Debug, Default)]
+pub(super) struct FactSheet {
+    headline: String,
+    lines: Vec<String>,
+    fields: Map<String, Value>,
+}
+
+impl FactSheet {
+    pub(super) fn new(headline: String) -> Self {
+        Self {
+            headline,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a line of text, and the fields of the JSON object `fields`, which say the same.
+    pub(super) fn add(&mut self, label: &str, text: &str, fields: Value) {
+        self.lines.push(format!("  {label:9} {text}"));
+        if let Value::Object(fields) = fields {
+            self.fields.extend(fields);
+        }
+    }
+
+    fn text(&self) -> String {
+        let lines = std::iter::once(&self.headline).chain(&self.lines);
+        lines.cloned().collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// What a procedure is going to do. Without steps, the headline says why there is nothing to do.
+#[derive(Debug, Default)]
+pub(super) struct MachinePlan {
+    pub(super) found: FactSheet,
+    pub(super) steps: Vec<MachineStep>,
+    pub(super) warnings: Vec<String>,
+    /// What the operator can do if a step fails.
+    pub(super) after_failure: String,
+}
+
+impl MachinePlan {
+    pub(super) fn nothing_to_do(why: &str) -> Self {
+        Self {
+            found: FactSheet::new(format!("There is nothing to do: {why}.")),
+            ..Self::default()
+        }
+    }
+
+    /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
+    pub(super) fn carry_out(
+        &self,
+        consent: &ConsentOptions,
+        json: bool,
+        summary: impl FnOnce() -> FactSheet,
+    ) -> Result<bool, CtlError> {
+        let mut report = self.for_programs();
+        if !json {
+            output::line(&self.text())?;
+        }
+        if self.steps.is_empty() {
+            report["status"] = "nothing_to_do".into();
+        } else if consent.dry_run {
+            report["status"] = "planned".into();
+            if !json {
+                output::line(
+                    "\nThis was a dry run. No obstacle was found, and nothing was changed.",
+                )?;
+            }
+        } else {
+            self.require_consent(consent, json)?;
+            steps::execute(&self.steps, &self.after_failure)?;
+            let summary = summary();
+            if !json {
+                output::line(&format!("\n{}", summary.text()))?;
+            }
+            report["status"] = "done".into();
+            report["result"] = summary.fields.into();
+        }
+        if json {
+            output::json(&report)?;
+        }
+        Ok(true)
+    }
+
+    fn require_consent(&self, consent: &ConsentOptions, json: bool) -> Result<(), CtlError> {
+        let question = if json { self.text() } else { String::new() };
+        if !consent.yes && !output::ask_yes_or_no(&question)? {
+            let why =
+                "nothing was changed: the question was not answered with yes (--yes answers it)";
+            return Err(CtlError::Transient(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn text(&self) -> String {
+        let mut lines = vec![self.found.text()];
+        if !self.steps.is_empty() {
+            lines.push("\nThe plan:".to_owned());
+        }
+        lines.extend(
+            (1..)
+                .zip(&self.steps)
+                .map(|(n, step)| format!("{n:4}. {step}")),
+        );
+        lines.extend(self.warnings.iter().map(|it| format!("\nWarning: {it}")));
+        lines.join("\n")
+    }
+
+    fn for_programs(&self) -> Value {
+        let steps: Vec<_> = self.steps.iter().map(ToString::to_string).collect();
+        json!({
+            "message": self.found.headline,
+            "found": self.found.fields,
+            "steps": steps,
+            "warnings": self.warnings,
+        })
+    }
+}
+
+/// Fails unless this process can change the machine. No other procedure runs while the result lives.
+pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, CtlError> {
+    if !systemd::is_running() {
+        return Err(MachineObstacle::NoSystemd.into());
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return Err(MachineObstacle::NotRoot.into());
+    }
+    crate::fs::sqlite_vfs::install();
+    if consent.dry_run {
+        return Ok(None);
+    }
+    let path = Path::new(LOCK);
+    let lock = durable::open_to_append(path, durable::FILE_MODE);
+    let lock = lock.map_err(CtlError::file("open", path))?;
+    if fs2::FileExt::try_lock_exclusive(&lock).is_err() {
+        return Err(MachineObstacle::Busy.into());
+    }
+    Ok(Some(lock))
+}
+
+/// The present time in UTC, for the name of what is set aside.
+pub(super) fn time_stamp() -> String {
+    let format = time::macros::format_description!("[year][month][day]-[hour][minute][second]");
+    time::OffsetDateTime::now_utc()
+        .format(format)
+        .unwrap_or_default()
+}

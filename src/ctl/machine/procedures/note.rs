@@ -1,0 +1,288 @@
+//! Gathers what an upgrade must know of a legacy node, and chooses the service that replaces it.
+
+use std::path::{Path, PathBuf};
+
+use crate::config::ConfigError;
+use crate::config::launch::Launch;
+use crate::config::legacy::LegacySettings;
+use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::settings::Backend;
+use crate::config::translate::{self, Translation};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
+use crate::ctl::machine::facts::unit_command;
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::plan::time_stamp;
+use crate::ctl::machine::replacement::{DisplacedFile, FormerNode, Replacement};
+use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::fs::durable::{self, system_files::FileOwner};
+use crate::fs::names::DataDir;
+use crate::migration::planner::lone_file;
+
+/// The configuration that the packages install.
+const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
+
+/// A replacement, and what only the first look at its legacy node shows.
+pub(super) struct Noted {
+    pub(super) replacement: Replacement,
+    pub(super) is_new: bool,
+    pub(super) legacy_settings: LegacySettings,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Noted {
+    pub(super) fn earlier(replacement: &Replacement) -> Self {
+        Self {
+            replacement: replacement.clone(),
+            is_new: false,
+            legacy_settings: LegacySettings::default(),
+            warnings: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn translate(node: &FoundNode) -> Result<Translation, MachineObstacle> {
+    Translation::of(&node.launch()).map_err(|error| settings_obstacle(&node.unit.name, &error))
+}
+
+pub(super) fn settings_obstacle(unit: &str, error: &ConfigError) -> MachineObstacle {
+    let why = match error {
+        // The advice of that error is for a node's own start.
+        ConfigError::Invalid(problems) => problems.iter().map(|it| format!("\n    {it}")).collect(),
+        error => crate::telemetry::Chain(error).to_string(),
+    };
+    let unit = unit.to_owned();
+    MachineObstacle::Settings { unit, why }
+}
+
+pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlError> {
+    let translation = translate(node)?;
+    require_data_on_disk(node, &translation)?;
+    let data_dir = &node.data_dir;
+    if data_dir
+        .to_str()
+        .is_none_or(|it| it.contains(char::is_control))
+    {
+        return Err(MachineObstacle::UnusablePath(data_dir.clone()).into());
+    }
+    let service = choose_service(node, facts)?;
+    let config_file = service.config_file();
+    for other in facts
+        .legacy_nodes()
+        .filter(|it| it.unit.name != node.unit.name)
+    {
+        if translate(other).is_ok_and(|it| it.file.as_ref() == Some(&config_file)) {
+            let other = other.unit.name.clone();
+            return Err(MachineObstacle::SharedConfig {
+                file: config_file,
+                other,
+            }
+            .into());
+        }
+    }
+    let stored_id = || lone_file::legacy_id(&DataDir::new(data_dir));
+    let node_id = translation.id.or_else(stored_id).unwrap_or(1);
+    let mut replacement = Replacement {
+        is_complete: false,
+        stamp: time_stamp(),
+        legacy: former_node(node, &translation)?,
+        node_id,
+        listen: translation.listen,
+        data_dir: data_dir.clone(),
+        config: String::new(),
+        hidden_variables: hidden_variables(&service, &node.launch()),
+        displaced: displaced_files(node, &service),
+        service,
+    };
+    replacement.config = config_text(&replacement, &translation)?;
+    let mut warnings = Vec::new();
+    if !translation.skipped.is_empty() {
+        let names = translation.skipped.join(", ");
+        warnings.push(format!(
+            "These settings are left out, because neither release can read them: {names}."
+        ));
+    }
+    Ok(Noted {
+        replacement,
+        is_new: true,
+        legacy_settings: translation.legacy,
+        warnings,
+    })
+}
+
+fn require_data_on_disk(
+    node: &FoundNode,
+    translation: &Translation,
+) -> Result<(), MachineObstacle> {
+    let has_files_elsewhere = translation
+        .legacy
+        .files
+        .iter()
+        .any(|it| durable::exists(&it.path));
+    let has_files = match &node.process {
+        // A node that has only begun to start has none open yet.
+        Some(process) if translation.backend.is_none() => process.has_data_open(),
+        _ => durable::has_node_data(&node.data_dir),
+    };
+    if translation.backend != Some(Backend::Memory) && (has_files || has_files_elsewhere) {
+        return Ok(());
+    }
+    if node.process.is_some() {
+        return Err(MachineObstacle::InMemory(node.unit.name.clone()));
+    }
+    Err(MachineObstacle::NoData(node.data_dir.clone()))
+}
+
+/// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
+fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedService, CtlError> {
+    let unit = &node.unit.name;
+    let replacements = facts
+        .replacements
+        .iter()
+        .filter(|it| it.legacy.unit != *unit);
+    let mut taken: Vec<_> = replacements.map(|it| it.service.unit()).collect();
+    for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
+        let has_own_data = other.has_run() && other.data_dir != node.data_dir;
+        if has_own_data || other.process.is_some() {
+            taken.push(other.unit.name.clone());
+        }
+    }
+    let default = PackagedService::default();
+    let default_unit = UnitFacts::of(&default.unit())?;
+    if *unit == default.unit() {
+        return Ok(default);
+    }
+    if taken.is_empty() && default_unit.load_state == "masked" {
+        return Err(MachineObstacle::Masked(default.unit()).into());
+    }
+    if taken.is_empty() && default_unit.file.as_deref().is_some_and(is_packaged_unit) {
+        return Ok(default);
+    }
+    let name = instance_name(unit);
+    let mut service = PackagedService {
+        instance: Some(name.clone()),
+    };
+    for number in 2.. {
+        if !taken.contains(&service.unit()) && service.config_file() != default.config_file() {
+            break;
+        }
+        service.instance = Some(format!("{name}-{number}"));
+    }
+    Ok(service)
+}
+
+/// The part of a unit's name that tells it from other nodes, in characters that need no escape.
+fn instance_name(unit: &str) -> String {
+    let stem = unit.trim_end_matches(".service");
+    let own = stem.split_once('@').map_or(stem, |(_, instance)| instance);
+    let own = own
+        .trim_start_matches("aspen-node-")
+        .trim_start_matches("aspen-");
+    own.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_")
+}
+
+fn former_node(node: &FoundNode, translation: &Translation) -> Result<FormerNode, CtlError> {
+    let dir = DataDir::new(&node.data_dir);
+    let owner_of = |path: &Path| durable::metadata(path).map(|it| FileOwner::of(&it));
+    let mut dir_owner = owner_of(dir.path()).map_err(CtlError::file("read", dir.path()))?;
+    let file_owner = owner_of(&dir.legacy_metadata()).unwrap_or(dir_owner);
+    // The installation of the package has given this directory to its own user.
+    if dir.path() == PackagedService::default().state_dir() {
+        dir_owner = file_owner;
+    }
+    Ok(FormerNode {
+        unit: node.unit.name.clone(),
+        unit_file: node
+            .unit
+            .file
+            .clone()
+            .filter(|file| !is_packaged_unit(file)),
+        drop_ins: node.unit.drop_ins.clone(),
+        was_enabled: node.unit.is_enabled,
+        user: node.unit.user.clone(),
+        command: node.command.clone(),
+        program: node.wrapped.program.clone(),
+        config_file: translation.file.clone(),
+        dir_owner,
+        file_owner,
+    })
+}
+
+/// The variables in the service's environment files that would override its configuration: those of
+/// the legacy node, which may have read the same files.
+fn hidden_variables(service: &PackagedService, legacy: &Launch) -> Vec<String> {
+    let names = unit_command::variables_in(&service.environment_files()).into_keys();
+    let was_given =
+        |name: &String| name.starts_with("ASPEN_") && legacy.variables.contains_key(name);
+    names
+        .filter(|name| was_given(name) || translate::is_legacy_variable(name))
+        .collect()
+}
+
+fn displaced_files(node: &FoundNode, service: &PackagedService) -> Vec<DisplacedFile> {
+    let mut paths = Vec::from_iter(Some(service.config_file()).filter(|it| durable::exists(it)));
+    let unit = &node.unit;
+    if unit.name == service.unit() {
+        let own_file = unit.file.iter().filter(|file| !is_packaged_unit(file));
+        let drop_ins = unit
+            .drop_ins
+            .iter()
+            .filter(|file| !drop_ins::is_generated(file));
+        let files = own_file
+            .chain(drop_ins)
+            .map(|file| for_instance(file, &unit.name));
+        // Other drop-ins are for all services.
+        let own_dir = format!("{}.d", unit.name);
+        paths.extend(
+            files.filter(|it| it.ends_with(&unit.name) || durable::parent(it).ends_with(&own_dir)),
+        );
+    }
+    paths.sort();
+    paths.dedup();
+    paths.into_iter().map(DisplacedFile::new).collect()
+}
+
+/// The path that a file of the legacy template `aspen-node@.service` has once it is copied for `unit`.
+/// Other files keep theirs.
+pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
+    if file == Path::new(LOCAL_UNITS).join(service::TEMPLATE) {
+        return file.with_file_name(unit);
+    }
+    match file.strip_prefix(drop_ins::dir_of(service::TEMPLATE)) {
+        Ok(name) => drop_ins::dir_of(unit).join(name),
+        Err(_) => file.to_owned(),
+    }
+}
+
+/// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
+/// and tokens. If it is the legacy node's own file, they go into the packaged one.
+fn config_text(replacement: &Replacement, translation: &Translation) -> Result<String, CtlError> {
+    let service = &replacement.service;
+    let file = service.config_file();
+    let mut settings = Vec::new();
+    let mut text = rewrite::text_of(&file);
+    if text.is_empty()
+        || translate::is_legacy_file(&text)
+        || translation.file.as_ref() == Some(&file)
+    {
+        text = PACKAGED_CONFIG.to_owned();
+        settings.push(NewSetting::path("log.file", &service.log_file()));
+    }
+    settings.extend([
+        NewSetting::number("node.id", replacement.node_id),
+        NewSetting::path("node.data_dir", &replacement.data_dir),
+        NewSetting::text("http.listen", &replacement.listen.to_string()),
+        NewSetting::text("cluster.storage_backend", "sqlite"),
+    ]);
+    settings.extend_from_slice(&translation.others);
+    with_settings(&text, &settings).map_err(|error| {
+        let why = format!("{}: {error}", file.display());
+        MachineObstacle::Settings {
+            unit: service.unit(),
+            why,
+        }
+        .into()
+    })
+}

@@ -1,0 +1,402 @@
+//! The plan that replaces a legacy node by a packaged service.
+//!
+//! The legacy unit is guarded before it is stopped. If the service has the same name, that guard stays
+//! until the legacy unit's files are aside. So no boot in between starts the legacy program.
+
+use std::path::Path;
+
+use serde_json::json;
+
+use super::figures;
+use super::note::{self, Noted};
+use super::upgrade::UpgradeOptions;
+use crate::config::launch::Launch;
+use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::{ConfigError, LoadedConfig};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
+use crate::ctl::machine::facts::{programs, read_text, unit_command};
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::plan::{FactSheet, MachinePlan};
+use crate::ctl::machine::replacement::{DisplacedFile, Replacement};
+use crate::ctl::machine::service::{self, LOCAL_UNITS, SERVICE_USER};
+use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::fs::durable;
+use crate::fs::names::{DataDir, with_suffix};
+use crate::fs::shell_quote;
+use crate::migration::summary::DataSummary;
+
+/// The packaged units wait for it, and nothing else on the machine may have asked for it yet.
+const NETWORK: &str = "network-online.target";
+
+pub(super) fn plan(
+    noted: Noted,
+    facts: &MachineFacts,
+    options: &UpgradeOptions,
+) -> Result<MachinePlan, CtlError> {
+    let mut replacement = noted.replacement;
+    let mut plan = MachinePlan {
+        found: describe(&replacement, facts, noted.is_new),
+        warnings: noted.warnings,
+        after_failure: format!(
+            "No write is lost. Remove the cause and run {} again, or go back with {}.",
+            command_for("upgrade", &replacement, facts),
+            command_for("rollback", &replacement, facts)
+        ),
+        ..MachinePlan::default()
+    };
+    let config = settle_config(&mut replacement, noted.is_new, options, &mut plan.warnings)?;
+    let loaded = config.loaded.with_legacy(noted.legacy_settings);
+    check_start(&mut plan, &replacement, &loaded, facts)?;
+
+    let service = replacement.service.unit();
+    let has_handed_over = !noted.is_new
+        && durable::exists(&drop_ins::data_access_file(&service))
+        && !durable::exists(&drop_ins::guard_file(&service));
+    if has_handed_over {
+        plan.steps.extend(config.steps);
+    } else {
+        plan.steps.push(replacement.save(
+            false,
+            &format!("Note the way back in {}", replacement.file().display()),
+        ));
+        plan.steps
+            .push(MachineStep::guard(&replacement.legacy.unit));
+        keep_overwritten_program(&mut plan, &replacement, facts);
+        if replacement.service.instance.is_some() {
+            plan.steps.extend(split_template(facts));
+        }
+        plan.steps.extend(config.steps);
+        plan.steps.extend(hand_over(&replacement)?);
+    }
+    plan.steps.push(MachineStep::Enable(service.clone()));
+    plan.steps.push(MachineStep::Start(service.clone()));
+    plan.steps.extend(retire_legacy_node(&replacement, facts));
+    plan.steps.push(MachineStep::AwaitSqlite {
+        unit: service,
+        settings: Box::new(loaded.settings),
+    });
+    plan.steps
+        .push(replacement.save(true, "Note that the upgrade is complete"));
+    Ok(plan)
+}
+
+/// The command line that does `verb` for this node.
+pub(super) fn command_for(verb: &str, replacement: &Replacement, facts: &MachineFacts) -> String {
+    let unit = &replacement.legacy.unit;
+    let has_other_legacy_node = facts.legacy_nodes().any(|it| it.unit.name != *unit);
+    if has_other_legacy_node || facts.replacements.iter().any(|it| it.legacy.unit != *unit) {
+        return format!("aspenctl {verb} --unit {}", shell_quote::word(unit));
+    }
+    format!("aspenctl {verb}")
+}
+
+fn describe(replacement: &Replacement, facts: &MachineFacts, is_new: bool) -> FactSheet {
+    let legacy = &replacement.legacy;
+    let is_running = facts.running_legacy_node(&legacy.unit).is_some();
+    let state = if is_running { "running" } else { "stopped" };
+    let mut sheet = FactSheet::new(if is_new {
+        format!("Found the legacy node {}, which is {state}.", legacy.unit)
+    } else {
+        format!(
+            "Found an unfinished upgrade or rollback of {}.",
+            legacy.unit
+        )
+    });
+    let program = legacy.program.display().to_string();
+    let text = format!("{program}, as the user {}", legacy.user_name());
+    let fields = json!({"unit": legacy.unit, "running": is_running, "program": program, "user": legacy.user_name()});
+    sheet.add("program", &text, fields);
+    let text = format!(
+        "id {}, listening on {}",
+        replacement.node_id, replacement.listen
+    );
+    let fields = json!({"node_id": replacement.node_id, "listen": replacement.listen, "service": replacement.service.unit()});
+    sheet.add("node", &text, fields);
+    sheet
+}
+
+/// The configuration with which the service is going to start, and the steps that put it in place.
+struct SettledConfig {
+    loaded: LoadedConfig,
+    steps: Vec<MachineStep>,
+}
+
+/// A file that an earlier run has written stays, with the operator's corrections.
+fn settle_config(
+    replacement: &mut Replacement,
+    is_new: bool,
+    options: &UpgradeOptions,
+    warnings: &mut Vec<String>,
+) -> Result<SettledConfig, CtlError> {
+    let file = replacement.service.config_file();
+    let rolled_back = with_suffix(&file, &replacement.service_suffix());
+    let mut steps = Vec::from_iter(replacement.displaced(&file).and_then(set_aside));
+    let mut written = None;
+    if !is_new && replacement.is_of_service(&file) {
+        written = Some(rewrite::text_of(&file));
+    } else if !is_new && durable::exists(&rolled_back) {
+        written = Some(rewrite::text_of(&rolled_back));
+        steps.push(MachineStep::Rename {
+            from: rolled_back,
+            to: file.clone(),
+        });
+    }
+    let text = written
+        .clone()
+        .unwrap_or_else(|| replacement.config.clone());
+
+    let mut variables = unit_command::variables_in(&replacement.service.environment_files());
+    variables.retain(|name, _| !replacement.hidden_variables.contains(name));
+    let launch = Launch {
+        variables,
+        directory: "/".into(),
+        ..Launch::default()
+    };
+    let unit = replacement.service.unit();
+    let load = |text: &str| {
+        launch
+            .load(Some((&file, text)))
+            .map_err(|it| note::settings_obstacle(&unit, &it))
+    };
+
+    let mut settings = Vec::new();
+    if options.live {
+        settings.push(NewSetting::text("migration.mode", "live"));
+    }
+    let (_, conflicts) = load(&text)?;
+    if conflicts
+        .iter()
+        .any(|it| it.key.as_deref() == Some("http.listen"))
+    {
+        settings.push(NewSetting::boolean("http.insecure", true));
+        warnings.push(format!(
+            "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
+             you accept that: http.insecure is set. To protect the API, first put a certificate and a \
+             token into {}.",
+            replacement.listen,
+            file.display()
+        ));
+    }
+    let changed = with_settings(&text, &settings)?;
+    let (loaded, conflicts) = load(&changed)?;
+    if !conflicts.is_empty() {
+        return Err(note::settings_obstacle(&unit, &ConfigError::Invalid(conflicts)).into());
+    }
+    if written.is_none() {
+        let purpose = format!("Write the same settings to {}", file.display());
+        replacement.config.clone_from(&changed);
+        steps.push(MachineStep::write_with_mode(file, changed, 0o640, &purpose));
+    } else if changed != text {
+        steps.push(MachineStep::Configure { file, settings });
+    }
+    Ok(SettledConfig { loaded, steps })
+}
+
+/// Rehearses the start, unless the service runs already, or its files are half swapped.
+fn check_start(
+    plan: &mut MachinePlan,
+    replacement: &Replacement,
+    loaded: &LoadedConfig,
+    facts: &MachineFacts,
+) -> Result<(), CtlError> {
+    service::owner()?;
+    let dir = DataDir::new(&replacement.data_dir);
+    let legacy = facts
+        .node(&replacement.legacy.unit)
+        .filter(|it| it.is_legacy);
+    let is_legacy_up = legacy.is_some_and(|it| it.unit.is_up());
+    let is_service_up = !is_legacy_up && UnitFacts::of(&replacement.service.unit())?.is_up();
+    if is_service_up || data::is_swapping(&dir) {
+        return Ok(());
+    }
+    // If the files cannot be read, the rehearsal says why.
+    let data = DataSummary::read(&dir).ok().flatten();
+    let members = data.as_ref().map_or(1, |it| it.membership.nodes.len());
+    if members > 1 && loaded.settings.cluster.initial_members.is_empty() {
+        return Err(MachineObstacle::MembersNotListed(members).into());
+    }
+    let is_in_use = is_legacy_up || data::is_catching_up();
+    let obstacles = figures::add_start(plan, loaded, data.as_ref(), is_in_use);
+    if !obstacles.is_empty() {
+        return Err(CtlError::Machine(obstacles));
+    }
+    Ok(())
+}
+
+fn set_aside(file: &DisplacedFile) -> Option<MachineStep> {
+    (!file.is_aside()).then(|| MachineStep::Rename {
+        from: file.path.clone(),
+        to: file.aside.clone(),
+    })
+}
+
+/// If the legacy program had the packaged one's path, its running process is the only copy.
+fn keep_overwritten_program(
+    plan: &mut MachinePlan,
+    replacement: &Replacement,
+    facts: &MachineFacts,
+) {
+    let legacy = &replacement.legacy;
+    if legacy.unit_file.is_none() {
+        plan.warnings.push("The package has overwritten the legacy unit, so aspenctl rollback cannot bring it back.".into());
+        return;
+    }
+    let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
+    if !programs::is_packaged_node(&legacy.program) || durable::exists(&kept) {
+        return;
+    }
+    let process = facts
+        .running_legacy_node(&legacy.unit)
+        .and_then(|it| it.process.as_ref());
+    match process.filter(|it| it.lost_program.is_some()) {
+        Some(process) => plan.steps.push(MachineStep::KeepProgram {
+            pid: process.pid,
+            to: kept,
+        }),
+        None => plan.warnings.push(format!(
+            "The package has overwritten the legacy program. aspenctl rollback needs it as {}.",
+            kept.display()
+        )),
+    }
+}
+
+/// A legacy template `aspen-node@.service` hides the packaged one. Each of its instances gets a copy,
+/// which works as before, and then the template is set aside.
+fn split_template(facts: &MachineFacts) -> Vec<MachineStep> {
+    let template = Path::new(LOCAL_UNITS).join(service::TEMPLATE);
+    let is_instance =
+        |node: &&FoundNode| node.is_legacy && node.unit.name.starts_with("aspen-node@");
+    let mut steps = Vec::new();
+    let mut originals = Vec::new();
+    for node in facts.nodes.iter().filter(is_instance) {
+        let unit = &node.unit.name;
+        for file in node.unit.drop_ins.iter().chain([&template]) {
+            let copy = note::for_instance(file, unit);
+            let Some(text) = read_text(file).filter(|_| copy != *file) else {
+                continue;
+            };
+            if !durable::exists(&copy) {
+                let purpose = format!("Copy {} for {unit}", file.display());
+                steps.push(MachineStep::write(copy, text, &purpose));
+            }
+            originals.push(file.clone());
+        }
+    }
+    originals.sort();
+    originals.dedup();
+    steps.extend(
+        originals
+            .into_iter()
+            .filter_map(|file| set_aside(&DisplacedFile::new(file))),
+    );
+    steps
+}
+
+/// The steps from the stop of the legacy node until the service may start.
+fn hand_over(replacement: &Replacement) -> Result<Vec<MachineStep>, CtlError> {
+    let legacy = &replacement.legacy.unit;
+    let service = replacement.service.unit();
+    let dir = DataDir::new(&replacement.data_dir);
+    let owner = service::owner()?;
+    let mut steps = Vec::new();
+    if !UnitFacts::of(NETWORK)?.is_up() {
+        steps.push(MachineStep::Start(NETWORK.to_owned()));
+    }
+    steps.push(MachineStep::Stop(legacy.clone()));
+    if data::is_swapping(&dir) {
+        steps.push(MachineStep::SwapData(dir.clone()));
+    }
+    let unit_files = replacement
+        .displaced
+        .iter()
+        .filter(|it| it.path != replacement.service.config_file());
+    steps.extend(unit_files.filter_map(set_aside));
+    for file in [
+        drop_ins::on_sqlite_file(legacy),
+        drop_ins::on_sqlite_variables_file(legacy),
+    ] {
+        let purpose = format!("Remove {}", file.display());
+        steps.extend(MachineStep::remove_if_present(file, &purpose));
+    }
+    steps.extend(drop_ins_of_service(replacement));
+    steps.push(MachineStep::GiveData {
+        dir,
+        user: SERVICE_USER.to_owned(),
+        dir_owner: owner,
+        file_owner: owner,
+    });
+    steps.push(MachineStep::write(
+        drop_ins::data_access_file(&service),
+        drop_ins::data_access(
+            &replacement.service,
+            owner,
+            &replacement.data_dir,
+            &replacement.hidden_variables,
+        ),
+        &format!("Let the packaged {service} use the data where it is"),
+    ));
+    if replacement.shares_unit_name() || durable::exists(&drop_ins::guard_file(&service)) {
+        steps.push(MachineStep::remove_guard(&service));
+    }
+    Ok(steps)
+}
+
+/// Puts back the operator's drop-ins for the service that an unfinished rollback has set aside.
+fn drop_ins_of_service(replacement: &Replacement) -> Vec<MachineStep> {
+    let dir = drop_ins::dir_of(&replacement.service.unit());
+    let mut steps = Vec::new();
+    for name in durable::list(&dir).unwrap_or_default() {
+        if let Some(former) = name
+            .to_string_lossy()
+            .strip_suffix(&replacement.service_suffix())
+        {
+            steps.push(MachineStep::Rename {
+                from: dir.join(&name),
+                to: dir.join(former),
+            });
+        }
+    }
+    steps
+}
+
+fn retire_legacy_node(replacement: &Replacement, facts: &MachineFacts) -> Vec<MachineStep> {
+    let legacy = &replacement.legacy;
+    let mut steps = Vec::new();
+    // `systemctl disable` would also remove a link to the unit's file. The guard is enough for that one.
+    let own_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&legacy.unit));
+    let is_linked = own_file.is_ok_and(|it| it.is_symlink());
+    if legacy.was_enabled && !replacement.shares_unit_name() && !is_linked {
+        steps.push(MachineStep::Disable(legacy.unit.clone()));
+    }
+    if facts.legacy_nodes().any(|it| it.unit.name != legacy.unit) {
+        return steps;
+    }
+    for program in programs::hiding_places() {
+        let kept = programs::kept_name(&program);
+        if durable::exists(&program) && !durable::exists(&kept) {
+            steps.push(MachineStep::Rename {
+                from: program,
+                to: kept,
+            });
+        }
+    }
+    steps
+}
+
+pub(super) fn summary(replacement: &Replacement, facts: &MachineFacts) -> FactSheet {
+    let service = replacement.service.unit();
+    let mut sheet = FactSheet::new(format!(
+        "Done. {service} serves from SQLite on {}.",
+        replacement.listen
+    ));
+    figures::add_migration(&mut sheet, &DataDir::new(&replacement.data_dir));
+    let config = replacement.service.config_file().display().to_string();
+    let fields = json!({"service": service, "listen": replacement.listen, "config": config});
+    sheet.add("settings", &config, fields);
+    let rollback = command_for("rollback", replacement, facts);
+    sheet.add("way back", &rollback, json!({"rollback": rollback}));
+    sheet
+}

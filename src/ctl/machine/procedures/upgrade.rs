@@ -1,0 +1,180 @@
+//! `aspenctl upgrade`: chooses the node, and the procedure that fits it.
+
+use clap::Args;
+
+use super::{note, take_over, to_sqlite};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::plan::{ConsentOptions, FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::service::full_unit_name;
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::fs::durable;
+
+/// Options of `aspenctl upgrade`.
+#[derive(Args, Debug)]
+pub(crate) struct UpgradeOptions {
+    /// The unit of the node, if this machine has several
+    #[arg(long, value_name = "NAME")]
+    unit: Option<String>,
+    /// Serve while the data is migrated
+    #[arg(long)]
+    pub(super) live: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
+}
+
+/// A node that is not yet where an upgrade leads.
+enum Upgradable<'a> {
+    Legacy(&'a FoundNode),
+    /// An upgrade or a rollback has begun.
+    Unfinished(&'a Replacement),
+    OnRedb(&'a FoundNode),
+}
+
+impl Upgradable<'_> {
+    fn unit(&self) -> &str {
+        match self {
+            Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
+            Self::Unfinished(replacement) => &replacement.legacy.unit,
+        }
+    }
+
+    fn is_named(&self, unit: &str) -> bool {
+        match self {
+            Self::Unfinished(replacement) => replacement.concerns(unit),
+            _ => self.unit() == unit,
+        }
+    }
+}
+
+pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
+    let _lock = take_machine(&options.consent)?;
+    let mut unit = options.unit.as_deref().map(full_unit_name);
+    if let Some(name) = &unit {
+        // It may be an alias.
+        unit = Some(UnitFacts::of(name)?.name);
+    }
+    let facts = MachineFacts::read(unit.as_ref())?;
+    let mut candidates = candidates(&facts);
+    candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
+    let consent = &options.consent;
+    match candidates.as_slice() {
+        [] => {
+            without_candidate(&facts, unit.as_deref())?.carry_out(consent, json, FactSheet::default)
+        }
+        [Upgradable::Legacy(node)] => {
+            let noted = note::of(node, &facts)?;
+            let replacement = noted.replacement.clone();
+            let plan = take_over::plan(noted, &facts, options)?;
+            plan.carry_out(consent, json, || take_over::summary(&replacement, &facts))
+        }
+        [Upgradable::Unfinished(replacement)] => {
+            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, options)?;
+            plan.carry_out(consent, json, || take_over::summary(replacement, &facts))
+        }
+        [Upgradable::OnRedb(node)] => {
+            to_sqlite::plan(node, options)?.carry_out(consent, json, || to_sqlite::summary(node))
+        }
+        _ => {
+            let units = candidates.iter().map(|it| it.unit().to_owned()).collect();
+            Err(MachineObstacle::SeveralNodes {
+                command: "upgrade",
+                units,
+            }
+            .into())
+        }
+    }
+}
+
+fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
+    let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
+    let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
+    for replacement in &facts.replacements {
+        let unit = &replacement.legacy.unit;
+        let is_free = !durable::exists(&drop_ins::guard_file(unit));
+        // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
+        if let Some(node) = facts.running_legacy_node(unit).filter(|_| is_free) {
+            found.push(Upgradable::Legacy(node));
+        } else if !replacement.is_complete {
+            found.push(Upgradable::Unfinished(replacement));
+        } else {
+            continue;
+        }
+        taken_dirs.push(&replacement.data_dir);
+    }
+    let own = facts
+        .nodes
+        .iter()
+        .filter(|node| !node.is_legacy && !taken_dirs.contains(&&node.data_dir));
+    found.extend(
+        own.filter(|node| to_sqlite::is_due(node))
+            .map(Upgradable::OnRedb),
+    );
+    found
+}
+
+/// Says why there is nothing to upgrade. That is no error if the upgrade is done.
+fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<MachinePlan, CtlError> {
+    let mut unsupervised = facts.unsupervised.iter();
+    if let Some(process) = unsupervised.find(|it| unit.is_none() || it.unit.as_deref() == unit) {
+        let data_dir = process.data_dir.clone();
+        return Err(MachineObstacle::Unsupervised {
+            pid: process.pid,
+            data_dir,
+        }
+        .into());
+    }
+    let replaced = facts
+        .replacements
+        .iter()
+        .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
+    let unit = replaced
+        .map(|it| it.service.unit())
+        .or(unit.map(str::to_owned));
+    let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
+    let upgraded = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| !node.is_legacy && node.has_run());
+    let states: Vec<_> = upgraded
+        .map(|node| {
+            let state = if node.unit.is_up() {
+                ""
+            } else {
+                ", and is stopped"
+            };
+            format!("{} has this release on SQLite{state}", node.unit.name)
+        })
+        .collect();
+    if !states.is_empty() {
+        return Ok(MachinePlan::nothing_to_do(&states.join("; ")));
+    }
+    let mut legacy = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| node.is_legacy);
+    let obstacle = match (legacy.next(), unit.clone()) {
+        (Some(node), _) => {
+            // Its settings may be what hides its data.
+            note::translate(node)?;
+            MachineObstacle::NoNodeInUnit {
+                unit: node.unit.name.clone(),
+                looked_in: Some(node.data_dir.clone()),
+            }
+        }
+        (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
+            MachineObstacle::NoSuchUnit(unit)
+        }
+        (None, Some(unit)) => MachineObstacle::NoNodeInUnit {
+            unit,
+            looked_in: None,
+        },
+        (None, None) => MachineObstacle::NoNode,
+    };
+    Err(obstacle.into())
+}

@@ -1,0 +1,90 @@
+//! A service of the packages, and the paths that belong to it.
+
+use std::path::{Path, PathBuf};
+
+use nix::unistd::User;
+use serde::{Deserialize, Serialize};
+
+use super::obstacle::MachineObstacle;
+use crate::config::DEFAULT_FILE;
+use crate::fs::durable::{self, system_files::FileOwner};
+
+/// The units that the operator owns.
+pub(super) const LOCAL_UNITS: &str = "/etc/systemd/system";
+const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
+pub(super) const TEMPLATE: &str = "aspen-node@.service";
+const DEFAULT_UNIT: &str = "aspen-node.service";
+/// The program that the packaged units run.
+pub(super) const NODE_PROGRAM: &str = "/usr/bin/aspen-node";
+pub(super) const SERVICE_USER: &str = "aspen";
+
+/// `aspen-node.service`, or an instance of `aspen-node@.service`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PackagedService {
+    pub(super) instance: Option<String>,
+}
+
+impl PackagedService {
+    pub(super) fn unit(&self) -> String {
+        match &self.instance {
+            Some(name) => format!("aspen-node@{name}.service"),
+            None => DEFAULT_UNIT.to_owned(),
+        }
+    }
+
+    pub(super) fn config_file(&self) -> PathBuf {
+        match &self.instance {
+            Some(name) => Path::new(DEFAULT_FILE).with_file_name(format!("{name}.toml")),
+            None => DEFAULT_FILE.into(),
+        }
+    }
+
+    pub(super) fn state_dir(&self) -> PathBuf {
+        Path::new("/var/lib").join(self.dir_name())
+    }
+
+    pub(super) fn log_file(&self) -> PathBuf {
+        Path::new("/var/log").join(self.dir_name()).join("node.log")
+    }
+
+    pub(super) fn environment_files(&self) -> Vec<PathBuf> {
+        let own = self
+            .instance
+            .iter()
+            .map(|name| format!("/etc/default/aspen-node@{name}"));
+        let all = ["/etc/default/aspen-node".to_owned()]
+            .into_iter()
+            .chain(own);
+        all.map(PathBuf::from).collect()
+    }
+
+    fn dir_name(&self) -> String {
+        match &self.instance {
+            Some(name) => format!("aspen-{name}"),
+            None => "aspen".to_owned(),
+        }
+    }
+}
+
+/// Whether `file` is one of the two units that the packages install.
+pub(super) fn is_packaged_unit(file: &Path) -> bool {
+    let is_ours = file.ends_with(DEFAULT_UNIT) || file.ends_with(TEMPLATE);
+    is_ours && PACKAGED_UNITS.iter().any(|dir| file.starts_with(dir))
+}
+
+/// The user that runs the packaged services. Fails if the package is not installed.
+pub(super) fn owner() -> Result<FileOwner, MachineObstacle> {
+    let has_unit = |dir: &&str| durable::exists(&Path::new(dir).join(DEFAULT_UNIT));
+    match User::from_name(SERVICE_USER) {
+        Ok(Some(user)) if PACKAGED_UNITS.iter().any(has_unit) => Ok(FileOwner {
+            uid: user.uid.as_raw(),
+            gid: user.gid.as_raw(),
+        }),
+        _ => Err(MachineObstacle::NoPackage),
+    }
+}
+
+/// A name as an operator types it, with the suffix that systemd would add.
+pub(super) fn full_unit_name(name: &str) -> String {
+    format!("{}.service", name.trim_end_matches(".service"))
+}

@@ -1,0 +1,216 @@
+//! The steps that change a data directory. Its node is stopped, and cannot start.
+//!
+//! A rollback works in a directory beside the data. What that holds tells how far it is:
+//!
+//! 1. `new` is missing or incomplete, and nothing else is there: the node's own files count.
+//! 2. `new` has the state machine, which is made last: the swap is due. The node's files are moved to
+//!    the work directory, and those of `new` take their place, again the state machine last.
+//! 3. Only the node's former files are left. The directory gets its lasting name.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::de::IgnoredAny;
+
+use super::{files, units};
+use crate::config::launch::Launch;
+use crate::config::rewrite::{NewSetting, with_settings};
+use crate::ctl::connection::client::{Client, HttpRequest};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::service::NODE_PROGRAM;
+use crate::ctl::machine::systemd::{self, UnitFacts};
+use crate::ctl::progress::Steps;
+use crate::format::Kind;
+use crate::fs::durable;
+use crate::fs::durable::system_files::{self, FileOwner};
+use crate::fs::lock::LockedDir;
+use crate::fs::names::{self, DataDir};
+use crate::migration::MigrationError;
+use crate::migration::convert::{Conversion, convert};
+use crate::migration::history::{RunInfo, Verified};
+use crate::migration::progress::Control;
+use crate::migration::rollback_to_legacy::{self, CheckedLog};
+use crate::os::exit::Exit;
+use crate::statefile::reader::Source;
+
+const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
+const WORK: &str = "rollback-unfinished";
+const NEW: &str = "new";
+/// The beginning of the name of a directory with the files that a rollback has replaced.
+pub(in crate::ctl::machine) const SET_ASIDE: &str = "set-aside-upgrade";
+/// The temporary service that brings a state machine up to date, and its configuration.
+const CATCH_UP_UNIT: &str = "aspenctl-catch-up.service";
+const CATCH_UP_CONFIG: &str = "/run/aspenctl-catch-up.toml";
+
+/// The regular files in `dir` whose names `is_wanted` accepts.
+fn files_in(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, CtlError> {
+    let mut names = durable::list(dir).map_err(CtlError::file("list", dir))?;
+    names.retain(|name| is_wanted(&name.to_string_lossy()));
+    let paths = names.iter().map(|name| dir.join(name));
+    Ok(paths
+        .filter(|path| durable::require_file(path).is_ok())
+        .collect())
+}
+
+/// Other files keep their owner: the directory may also hold a program, or be somebody's home.
+pub(super) fn give(
+    dir: &DataDir,
+    dir_owner: FileOwner,
+    file_owner: FileOwner,
+) -> Result<(), CtlError> {
+    stop_catch_up()?;
+    let is_of_node = |name: &str| {
+        names::is_data_file(name) || [names::LOCK, names::LEGACY_METADATA].contains(&name)
+    };
+    for file in files_in(dir.path(), is_of_node)? {
+        if durable::metadata(&file).is_ok_and(|it| FileOwner::of(&it) != file_owner) {
+            system_files::set_file_owner(&file, file_owner)?;
+        }
+    }
+    Ok(system_files::set_dir_owner(dir.path(), dir_owner)?)
+}
+
+/// Whether `dir` has the two files of a legacy node on SQLite, and no others. That backend loses nothing
+/// at a start.
+pub(in crate::ctl::machine) fn suits_legacy_node(dir: &DataDir) -> bool {
+    let has = |path: PathBuf| durable::exists(&path);
+    has(dir.sqlite()) && has(dir.legacy_sqlite_log()) && !has(dir.redb()) && !has(dir.raft_log())
+}
+
+/// Whether a swap is due or half done. No node may start on `dir` then.
+pub(in crate::ctl::machine) fn is_swapping(dir: &DataDir) -> bool {
+    let work = dir.path().join(WORK);
+    let has_former_files = durable::list(&work).is_ok_and(|names| names.iter().any(|it| it != NEW));
+    has_former_files || durable::exists(&DataDir::new(work.join(NEW)).sqlite())
+}
+
+pub(super) fn convert_for_legacy(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
+    stop_catch_up()?;
+    let states: Vec<_> = [dir.sqlite(), dir.redb()]
+        .into_iter()
+        .filter(|it| durable::exists(it))
+        .collect();
+    if let [only] = states.as_slice()
+        && !durable::exists(&dir.live_migration_unfinished())
+    {
+        match convert_from(dir, only) {
+            // A start may cure anything else: writes that are only in the log, or a torn commit.
+            Err(error) if error.exit() != Exit::Io.code() => {}
+            result => return result,
+        }
+    }
+    catch_up(dir, node_id)?;
+    convert_from(dir, &dir.sqlite())
+}
+
+fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    let new = DataDir::new(dir.path().join(WORK).join(NEW));
+    durable::create_dir(new.path())?;
+    for leftover in files_in(new.path(), |_| true)? {
+        durable::remove(&leftover)?;
+    }
+    let bar = Steps::new();
+    let control = Control::new(&bar);
+    let metadata = Source::open(source, Arc::default())?.metadata()?;
+    let log = CheckedLog::beside(source, metadata.last_applied, &control)?;
+    let target = new.sqlite();
+    let request = Conversion {
+        source,
+        target: &target,
+        target_kind: Kind::Sqlite,
+        for_legacy: true,
+        backup: None,
+        verify: Verified::Full,
+        extra_bytes: 0,
+        files_to_retire: &[],
+        run_info: &RunInfo::now(PROGRAM),
+    };
+    let published: Result<_, MigrationError> = convert(&request, &control)
+        .and_then(|converted| rollback_to_legacy::publish(converted, &target, &log, &control));
+    Ok(published.map(drop)?)
+}
+
+/// Runs a node on `dir` until its state machine is in SQLite and has every entry of the log.
+///
+/// It does not use the service, whose start may be what the operator is going back from. No client
+/// knows its port or its token.
+fn catch_up(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
+    let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+    let address = address.map_err(CtlError::file("find a free port for", dir.path()))?;
+    let settings = [
+        NewSetting::number("node.id", node_id),
+        NewSetting::path("node.data_dir", dir.path()),
+        NewSetting::text("http.listen", &address.to_string()),
+        NewSetting::text("http.token", &format!("{:032x}", rand::random::<u128>())),
+        NewSetting::text("cluster.storage_backend", "sqlite"),
+    ];
+    let file = Path::new(CATCH_UP_CONFIG);
+    let text = with_settings("", &settings)?;
+    system_files::write_file(file, text.as_bytes(), durable::FILE_MODE, None)?;
+    let (loaded, _) = Launch::default().load(Some((file, &text)))?;
+
+    let mut run = systemd::command("systemd-run");
+    run.args([
+        "--quiet",
+        "--service-type=notify",
+        "--property=TimeoutStartSec=infinity",
+    ]);
+    run.args([
+        "--unit",
+        CATCH_UP_UNIT,
+        NODE_PROGRAM,
+        "--config",
+        CATCH_UP_CONFIG,
+    ]);
+    let started = run
+        .output()
+        .map_err(CtlError::file("run", Path::new("systemd-run")))?;
+    let result = if started.status.success() {
+        // A linearizable read waits until all entries are applied.
+        let read = HttpRequest::get("/api/kv?limit=1");
+        Client::of_node(&loaded.settings)
+            .and_then(|it| it.ask_patiently::<IgnoredAny>(read).map(drop))
+    } else {
+        Err(units::failure_of(&UnitFacts::of(CATCH_UP_UNIT)?))
+    };
+    stop_catch_up()?;
+    result
+}
+
+/// Whether a command that was killed may have left the node of [`catch_up`] running.
+pub(in crate::ctl::machine) fn is_catching_up() -> bool {
+    durable::exists(Path::new(CATCH_UP_CONFIG))
+}
+
+fn stop_catch_up() -> Result<(), CtlError> {
+    if is_catching_up() {
+        units::stop(CATCH_UP_UNIT)?;
+        // A unit that has not failed is gone already.
+        let _ = systemd::systemctl(&["reset-failed", CATCH_UP_UNIT]);
+        durable::remove(Path::new(CATCH_UP_CONFIG))?;
+    }
+    Ok(())
+}
+
+pub(super) fn swap(dir: &DataDir) -> Result<(), CtlError> {
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    let work = dir.path().join(WORK);
+    let new = DataDir::new(work.join(NEW));
+    if durable::exists(&new.legacy_sqlite_log()) {
+        for file in files_in(dir.path(), names::is_data_file)? {
+            files::rename(&file, &work.join(file.file_name().unwrap_or_default()))?;
+        }
+        files::rename(&new.legacy_sqlite_log(), &dir.legacy_sqlite_log())?;
+    }
+    files::rename(&new.sqlite(), &dir.sqlite())?;
+    if durable::exists(new.path()) {
+        for leftover in files_in(new.path(), |_| true)? {
+            durable::remove(&leftover)?;
+        }
+        system_files::remove_dir(new.path())?;
+    }
+    let name = format!("{SET_ASIDE}-{}", crate::ctl::machine::plan::time_stamp());
+    files::rename(&work, &durable::unused_name(dir.path().join(name)))
+}

@@ -1,0 +1,176 @@
+//! The steps that start and stop a unit, and wait for its node.
+
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Stdio;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::MachineStep;
+use crate::config::sections::Sections;
+use crate::ctl::commands::wait_migration;
+use crate::ctl::connection::client::Client;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::facts::processes::NodeProcess;
+use crate::ctl::machine::service::LOCAL_UNITS;
+use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
+use crate::ctl::{output, progress};
+use crate::fs::durable;
+use crate::fs::names::{self, DataDir};
+use crate::os::exit::Exit;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a legacy node may take to open its files, and then its port.
+const LEGACY_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node whose unit does not wait for it may take to open its port.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Enables or disables a unit. `systemctl` does not sync the links that it changes.
+pub(super) fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
+    systemctl(&[verb, &["--no-reload", "--", unit]].concat())?;
+    let units = Path::new(LOCAL_UNITS);
+    for name in durable::list(units).map_err(CtlError::file("list", units))? {
+        if name.to_string_lossy().ends_with(".wants") {
+            durable::fsync_parent(&units.join(name).join(unit))?;
+        }
+    }
+    Ok(durable::fsync_parent(&units.join(unit))?)
+}
+
+/// Units that require this one run on: its node comes back at the same address.
+pub(super) fn stop(unit: &str) -> Result<(), CtlError> {
+    if UnitFacts::of(unit)?.is_up() {
+        systemctl(&["stop", "--job-mode=ignore-requirements", "--", unit])?;
+    }
+    Ok(())
+}
+
+pub(super) fn start(unit: &str) -> Result<(), CtlError> {
+    // `start` would sit out the pause before an automatic restart.
+    if UnitFacts::of(unit)?.sub_state.starts_with("auto-restart") {
+        stop(unit)?;
+    }
+    run_job("start", unit)
+}
+
+pub(super) fn restart(unit: &str) -> Result<(), CtlError> {
+    run_job("restart", unit)
+}
+
+/// Shows the node's status line while systemd waits for it.
+fn run_job(verb: &str, unit: &str) -> Result<(), CtlError> {
+    // Earlier failures count towards the limit of starts. A unit that is not loaded has none.
+    let _ = systemctl(&["reset-failed", "--", unit]);
+    let run_error = CtlError::file("run", Path::new("systemctl"));
+    let mut command = systemd::command("systemctl");
+    command.args([verb, "--", unit]).stderr(Stdio::piped());
+    let mut job = command.spawn().map_err(run_error)?;
+    let bar = progress::percent();
+    while job.try_wait().map_err(run_error)?.is_none() {
+        if !bar.is_hidden() {
+            let status = UnitFacts::of(unit)?.status_text;
+            let percent = status
+                .split_whitespace()
+                .nth(1)
+                .and_then(|it| it.parse().ok());
+            bar.set_position(percent.unwrap_or(bar.position()));
+            bar.set_message(status);
+        }
+        sleep(POLL_INTERVAL);
+    }
+    let output = job.wait_with_output().map_err(run_error)?;
+    systemd::printed_by(&format!("systemctl {verb}"), &output)
+        .map(drop)
+        .map_err(|error| match UnitFacts::of(unit) {
+            Ok(unit) if unit.exit_code != 0 => failure_of(&unit),
+            _ => error,
+        })
+}
+
+/// The error of a unit whose program has ended. It has that program's exit code, if that is one of ours.
+pub(super) fn failure_of(unit: &UnitFacts) -> CtlError {
+    let words = unit.last_words().replace('\n', "\n    ");
+    let is_ours = (Exit::Usage.code()..=Exit::Config.code()).contains(&unit.exit_code);
+    CtlError::Partial {
+        message: format!("{} has not started. It says:\n    {words}", unit.name),
+        exit: if is_ours {
+            unit.exit_code
+        } else {
+            Exit::Config.code()
+        },
+    }
+}
+
+fn require_running(unit: &str) -> Result<(), CtlError> {
+    let unit = UnitFacts::of(unit)?;
+    if unit.has_ended() {
+        return Err(failure_of(&unit));
+    }
+    Ok(())
+}
+
+pub(super) fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
+    await_port(unit, settings.http.listen, LISTEN_TIMEOUT)?;
+    let client = Client::of_node(settings)?;
+    let endpoint = &client.endpoints()[0];
+    if durable::exists(&DataDir::new(&settings.node.data_dir).live_migration_unfinished()) {
+        output::stderr_line(
+            "The node serves while it migrates. If you end this command, it goes on.",
+        );
+        // If the migration has failed again, the wait says why.
+        let _ = wait_migration::retry(&client, endpoint);
+    }
+    match wait_migration::until_settled(&client, endpoint, None) {
+        Ok(backend) if backend == "sqlite" => Ok(()),
+        Ok(backend) => Err(CtlError::Partial {
+            message: format!(
+                "{unit} serves from {backend}; systemctl cat {unit} shows what may choose that"
+            ),
+            exit: Exit::Config.code(),
+        }),
+        Err(error) => require_running(unit).and(Err(error)),
+    }
+}
+
+pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Result<(), CtlError> {
+    let deadline = Instant::now() + LEGACY_START_TIMEOUT;
+    loop {
+        require_running(unit)?;
+        let processes = NodeProcess::all();
+        let process = processes.iter().find(|it| it.data_dir == dir.path());
+        let has_open =
+            |name: &str| process.is_some_and(|it| it.open_files.iter().any(|open| open == name));
+        if has_open(names::LEGACY_SQLITE_LOG) || has_open(names::STATE_MACHINE_SQLITE) {
+            return await_port(unit, listen, LEGACY_START_TIMEOUT);
+        }
+        if has_open(names::RAFT_LOG) || Instant::now() > deadline {
+            break;
+        }
+        sleep(POLL_INTERVAL);
+    }
+    // It would tell its clients that their keys are gone.
+    MachineStep::guard(unit).run()?;
+    systemctl(&["daemon-reload"])?;
+    stop(unit)?;
+    Err(CtlError::Partial {
+        message: format!(
+            "{unit} did not open {}, so it was stopped again. Its program may have no SQLite backend",
+            dir.sqlite().display()
+        ),
+        exit: Exit::Config.code(),
+    })
+}
+
+fn await_port(unit: &str, address: SocketAddr, timeout: Duration) -> Result<(), CtlError> {
+    let deadline = Instant::now() + timeout;
+    while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {
+        require_running(unit)?;
+        if Instant::now() > deadline {
+            return Err(CtlError::Transient(format!(
+                "{unit} runs, but does not listen on {address} yet"
+            )));
+        }
+        sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

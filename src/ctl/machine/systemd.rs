@@ -1,0 +1,184 @@
+//! Asks and commands the service manager, through `systemctl`.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use crate::ctl::error::CtlError;
+
+const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
+    MainPID,User,WorkingDirectory,StateDirectory,Environment,EnvironmentFiles,UnsetEnvironment,\
+    StatusText,InvocationID,ExecMainStatus";
+/// systemd 257 sometimes aborts a query right after a failed start.
+const QUERY_ATTEMPTS: usize = 5;
+const QUERY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What systemd says of a unit.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnitFacts {
+    pub(super) name: String,
+    pub(super) load_state: String,
+    pub(super) active_state: String,
+    pub(super) sub_state: String,
+    pub(super) is_enabled: bool,
+    pub(super) file: Option<PathBuf>,
+    pub(super) drop_ins: Vec<PathBuf>,
+    /// 0 if there is none.
+    pub(super) main_pid: i32,
+    /// Empty for root.
+    pub(super) user: String,
+    pub(super) working_directory: String,
+    pub(super) state_directories: Vec<String>,
+    /// Each as `NAME=value`.
+    pub(super) environment: Vec<String>,
+    pub(super) environment_files: Vec<PathBuf>,
+    pub(super) unset_variables: Vec<String>,
+    pub(super) status_text: String,
+    pub(super) invocation: String,
+    pub(super) exit_code: u8,
+}
+
+impl UnitFacts {
+    pub(super) fn of(name: &str) -> Result<Self, CtlError> {
+        Ok(Self::of_all(&[name.to_owned()])?.pop().unwrap_or_default())
+    }
+
+    /// The units of these names, also those that do not exist.
+    pub(super) fn of_all(names: &[String]) -> Result<Vec<Self>, CtlError> {
+        let mut arguments = vec!["show", "--property", PROPERTIES, "--"];
+        arguments.extend(names.iter().map(String::as_str));
+        let text = query(&arguments)?;
+        Ok(text.split_terminator("\n\n").map(Self::parse).collect())
+    }
+
+    fn parse(lines: &str) -> Self {
+        let mut unit = Self::default();
+        for (name, value) in lines.lines().filter_map(|line| line.split_once('=')) {
+            let words = || shlex::split(value).unwrap_or_default();
+            match name {
+                "Id" => unit.name = value.into(),
+                "LoadState" => unit.load_state = value.into(),
+                "ActiveState" => unit.active_state = value.into(),
+                "SubState" => unit.sub_state = value.into(),
+                "UnitFileState" => unit.is_enabled = value == "enabled",
+                "FragmentPath" if !value.is_empty() => unit.file = Some(value.into()),
+                "DropInPaths" => unit.drop_ins = words().iter().map(PathBuf::from).collect(),
+                "MainPID" => unit.main_pid = value.parse().unwrap_or(0),
+                "User" if value != "root" => unit.user = value.into(),
+                // The prefix says that the directory may be missing.
+                "WorkingDirectory" => unit.working_directory = value.trim_start_matches('!').into(),
+                "StateDirectory" => unit.state_directories = words(),
+                "Environment" => unit.environment = words(),
+                "EnvironmentFiles" => {
+                    let file = value.rsplit_once(" (ignore_errors=");
+                    unit.environment_files
+                        .extend(file.map(|(path, _)| path.into()));
+                }
+                "UnsetEnvironment" => unit.unset_variables = words(),
+                "StatusText" => unit.status_text = value.into(),
+                "InvocationID" => unit.invocation = value.into(),
+                "ExecMainStatus" => unit.exit_code = value.parse().unwrap_or(0),
+                _ => {}
+            }
+        }
+        unit
+    }
+
+    /// Whether it runs, starts, stops, or waits for a restart.
+    pub(super) fn is_up(&self) -> bool {
+        !matches!(self.active_state.as_str(), "inactive" | "failed")
+    }
+
+    /// Whether its program has ended, even if systemd is going to start it again.
+    pub(super) fn has_ended(&self) -> bool {
+        !self.is_up() || self.sub_state.starts_with("auto-restart")
+    }
+
+    /// The last lines that its latest start has logged.
+    pub(super) fn last_words(&self) -> String {
+        let _ = command("journalctl").arg("--sync").output();
+        let matches = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
+        for priority in ["err", "info"] {
+            let mut journal = command("journalctl");
+            journal.args([
+                "--quiet",
+                "--output=cat",
+                "--lines=10",
+                "--priority",
+                priority,
+                &matches,
+            ]);
+            let printed = journal.output().map(|it| it.stdout).unwrap_or_default();
+            if !printed.is_empty() {
+                return String::from_utf8_lossy(&printed).trim_end().to_owned();
+            }
+        }
+        format!("nothing; see systemctl status {}", self.name)
+    }
+}
+
+/// Whether systemd manages this machine.
+pub(super) fn is_running() -> bool {
+    crate::fs::durable::is_dir(Path::new("/run/systemd/system"))
+}
+
+/// The names of all services that are loaded or have a file, apart from templates.
+pub(super) fn service_names() -> Result<Vec<String>, CtlError> {
+    let mut names = Vec::new();
+    for verb in ["list-units", "list-unit-files"] {
+        let text = query(&[
+            verb,
+            "--all",
+            "--type=service",
+            "--plain",
+            "--no-legend",
+            "--full",
+        ])?;
+        let first_words = text
+            .lines()
+            .filter_map(|line| line.split_whitespace().next());
+        names.extend(first_words.map(str::to_owned));
+    }
+    names.retain(|name| name.ends_with(".service") && !name.ends_with("@.service"));
+    names.sort();
+    names.dedup();
+    Ok(names)
+}
+
+/// A program of systemd. It gets no signal from the terminal, so it outlives a lost connection.
+pub(super) fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).process_group(0);
+    command.env("SYSTEMD_PAGER", "").env("SYSTEMD_COLORS", "0");
+    command
+}
+
+/// Runs `systemctl`, and returns what it has printed.
+pub(super) fn systemctl(arguments: &[&str]) -> Result<String, CtlError> {
+    let output = command("systemctl").args(arguments).output();
+    let output = output.map_err(CtlError::file("run", Path::new("systemctl")))?;
+    printed_by(&format!("systemctl {}", arguments[0]), &output)
+}
+
+/// The output of the command `what`, if it has succeeded.
+pub(super) fn printed_by(what: &str, output: &Output) -> Result<String, CtlError> {
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
+        return Err(CtlError::Transient(format!(
+            "{what} failed: {}",
+            why.trim()
+        )));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn query(arguments: &[&str]) -> Result<String, CtlError> {
+    for _ in 1..QUERY_ATTEMPTS {
+        if let Ok(text) = systemctl(arguments) {
+            return Ok(text);
+        }
+        std::thread::sleep(QUERY_PAUSE);
+    }
+    systemctl(arguments)
+}
