@@ -56,6 +56,7 @@ soak minutes="10":
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration migration::recorded::dry_run
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --lib storage::tests::faults
     ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration node::api::event_source
+    packaging/build --profile dev && ASPEN_TEST_EXHAUSTIVE=1 cargo test --test integration packages::procedures::interruptions
 
 # A Debian package and an RPM, into target/packages
 package:

@@ -1,5 +1,5 @@
-//! A recorded legacy installation under its operator's own unit. The steps of `docs/migrating.md`
-//! and `docs/rollback.md` run as they stand.
+//! A recorded legacy installation under its operator's own unit. The steps of `docs/by-hand.md` run
+//! as they stand.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,7 @@ use crate::packages::artifacts::Kind;
 use crate::packages::host::{HEALTH, Host, SERVES};
 use crate::packages::quick_starts::put_package;
 
-const MIGRATING: &str = include_str!("../../docs/migrating.md");
-const ROLLBACK: &str = include_str!("../../docs/rollback.md");
+const BY_HAND: &str = include_str!("../../docs/by-hand.md");
 const CLONE: &str = "/root/aspen";
 const DATA: &str = "/var/lib/aspen/data/node-1";
 const UNIT: &str = "/etc/systemd/system/aspen-node.service";
@@ -65,7 +64,7 @@ fn follow(host: &Host, dir: &str, commands: &[&str]) {
 }
 
 fn migrate(host: &Host) {
-    follow(host, CLONE, &steps(MIGRATING, "Migrating, step by step"));
+    follow(host, CLONE, &steps(BY_HAND, "Migrating, step by step"));
 }
 
 fn post(host: &Host, route: &str, body: &Value) -> Value {
@@ -117,7 +116,7 @@ fn the_packaged_service_replaces_the_legacy_node_and_gives_way_to_it_again() {
     host.ok("grep -Fx '[cluster.migrated]' /etc/aspen/config.toml
          grep 'Storage backend initialized: sqlite' /var/log/aspen/node.log");
 
-    follow(&host, DATA, &steps(ROLLBACK, "With the new writes"));
+    follow(&host, DATA, &steps(BY_HAND, "With the new writes"));
     host.wait_until("grep sqlite /tmp/legacy-starts");
     migrate(&host);
     assert_eq!(host.ok("aspenctl get later"), "kept");
@@ -131,12 +130,12 @@ fn the_operators_own_unit_needs_one_restart() {
     follow(
         &host,
         CLONE,
-        &steps(MIGRATING, "Migrating, step by step")[..2],
+        &steps(BY_HAND, "Migrating, step by step")[..2],
     );
     follow(
         &host,
         CLONE,
-        &steps(MIGRATING, "Keeping your own unit or container"),
+        &steps(BY_HAND, "Keeping your own unit or container"),
     );
     host.wait_until(SERVES);
     assert_taken_over(&host);
@@ -152,8 +151,8 @@ fn the_legacy_node_gets_the_rows_of_the_backups() {
     };
     migrate(&host);
     host.ok("aspenctl put later lost");
-    let mut back = steps(ROLLBACK, "With the new writes");
-    back.splice(2..3, steps(ROLLBACK, "Without the new writes"));
+    let mut back = steps(BY_HAND, "With the new writes");
+    back.splice(2..3, steps(BY_HAND, "Without the new writes"));
     follow(&host, DATA, &back);
     host.wait_until("grep sqlite /tmp/legacy-starts");
     assert_has_recorded_rows(&host);
@@ -166,10 +165,10 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
     };
     migrate(&host);
     host.ok("aspenctl put later kept");
-    let by_conversion = steps(ROLLBACK, "By conversion");
+    let by_conversion = steps(BY_HAND, "By conversion");
     let mut from_backup = by_conversion.clone();
-    from_backup.splice(1..2, steps(ROLLBACK, "From the backup"));
-    let forward = steps(MIGRATING, "From this release on redb");
+    from_backup.splice(1..2, steps(BY_HAND, "From the backup"));
+    let forward = steps(BY_HAND, "From this release on redb");
     for back in [from_backup, by_conversion] {
         for (commands, engine) in [(&back, "redb"), (&forward, "sqlite")] {
             follow(&host, DATA, commands);

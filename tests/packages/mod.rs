@@ -13,6 +13,7 @@ mod legacy_installation;
 mod lifecycle;
 mod man_pages;
 mod planted_links;
+mod procedures;
 mod quick_starts;
 mod repository;
 mod reproducible;

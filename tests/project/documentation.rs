@@ -19,7 +19,6 @@ const FOREIGN: &[&str] = &[
     "--elsewhere",
     "--example",
     "--keys",
-    "--live",
     "--force-confold",
     "--format",
     "--git",

@@ -1,0 +1,7 @@
+//! The commands of `aspenctl` that change a machine.
+
+mod interruptions;
+mod legacy_node;
+mod refusals;
+mod shapes;
+mod states;
