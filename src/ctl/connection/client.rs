@@ -64,8 +64,11 @@ impl Client {
         Self::for_endpoints(endpoints::of_node(settings), &ConnectionOptions::default())
     }
 
-    fn for_endpoints(found: Endpoints, connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        let tls = ClientTls::new(connection.cacert.as_deref(), found.tls_pin)?;
+    pub(crate) fn for_endpoints(
+        found: Endpoints,
+        connection: &ConnectionOptions,
+    ) -> Result<Self, CtlError> {
+        let tls = ClientTls::new(connection.cacert.as_deref(), found.tls_pin, found.authority)?;
         // A deadline must not overflow.
         let seconds = connection.timeout.map(|it| it.min(u32::MAX.into()));
         Ok(Self {

@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use rustls::pki_types::CertificateDer;
+
 use super::tls::LocalCertificate;
 use super::token::BearerToken;
 use crate::config;
@@ -23,6 +25,8 @@ pub(crate) struct Endpoints {
     pub(crate) token: BearerToken,
     /// The certificate of the local node, if its API uses TLS and the user named no endpoint.
     pub(super) tls_pin: Option<LocalCertificate>,
+    /// A CA to trust besides the system's.
+    pub(super) authority: Option<CertificateDer<'static>>,
 }
 
 impl Endpoints {
@@ -134,6 +138,7 @@ pub(super) fn of_node(settings: &Sections) -> Endpoints {
     Endpoints {
         urls: vec![format!("{scheme}://{address}")],
         tls_pin,
+        authority: None,
         others: others
             .map(|(_, member)| format!("{scheme}://{}", member.http))
             .collect(),

@@ -3,8 +3,8 @@
 //! If the user names no endpoint, `aspenctl` reads the address and the certificate of the local
 //! node from that node's configuration. The node must present exactly that certificate. Its expiry
 //! date is not checked. Nor are its host names, because they seldom include `127.0.0.1`. Every
-//! other node needs a certificate that a trusted certificate authority (CA) has signed, and that
-//! has the node's host name.
+//! other node needs that same certificate, or one that has the node's host name and that a trusted
+//! certificate authority (CA) has signed. The CAs in the local node's chain are trusted too.
 
 use std::fmt;
 use std::fs::File;
@@ -12,13 +12,14 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, ConfigBuilder, DigitallySignedStruct,
-    RootCertStore, SignatureScheme, StreamOwned, WantsVerifier,
+    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore,
+    SignatureScheme, StreamOwned,
 };
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
@@ -50,10 +51,11 @@ pub(crate) struct LocalCertificate {
 
 impl ClientTls {
     /// Trusts the CAs in the PEM file `authorities`, or the system's CAs if it is `None`. Malformed
-    /// certificates are skipped.
+    /// certificates are skipped. `own_authority` is that of a cluster file.
     pub(crate) fn new(
         authorities: Option<&Path>,
         local: Option<LocalCertificate>,
+        own_authority: Option<CertificateDer<'static>>,
     ) -> Result<Self, CtlError> {
         let mut roots = RootCertStore::empty();
         match authorities {
@@ -63,8 +65,24 @@ impl ClientTls {
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
-        let builder = builder().map_err(|error| CtlError::Transient(error.to_string()))?;
-        let remote_config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+        // If the file cannot be read, the connection to the local node says so.
+        let chain = local.as_ref().and_then(|local| local.chain().ok());
+        let mut chain = chain.unwrap_or_default().into_iter();
+        let own_certificate = chain.next();
+        roots.add_parsable_certificates(chain.chain(own_authority));
+        let provider = certificate::crypto_provider();
+        let verifier = PinnedCertificate {
+            certificate: own_certificate,
+            algorithms: provider.signature_verification_algorithms,
+            // It cannot be built without a CA.
+            otherwise: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
+                .build()
+                .ok(),
+            mismatch: CertificateError::UnknownIssuer,
+        };
+        let remote_config = verifier
+            .into_config()
+            .map_err(|error| CtlError::Transient(error.to_string()))?;
         Ok(Self {
             remote_config,
             local,
@@ -76,23 +94,24 @@ impl ClientTls {
             return Ok(Arc::clone(&self.remote_config));
         };
         // Read the certificate each time: it may be renewed while a command runs.
-        let names_for_errors = ("certificate", "http.tls_certificate");
-        let chain: Result<Vec<CertificateDer<'static>>, _> =
-            certificate::read_all(&local.certificate, names_for_errors);
-        let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
-        let verifier = Arc::new(PinnedCertificate {
-            certificate: chain.swap_remove(0),
+        let mut chain = local
+            .chain()
+            .map_err(|error| ureq::Error::Other(error.into()))?;
+        let verifier = PinnedCertificate {
+            certificate: Some(chain.swap_remove(0)),
             algorithms: certificate::crypto_provider().signature_verification_algorithms,
-        });
-        let builder = builder().map_err(to_ureq_error)?.dangerous();
-        let builder = builder.with_custom_certificate_verifier(verifier);
-        Ok(Arc::new(builder.with_no_client_auth()))
+            otherwise: None,
+            mismatch: CertificateError::ApplicationVerificationFailure,
+        };
+        verifier.into_config().map_err(to_ureq_error)
     }
 }
 
-fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
-    let provider = certificate::crypto_provider();
-    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+impl LocalCertificate {
+    /// Never empty.
+    fn chain(&self) -> Result<Vec<CertificateDer<'static>>, certificate::TlsError> {
+        certificate::read_all(&self.certificate, ("certificate", "http.tls_certificate"))
+    }
 }
 
 /// How much of a file of authorities is read; the rest is ignored. This is many times the size of a
@@ -129,25 +148,46 @@ fn to_ureq_error(error: rustls::Error) -> ureq::Error {
     io::Error::new(io::ErrorKind::InvalidData, error).into()
 }
 
-/// Accepts one certificate only. As always, the server must prove that it has the private key.
+/// Accepts one certificate as it is. As always, the server must prove that it has the private key.
 #[derive(Debug)]
 struct PinnedCertificate {
-    certificate: CertificateDer<'static>,
+    certificate: Option<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
+    /// Judges any other certificate. Without it, that is refused with `mismatch`.
+    otherwise: Option<Arc<WebPkiServerVerifier>>,
+    mismatch: CertificateError,
+}
+
+impl PinnedCertificate {
+    fn into_config(self) -> Result<Arc<ClientConfig>, rustls::Error> {
+        let builder = ClientConfig::builder_with_provider(certificate::crypto_provider());
+        let builder = builder.with_safe_default_protocol_versions()?.dangerous();
+        let builder = builder.with_custom_certificate_verifier(Arc::new(self));
+        Ok(Arc::new(builder.with_no_client_auth()))
+    }
 }
 
 impl ServerCertVerifier for PinnedCertificate {
     fn verify_server_cert(
         &self,
         presented: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match *presented == self.certificate {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        if self
+            .certificate
+            .as_ref()
+            .is_some_and(|own| own == presented)
+        {
+            return Ok(ServerCertVerified::assertion());
+        }
+        match &self.otherwise {
+            Some(other) => {
+                other.verify_server_cert(presented, intermediates, name, ocsp_response, now)
+            }
+            None => Err(self.mismatch.clone().into()),
         }
     }
 
