@@ -3,6 +3,7 @@
 //! | need | a client | `http.token` | `http.admin_token` |
 //! |---|---|---|---|
 //! | a key, or all keys with a prefix | within one of its prefixes | yes | yes |
+//! | `/openapi.json` | with any prefix | yes | yes |
 //! | `/metrics`, `/status` | with `monitor` | yes | yes |
 //! | `/admin` and below, legacy commands | no | no | yes |
 //! | any other path, known or not | no | yes | yes |
@@ -20,7 +21,7 @@ pub(super) enum TokenRole {
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need<'a> {
-    /// A route for keys. It asks again, once it knows them.
+    /// A route for keys, or their description. Such a route asks again, once it knows the keys.
     SomeKeys,
     /// To read this key, or all keys with this prefix.
     Read(&'a str),

@@ -67,7 +67,8 @@ fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
         ("DELETE", "/api/kv/{key}") => (writers, "", Value::Null),
         ("POST", "/api/kv") => (writers, "", json!({"set": [pair]})),
         ("POST", "/write") => (writers, "", json!({"command": {"Set": pair}})),
-        (_, "/openapi.json" | "/leader" | "/raft-metrics" | "/node-info" | "/cluster-ticket") => {
+        (_, "/openapi.json") => ("other reader shop all admin", "", Value::Null),
+        (_, "/leader" | "/raft-metrics" | "/node-info" | "/cluster-ticket") => {
             ("all admin", "", Value::Null)
         }
         (
