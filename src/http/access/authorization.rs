@@ -16,7 +16,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use tokio::sync::watch;
 
 use super::refusals;
-use super::rights::{Need, TokenRole};
+use super::rights::{Need, TokenRole, foreign_key};
 use crate::config::sections::HttpSection;
 use crate::config::settings::Secret;
 use crate::http::messages::error::{ApiError, Code};
@@ -150,12 +150,15 @@ impl Caller {
         if !is_probe {
             refusals::record(role.name(), right);
         }
-        let message = match role {
-            TokenRole::Client(name, _) => format!(
-                "the token is that of [http.clients.{name}], and this request needs {right}"
-            ),
-            _ => format!("this request needs {right}"),
-        };
+        let mut message = format!("this request needs {right}");
+        if let TokenRole::Client(name, client) = role {
+            message = format!("the token is that of [http.clients.{name}], and {message}");
+            if let Need::Write(change) = need
+                && let Some(key) = foreign_key(client, change)
+            {
+                message = format!("{message}; it has none for the key {key:?}");
+            }
+        }
         Err(ApiError::new(Code::Forbidden, message))
     }
 

@@ -38,7 +38,7 @@ impl Need<'_> {
             Self::SomeKeys => "a prefix in read or write",
             Self::Read(_) => "a prefix in read or write that covers the keys which it asks for",
             Self::Write(_) => {
-                "a prefix in write for each key that it changes, and one in read or write for each condition"
+                "a prefix in write, one that covers each key that it changes, and one in read or write for each condition"
             }
             Self::Monitor => "monitor = true",
             Self::Admin => "the admin token",
@@ -78,24 +78,37 @@ fn may_read(client: &ClientSection, key: &str) -> bool {
     prefixes.any(|prefix| key.starts_with(prefix))
 }
 
+/// A write without keys enters the Raft log too, so it needs the right to write some key.
 fn may_write(client: &ClientSection, change: &Plain) -> bool {
-    let writes = |key: &String| client.write.iter().any(|prefix| key.starts_with(prefix));
+    let is_from_client = !matches!(
+        change,
+        Plain::Idempotent(_) | Plain::Name { .. } | Plain::Level { .. } | Plain::Expire { .. }
+    );
+    is_from_client && !client.write.is_empty() && foreign_key(client, change).is_none()
+}
+
+/// The first key that `change` sets or deletes and `client` may not write, or else the first key of
+/// a condition that it may not read.
+pub(super) fn foreign_key<'a>(client: &ClientSection, change: &'a Plain) -> Option<&'a String> {
+    let is_foreign = |key: &&String| !client.write.iter().any(|prefix| key.starts_with(prefix));
     match change {
         Plain::Set { key, .. } | Plain::CompareAndSet { key, .. } | Plain::Delete { key } => {
-            writes(key)
+            Some(key).filter(is_foreign)
         }
-        Plain::SetMulti { pairs } => pairs.iter().all(|(key, _)| writes(key)),
-        Plain::Batch { set, delete } => set.iter().map(|(key, _)| key).chain(delete).all(writes),
+        Plain::SetMulti { pairs } => pairs.iter().map(|(key, _)| key).find(is_foreign),
+        Plain::Batch { set, delete } => {
+            let mut changed = set.iter().map(|(key, _)| key).chain(delete);
+            changed.find(is_foreign)
+        }
         Plain::Transaction(it) => {
-            it.set
-                .iter()
-                .map(|(key, ..)| key)
-                .chain(&it.delete)
-                .all(writes)
-                && it.expect.iter().all(|(key, _)| may_read(client, key))
+            let mut changed = it.set.iter().map(|(key, ..)| key).chain(&it.delete);
+            let mut expected = it.expect.iter().map(|(key, _)| key);
+            changed
+                .find(is_foreign)
+                .or_else(|| expected.find(|key| !may_read(client, key)))
         }
         Plain::Idempotent(_) | Plain::Name { .. } | Plain::Level { .. } | Plain::Expire { .. } => {
-            false
+            None
         }
     }
 }

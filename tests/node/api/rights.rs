@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const SECRET: &str = "-0123456789abcdef";
 const SETTINGS: &str = r#"token = "all-0123456789abcdef"
 admin_token = "admin-0123456789abcdef"
-clients.shop = { token = "shop-0123456789abcdef", read = ["common/"], write = ["shop/"] }
+clients.shop = { token = "shop-0123456789abcdef", read = ["common/"], write = ["shop/", "store/"] }
 clients.twin = { token = "twin-0123456789abcdef", write = ["shop/"] }
 clients.reader = { token = "reader-0123456789abcdef", read = [""] }
 clients.other = { token = "other-0123456789abcdef", write = ["other/"] }
@@ -256,5 +256,132 @@ fn a_reload_warns_when_it_opens_the_keys_to_everyone() {
         assert_eq!(cluster.logged(1, "read and write all keys"), warnings);
         let listing = ask(cluster.address(1), "", "GET /api/kv", &Value::Null);
         assert_eq!(listing.status, status);
+    }
+}
+
+/// Every kind of write that takes several keys, with `keys` in each of its lists in turn. `shop`
+/// may write all other keys.
+fn writes_of_several(keys: &[&str]) -> Vec<(&'static str, Value)> {
+    let pairs = Vec::from_iter(keys.iter().map(|key| json!({"key": key, "value": "v"})));
+    let expiring = keys
+        .iter()
+        .map(|key| json!({"key": key, "value": "v", "ttl": 60}));
+    let legacy = Vec::from_iter(keys.iter().map(|key| [*key, "v"]));
+    let set = json!([{"key": "shop/set", "value": "v"}]);
+    let delete = json!(["shop/delete"]);
+    let expect = json!([{"key": "shop/expect", "value": null}]);
+    let batches = [
+        json!({"set": pairs}),
+        json!({"delete": keys}),
+        json!({"expect": pairs}),
+        json!({"set": Vec::from_iter(expiring)}),
+        json!({"set": pairs, "delete": delete}),
+        json!({"set": set, "delete": keys}),
+        json!({"set": pairs, "delete": delete, "expect": expect}),
+        json!({"set": set, "delete": keys, "expect": expect}),
+        json!({"set": set, "delete": delete, "expect": pairs}),
+    ];
+    let mut writes = Vec::from(batches.map(|batch| ("POST /api/kv", batch)));
+    writes.push((
+        "POST /write",
+        json!({"command": {"SetMulti": {"pairs": legacy}}}),
+    ));
+    writes
+}
+
+fn last_log_index(address: SocketAddr) -> Value {
+    let status = ask(address, &header("monitor"), "GET /status", &Value::Null).json();
+    assert!(status["last_log_index"].is_u64(), "{status}");
+    status["last_log_index"].clone()
+}
+
+/// A node whose Raft log grows only by the requests of the test.
+fn settled() -> Cluster {
+    let cluster = started(1);
+    let address = cluster.address(1);
+    until(
+        || ask(address, &header("monitor"), "GET /status", &Value::Null),
+        |status| status.json()["cluster_id"].is_string(),
+    );
+    let body = json!({"value": "v"});
+    assert_eq!(
+        ask(address, &header("shop"), "PUT /api/kv/shop/k", &body).status,
+        200
+    );
+    cluster
+}
+
+#[test]
+fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
+    let cluster = settled();
+    let address = cluster.address(1);
+    let before = last_log_index(address);
+    let assert_refused = |request: &str, body: &Value, key: &str| {
+        for more in ["", "Idempotency-Key: once\r\n"] {
+            let answer = ask(address, &(header("shop") + more), request, body);
+            let is_named = answer.body.contains(&format!("the key \\\"{key}\\\""));
+            assert!(
+                answer.status == 403 && is_named,
+                "{request} {body}: {answer:?}"
+            );
+        }
+    };
+    // The legacy route sorts its pairs, so the keys are in order. `shop/` and `store/` are allowed.
+    let places = [
+        ["other/k", "shop/a", "store/a"],
+        ["shop/a", "sport/k", "store/a"],
+        ["shop/a", "store/a", "toys/k"],
+    ];
+    for (place, keys) in places.iter().enumerate() {
+        for (request, body) in writes_of_several(keys) {
+            assert_refused(request, &body, keys[place]);
+        }
+    }
+    for body in [
+        json!({"value": "v"}),
+        json!({"value": "v", "expect": null}),
+        json!({"value": "v", "expect": "old"}),
+        json!({"value": "v", "ttl": 60}),
+        json!({"value": "v", "ttl": 60, "expect": null}),
+    ] {
+        assert_refused("PUT /api/kv/common/k", &body, "common/k");
+        assert_refused("POST /api/kv/common/k", &body, "common/k");
+    }
+    assert_refused("DELETE /api/kv/common/k", &Value::Null, "common/k");
+    let set = json!({"command": {"Set": {"key": "common/k", "value": "v"}}});
+    assert_refused("POST /write", &set, "common/k");
+    assert_eq!(last_log_index(address), before);
+    for (request, body) in writes_of_several(&["shop/a", "shop/b", "store/a"]) {
+        let answer = ask(address, &header("shop"), request, &body);
+        assert!([200, 409].contains(&answer.status), "{body}: {answer:?}");
+    }
+}
+
+/// Regression: such writes entered the Raft log, and one with conditions raised the feature level.
+#[test]
+fn a_client_that_may_only_read_cannot_write_even_without_keys() {
+    let cluster = settled();
+    let address = cluster.address(1);
+    let before = last_log_index(address);
+    let writes = [
+        ("POST /api/kv", json!({})),
+        ("POST /api/kv", json!({"set": [], "delete": []})),
+        (
+            "POST /api/kv",
+            json!({"expect": [{"key": "shop/k", "value": "v"}]}),
+        ),
+        (
+            "POST /write",
+            json!({"command": {"SetMulti": {"pairs": []}}}),
+        ),
+    ];
+    for (request, body) in &writes {
+        let answer = ask(address, &header("reader"), request, body);
+        assert_eq!(answer.status, 403, "{body}: {answer:?}");
+    }
+    assert_eq!(last_log_index(address), before);
+    for (request, body) in &writes {
+        let answer = ask(address, &header("shop"), request, body);
+        assert_eq!(answer.status, 200, "{body}: {answer:?}");
     }
 }
