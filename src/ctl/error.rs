@@ -75,7 +75,7 @@ pub(super) enum CtlError {
     #[error("{0}")]
     Data(String),
     /// An import ended early.
-    #[error("the import stopped after {imported} keys; the same import may be run again")]
+    #[error("the import stopped after {imported} keys; {}", source.retry_advice("import"))]
     Import {
         /// How many keys were confirmed.
         imported: usize,
@@ -216,6 +216,21 @@ impl CtlError {
     /// Whether a node has answered with this error code.
     pub(super) fn has_code(&self, wanted: &str) -> bool {
         matches!(self, Self::Refused { code, .. } if code == wanted)
+    }
+
+    /// Whether to repeat a `command` that has done a part of its work, and has ended with this error.
+    pub(super) fn retry_advice(&self, command: &str) -> String {
+        let is_lasting = matches!(
+            self,
+            Self::Refused {
+                status: 400..=499,
+                ..
+            }
+        ) && self.exit() != Exit::TemporaryFailure.code();
+        if is_lasting {
+            return format!("the same {command} will stop there again, until this is corrected");
+        }
+        format!("the same {command} may be run again")
     }
 
     /// Whether the request has met damage that the node cannot repair.

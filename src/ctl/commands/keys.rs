@@ -296,7 +296,8 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
     bar.finish_and_clear();
     done.map_err(|error| CtlError::Partial {
         message: format!(
-            "deleting stopped after {deleted} keys; the same command may be run again: {}",
+            "deleting stopped after {deleted} keys; {}: {}",
+            error.retry_advice("command"),
             Chain(&error)
         ),
         exit: error.exit(),

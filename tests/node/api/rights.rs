@@ -1,11 +1,15 @@
 //! Clients with rights of their own.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use common::client::{Client, eventually, until};
 use common::cluster::Cluster;
 use common::events::Events;
+use common::fixture::scratch;
 use common::node::Answer;
+use common::paths::ctl_program;
+use common::{Run, finished};
 use serde_json::{Value, json};
 
 /// Each token is a name and this.
@@ -383,5 +387,44 @@ fn a_client_that_may_only_read_cannot_write_even_without_keys() {
     for (request, body) in &writes {
         let answer = ask(address, &header("shop"), request, body);
         assert_eq!(answer.status, 200, "{body}: {answer:?}");
+    }
+}
+
+/// Runs `aspenctl` with the token of `who`, and with all nodes as its endpoints.
+pub(crate) fn ctl_as(cluster: &Cluster, who: &str, arguments: &[&str]) -> Run {
+    let dir = scratch();
+    std::fs::write(dir.join("token"), format!("{who}{SECRET}")).unwrap();
+    let mut command = Command::new(ctl_program());
+    command.arg("--token-file").arg(dir.join("token"));
+    for id in cluster.ids() {
+        command.arg(format!("--endpoint=http://{}", cluster.address(id)));
+    }
+    finished(&command.args(arguments).output().unwrap())
+}
+
+#[test]
+fn a_command_that_stops_at_a_foreign_key_names_it_and_advises_no_plain_retry() {
+    let cluster = started(1);
+    let dir = scratch();
+    let keys = (0..1500)
+        .map(|n| format!("shop/{n:04}"))
+        .chain(["toys/k".to_owned()]);
+    let rows = keys.map(|key| format!("{}\n", json!({"key": key, "value": "v"})));
+    let file = dir.join("rows.jsonl");
+    std::fs::write(&file, String::from_iter(rows)).unwrap();
+    let import = ctl_as(&cluster, "shop", &["import", file.to_str().unwrap()]);
+    let delete = ctl_as(
+        &cluster,
+        "reader",
+        &["delete", "--prefix", "shop/", "--yes"],
+    );
+    for (run, done, key) in [
+        (import, "after 1000 keys", "toys/k"),
+        (delete, "after 0 keys", "shop/0000"),
+    ] {
+        assert_eq!(run.code, 77, "{run:?}");
+        for part in [done, &format!("the key {key:?}"), "will stop there again"] {
+            assert!(run.err.contains(part), "{part}: {run:?}");
+        }
     }
 }
