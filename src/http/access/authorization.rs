@@ -88,22 +88,36 @@ impl Auth {
         need: Option<Need<'_>>,
         headers: &HeaderMap,
     ) -> Result<Caller, ApiError> {
+        let caller = self.caller(headers);
+        if let Some(need) = need {
+            caller.require(need)?;
+        }
+        Ok(caller)
+    }
+
+    /// Like [`Self::admit`], for a request whose sender does without the answer. Its refusal is no
+    /// fault, so it is not logged or counted, unless its token is wrong, or missing where keys need one.
+    pub(crate) fn admit_probe(
+        &self,
+        need: Need<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Caller, ApiError> {
+        let caller = self.caller(headers);
+        caller.decide(need, true)?;
+        Ok(caller)
+    }
+
+    fn caller(&self, headers: &HeaderMap) -> Caller {
         let is_known = |token| self.0.borrow().roles.contains_key(&sha256(token));
         let token = bearer_token(headers).map(|token| match token {
             // The node removes the quotes that an environment file leaves. Its clients may not.
             [b'"', bare @ .., b'"'] | [b'\'', bare @ .., b'\''] if !is_known(token) => sha256(bare),
             _ => sha256(token),
         });
-        let caller = Caller {
+        Caller {
             auth: self.clone(),
             token,
-        };
-        // Before any command, aspenctl asks its endpoints for their status, and does without it.
-        let agent = || headers.get(header::USER_AGENT);
-        let is_probe = need == Some(Need::Monitor)
-            && agent().is_some_and(|it| it.as_bytes().starts_with(b"aspenctl/"));
-        need.map_or(Ok(()), |need| caller.decide(need, is_probe))?;
-        Ok(caller)
+        }
     }
 }
 
@@ -134,12 +148,17 @@ impl Caller {
             return Ok(());
         }
         let Some(role) = role else {
-            refusals::record(refusals::UNKNOWN, "a token that this node knows");
             let message = match self.token {
                 Some(_) => "this request needs a token, and this node does not know the given one",
                 None => "this request needs a token: Authorization: Bearer TOKEN",
             };
-            return Err(ApiError::new(Code::Unauthorized, message));
+            let refusal = ApiError::new(Code::Unauthorized, message);
+            // A wrong token always counts: it may be a guess.
+            if is_probe && self.token.is_none() && tokens.anybody.is_some() {
+                return Err(refusal.uncounted());
+            }
+            refusals::record(refusals::UNKNOWN, "a token that this node knows");
+            return Err(refusal);
         };
         let right = match need {
             Need::Admin if !tokens.has_admin => {
@@ -147,9 +166,6 @@ impl Caller {
             }
             _ => need.right(),
         };
-        if !is_probe {
-            refusals::record(role.name(), right);
-        }
         let mut message = format!("this request needs {right}");
         if let TokenRole::Client(name, client) = role {
             message = format!("the token is that of [http.clients.{name}], and {message}");
@@ -159,7 +175,12 @@ impl Caller {
                 message = format!("{message}; it has none for the key {key:?}");
             }
         }
-        Err(ApiError::new(Code::Forbidden, message))
+        let refusal = ApiError::new(Code::Forbidden, message);
+        if is_probe {
+            return Err(refusal.uncounted());
+        }
+        refusals::record(role.name(), right);
+        Err(refusal)
     }
 
     /// Resolves once the caller does not have what it needs, as after a reload.

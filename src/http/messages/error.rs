@@ -121,6 +121,7 @@ static COUNTS: [Count; Code::ALL.len()] = [const { Count::new() }; Code::ALL.len
 pub struct ApiError {
     code: Code,
     message: Cow<'static, str>,
+    is_counted: bool,
 }
 
 /// The answer to a conditional write whose key did not hold the expected value.
@@ -140,7 +141,14 @@ impl ApiError {
         Self {
             code,
             message: message.into(),
+            is_counted: true,
         }
+    }
+
+    /// Keeps an answer that its client expects out of the metrics, and so out of the alerts.
+    pub(crate) fn uncounted(mut self) -> Self {
+        self.is_counted = false;
+        self
     }
 
     pub(crate) fn no_key() -> Self {
@@ -169,7 +177,9 @@ impl ApiError {
     }
 
     pub(crate) fn into_counted_body(self) -> Failure {
-        self.code.count();
+        if self.is_counted {
+            self.code.count();
+        }
         let (code, message) = (self.code.name().into(), self.message);
         Failure {
             error: Reason { code, message },

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
 
 use super::path_needs::need_of;
 use super::version_prefix;
@@ -77,7 +77,13 @@ impl RequestGuard {
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
-        let caller = self.access.auth().admit(need_of(path), request.headers())?;
+        let auth = self.access.auth();
+        let caller = match need_of(path) {
+            Some(need) if is_aspenctl_probe(request) => {
+                auth.admit_probe(need, request.headers())?
+            }
+            need => auth.admit(need, request.headers())?,
+        };
         request.extensions_mut().insert(caller);
         Ok(())
     }
@@ -92,6 +98,15 @@ impl RequestGuard {
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
+}
+
+/// Whether `aspenctl` asks about the cluster. It does so before a command, whatever its token, and
+/// goes on without the answer.
+fn is_aspenctl_probe<B>(request: &Request<B>) -> bool {
+    let agent = || request.headers().get(header::USER_AGENT);
+    matches!(request.uri().path(), "/status" | "/admin/members")
+        && request.method() == Method::GET
+        && agent().is_some_and(|agent| agent.as_bytes().starts_with(b"aspenctl/"))
 }
 
 /// The host that a proxy's client asked for. A web page of another site cannot set this header:

@@ -428,3 +428,61 @@ fn a_command_that_stops_at_a_foreign_key_names_it_and_advises_no_plain_retry() {
         }
     }
 }
+
+/// The refusals for a token that the nodes have counted, in both of their metrics.
+fn refusals(cluster: &Cluster) -> u64 {
+    let mut count = 0;
+    for id in cluster.ids() {
+        let text = ask(
+            cluster.address(id),
+            &header("admin"),
+            "GET /metrics",
+            &Value::Null,
+        )
+        .body;
+        for line in text.lines() {
+            let marks = [
+                "aspen_http_denied_total{",
+                "code=\"forbidden\"",
+                "code=\"unauthorized\"",
+            ];
+            if marks.iter().any(|mark| line.contains(mark)) {
+                count += line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap();
+            }
+        }
+    }
+    count
+}
+
+/// Regression: what `aspenctl` asks on the side was counted, and set off `AspenRefusals`.
+#[test]
+fn a_command_that_succeeds_counts_no_refusal_and_a_wrong_token_does() {
+    let mut cluster = started(3);
+    for command in [
+        &["put", "shop/k", "v"][..],
+        &["get", "shop/k"],
+        &["list", "shop/"],
+    ] {
+        assert_eq!(ctl_as(&cluster, "shop", command).code, 0);
+    }
+    // If the leader does not answer `status`, a follower is asked for the leader's list of members.
+    let probe = |address, who| {
+        let headers = format!("{}User-Agent: aspenctl/0.4.0\r\n", header(who));
+        ask(address, &headers, "GET /admin/members", &Value::Null).status
+    };
+    assert_eq!(probe(cluster.address(1), "monitor"), 403);
+    assert_eq!(refusals(&cluster), 0);
+    for who in ["wrong", "nobody"] {
+        assert_eq!(probe(cluster.address(1), who), 401);
+    }
+    assert_eq!(refusals(&cluster), 4);
+
+    cluster.settings[1] = format!("admin_token = \"admin{SECRET}\"\n");
+    cluster.configure(1, &cluster.members());
+    cluster.reload(1);
+    eventually("the reload", || cluster.logged(1, "Reloaded: ") > 0);
+    assert_eq!(probe(cluster.address(1), "nobody"), 401);
+    assert_eq!(refusals(&cluster), 4);
+    assert_eq!(probe(cluster.address(1), "wrong"), 401);
+    assert_eq!(refusals(&cluster), 6);
+}
