@@ -35,6 +35,7 @@ groups:
       - alert: AspenMigrationStuck
         expr: >
           aspen_node_phase{job="aspen", phase=~"migrating|serving"} == 1
+          and on (instance) aspen_migration_progress_ratio{job="aspen"}
           and on (instance) changes(aspen_migration_progress_ratio{job="aspen"}[15m]) == 0
         for: 15m
         labels:
@@ -70,8 +71,12 @@ groups:
           summary: "The leader on {{ $labels.instance }} reaches no majority"
           description: "Last confirmed {{ $value | humanizeDuration }} ago. Writes wait."
 
+      # A restart hands the lead over, so each node that was restarted raises the limit by two.
       - alert: AspenLeaderChanges
-        expr: increase(aspen_raft_leader_changes_total{job="aspen"}[15m]) > 4
+        expr: >
+          increase(aspen_raft_leader_changes_total{job="aspen"}[15m]) > 4
+          unless increase(aspen_raft_leader_changes_total{job="aspen"}[15m])
+          <= on (job) group_left 4 + 2 * count by (job) (changes(process_start_time_seconds{job="aspen"}[15m]) > 0)
         labels:
           severity: warning
         annotations:
@@ -200,8 +205,8 @@ groups:
 
       - alert: AspenErrors
         expr: >
-          sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*", status=~"5.."}[10m]))
-          / sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*"}[10m])) > 0.05
+          sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*|/read|/write", status=~"5.."}[10m]))
+          / sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*|/read|/write"}[10m])) > 0.05
         for: 10m
         labels:
           severity: critical

@@ -11,7 +11,7 @@ mod legacy;
 mod legacy_members;
 mod proxies;
 mod reads;
-mod rights;
+pub(super) mod rights;
 mod schemathesis;
 mod tls_and_auth;
 mod watch;

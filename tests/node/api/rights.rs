@@ -23,13 +23,13 @@ clients.other = { token = "other-0123456789abcdef", write = ["other/"] }
 clients.monitor = { token = "monitor-0123456789abcdef", monitor = true }
 "#;
 
-fn started(nodes: usize) -> Cluster {
+pub(crate) fn started(nodes: usize) -> Cluster {
     let mut cluster = Cluster::slow_to_elect(&vec!["sqlite"; nodes]);
     cluster.settings[1] = SETTINGS.to_owned();
     cluster.started()
 }
 
-fn header(who: &str) -> String {
+pub(crate) fn header(who: &str) -> String {
     match who {
         "nobody" => String::new(),
         _ => format!("Authorization: Bearer {who}{SECRET}\r\n"),

@@ -1,5 +1,6 @@
 //! What a node tells its operator: the log, the metrics and the status page.
 
+mod alerts;
 mod legacy_metrics;
 mod log_events;
 mod lost_lines;

@@ -1,0 +1,141 @@
+//! Faults of the data and of the disk.
+
+use std::time::Duration;
+
+use common::damage::{KEY, fill, zero_page};
+use common::disk::{is_root, slow};
+use rusqlite::Connection;
+
+use super::*;
+
+const DATABASE: &str = "state-machine.db";
+
+/// Begins a write, and does not wait for its answer.
+fn begin_write(address: SocketAddr) {
+    std::thread::spawn(move || {
+        Client::new(address).ask("PUT", "/api/kv/k", Some(&json!({"value": "v"})))
+    });
+}
+
+#[test]
+fn a_damaged_page_fires_on_every_route_that_meets_it() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let mut cluster = Cluster::all(&["sqlite"]);
+    fill(cluster.address(1));
+    cluster.stop(1);
+    zero_page(&cluster.data(1).join(DATABASE));
+    let address = cluster.start(1);
+    wait_until_ready(address);
+    for request in [
+        ("GET", "/api/kv/balance", None),
+        ("GET", "/api/kv?prefix=balance", None),
+        ("POST", "/read", Some(json!({"key": KEY}))),
+        ("GET", "/admin/backup", None),
+    ] {
+        let mut recording = Recording::of(&[address]);
+        assert_eq!(send(address, "nobody", &request), 500, "{request:?}");
+        wait_for(address, "aspen_storage_damaged", |it| it > 0.0);
+        let mut expected = vec!["AspenStorageDamaged", "AspenStorageFailed"];
+        if request.1 == "/admin/backup" {
+            expected.push("AspenBackupFailed");
+        }
+        recording
+            .idle(1)
+            .assert_fired(&expected, &format!("{request:?}"));
+    }
+}
+
+#[test]
+fn members_with_different_data_fire() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
+    cluster
+        .environment
+        .push(("ASPEN_RAFT__COMPARE_SECONDS", "1".to_owned()));
+    let mut cluster = cluster.started();
+    let id = cluster.followers()[0];
+    fill(cluster.address(id));
+    assert!(common::client::value(cluster.address(id), "z299").is_some());
+    cluster.stop(id);
+    // With its checksum, the node would find the change by itself.
+    let edit = "UPDATE state_machine_kv SET value = 'other' WHERE key = 'a007'; \
+                DELETE FROM state_machine_meta WHERE key = 'aspen_checksum'";
+    Connection::open(cluster.data(id).join(DATABASE))
+        .unwrap()
+        .execute_batch(edit)
+        .unwrap();
+    let address = cluster.start(id);
+    wait_for(address, "aspen_members_differ", |it| it > 0.0);
+    Recording::of(&addresses(&cluster)).assert_fired(&["AspenMembersDiffer"], "an edited row");
+}
+
+#[test]
+fn a_lock_of_another_program_fires() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let cluster = Cluster::all(&["sqlite"]);
+    let address = cluster.address(1);
+    put(address, "key", "value");
+    let lock = Connection::open(cluster.data(1).join(DATABASE)).unwrap();
+    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+    begin_write(address);
+    wait_for(address, "aspen_storage_locked", |it| it > 0.0);
+    Recording::of(&[address])
+        .idle(2)
+        .assert_fired(&["AspenStorageLocked"], "a write lock");
+}
+
+#[test]
+fn slow_syncs_fire_for_current_and_legacy_writes() {
+    if !is_root("a slow disk") || !has(&["promtool", "strace"]) {
+        return;
+    }
+    let cluster = Cluster::slow_to_elect(&["sqlite"]).started();
+    let address = cluster.address(1);
+    put(address, "key", "value");
+    let mut recording = Recording::of(&[address]);
+    let _slow = slow(
+        cluster.pid(1),
+        &[],
+        "fsync,fdatasync",
+        Duration::from_millis(1100),
+    );
+    // A write is in the rules' window for 10 minutes, and they wait for 15: both writes must count.
+    let [current, .., legacy] = key_requests();
+    for request in [current, legacy] {
+        assert_eq!(send(address, "nobody", &request), 200);
+        recording.idle(8);
+    }
+    recording
+        .idle(1)
+        .assert_fired(&["AspenLogSyncSlow", "AspenWritesSlow"], "slow syncs");
+}
+
+#[test]
+fn a_disk_that_hangs_or_is_full_fires() {
+    if !is_root("a disk of its own") || !has(&["promtool", "fsfreeze", "setsid"]) {
+        return;
+    }
+    let cluster = Cluster::on_disks(&["sqlite"], 128 << 20);
+    let address = cluster.address(1);
+    put(address, "key", "value");
+    let frozen = cluster.disk(1).freeze();
+    begin_write(address);
+    wait_for(address, "aspen_disk_stalled", |it| it > 0.0);
+    let recording = Recording::of(&[address]);
+    drop(frozen);
+    recording.assert_fired(&["AspenDiskStalled"], "a frozen disk");
+
+    put(address, "key", "value");
+    let mut recording = Recording::of(&[address]);
+    cluster.disk(1).leave_free(1 << 20);
+    wait_for(address, "aspen_disk_full", |it| it > 0.0);
+    recording
+        .idle(32)
+        .assert_fired(&["AspenDiskFull", "AspenDiskFillsUp"], "a full disk");
+}
