@@ -52,6 +52,7 @@ fn a_migration_that_pauses_and_then_ends_is_silent() {
     let hold = Hold::at(COPY);
     let mut node = hold.obeyed_by(node_on(&dir)).start();
     let address = node.ready();
+    wait_until_led(address);
     hold.run_to(COPY);
     let mut recording = Recording::of(&[address]);
     recording.idle(3);
@@ -69,6 +70,7 @@ fn a_live_migration_that_is_stuck_or_has_failed_fires() {
     let hold = Hold::at(VERIFY);
     let mut node = hold.obeyed_by(node_on(&dir)).start();
     let address = node.ready();
+    wait_until_led(address);
     hold.run_to(VERIFY);
     Recording::of(&[address])
         .idle(32)

@@ -50,11 +50,15 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     ids.map(|id| cluster.address(id)).collect()
 }
 
+/// A node can be ready a moment before its metrics name a leader, and a recording makes minutes of
+/// that moment.
+fn wait_until_led(address: SocketAddr) {
+    wait_until_ready(address);
+    wait_for(address, "aspen_raft_has_leader", |it| it > 0.0);
+}
+
 fn wait_until_all_ready(cluster: &Cluster) {
-    for address in addresses(cluster) {
-        wait_until_ready(address);
-        wait_for(address, "aspen_raft_has_leader", |it| it > 0.0);
-    }
+    addresses(cluster).into_iter().for_each(wait_until_led);
 }
 
 /// Regression: `AspenRefusals` fired for `aspenctl`, and `AspenLeaderChanges` for the restarts.
@@ -164,7 +168,7 @@ fn refusals_fire_on_every_route() {
     }
     let cluster = started(1);
     let address = cluster.address(1);
-    wait_until_ready(address);
+    wait_until_led(address);
     let others = [
         ("GET", "/api/watch?prefix=shop/", None),
         ("GET", "/admin/members", None),
@@ -192,7 +196,7 @@ fn too_many_watchers_and_connections_fire() {
         .env("ASPEN_HTTP__MAX_CONNECTIONS", "16")
         .start();
     let address = node.ready();
-    wait_until_ready(address);
+    wait_until_led(address);
     let mut recording = Recording::of(&[address]);
     let _watchers = [(); 8].map(|()| Events::open(address, "prefix=", ""));
     assert_eq!(get(address, "/api/watch").status, 429);
@@ -255,6 +259,7 @@ fn lost_log_lines_fire() {
     let launch = node_on(&dir).env("RUST_LOG", "info,openraft=trace");
     let mut node = launch.with_unread_stderr().start();
     let address = node.ready();
+    wait_until_led(address);
     let mut recording = Recording::of(&[address]);
     let lost = || value_of(address, "aspen_logging_lost_lines_total").unwrap();
     let before = lost();

@@ -15,7 +15,14 @@ use serde_json::json;
 use crate::node::api::rights::header;
 
 const REQUEST_WEIGHT: f64 = 100.0;
-const REQUEST_COUNTERS: [&str; 2] = ["aspen_http_requests_total", "aspen_http_errors_total"];
+/// The metrics that count requests, or their entries in the Raft log.
+const REQUEST_COUNTERS: [&str; 5] = [
+    "aspen_http_requests_total",
+    "aspen_http_errors_total",
+    "aspen_raft_member_lag_entries",
+    "aspen_raft_committed_index",
+    "aspen_raft_applied_index",
+];
 /// A busy or full machine sets these off rightly. They count only in a test that expects them.
 const OF_THE_MACHINE: [&str; 4] = [
     "AspenDiskStalled",

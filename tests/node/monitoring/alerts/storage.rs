@@ -10,13 +10,6 @@ use super::*;
 
 const DATABASE: &str = "state-machine.db";
 
-/// Begins a write, and does not wait for its answer.
-fn begin_write(address: SocketAddr) {
-    std::thread::spawn(move || {
-        Client::new(address).ask("PUT", "/api/kv/k", Some(&json!({"value": "v"})))
-    });
-}
-
 #[test]
 fn a_damaged_page_fires_on_every_route_that_meets_it() {
     if !has(&["promtool"]) {
@@ -27,7 +20,7 @@ fn a_damaged_page_fires_on_every_route_that_meets_it() {
     cluster.stop(1);
     zero_page(&cluster.data(1).join(DATABASE));
     let address = cluster.start(1);
-    wait_until_ready(address);
+    wait_until_led(address);
     for request in [
         ("GET", "/api/kv/balance", None),
         ("GET", "/api/kv?prefix=balance", None),
@@ -74,20 +67,41 @@ fn members_with_different_data_fire() {
 }
 
 #[test]
-fn a_lock_of_another_program_fires() {
+fn a_follower_that_is_locked_or_lacks_entries_fires() {
     if !has(&["promtool"]) {
         return;
     }
-    let cluster = Cluster::all(&["sqlite"]);
-    let address = cluster.address(1);
-    put(address, "key", "value");
-    let lock = Connection::open(cluster.data(1).join(DATABASE)).unwrap();
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    wait_until_all_ready(&cluster);
+    let leader = cluster.address(cluster.leader());
+    let id = cluster.followers()[0];
+    let address = cluster.address(id);
+    let write_many = || (0..110).map(|_| put(leader, "key", "value")).max().unwrap();
+    let lock = Connection::open(cluster.data(id).join(DATABASE)).unwrap();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
-    begin_write(address);
+    let last = f64::from(u32::try_from(write_many()).unwrap());
+    wait_for(address, "aspen_raft_committed_index", |it| it >= last);
     wait_for(address, "aspen_storage_locked", |it| it > 0.0);
     Recording::of(&[address])
-        .idle(2)
-        .assert_fired(&["AspenStorageLocked"], "a write lock");
+        .idle(6)
+        .assert_fired(&["AspenStorageLocked", "AspenApplyBehind"], "a write lock");
+
+    cluster.kill(id);
+    write_many();
+    wait_for(
+        leader,
+        &format!("aspen_raft_member_lag_entries{{member=\"{id}\"}}"),
+        |it| it > 100.0,
+    );
+    wait_for(
+        leader,
+        &format!("aspen_raft_member_reachable{{member=\"{id}\"}}"),
+        |it| it < 1.0,
+    );
+    Recording::of(&[leader]).idle(11).assert_fired(
+        &["AspenMemberBehind", "AspenMemberUnreachable"],
+        "a lost member",
+    );
 }
 
 #[test]
@@ -125,7 +139,8 @@ fn a_disk_that_hangs_or_is_full_fires() {
     let address = cluster.address(1);
     put(address, "key", "value");
     let frozen = cluster.disk(1).freeze();
-    begin_write(address);
+    let body = json!({"value": "v"});
+    std::thread::spawn(move || Client::new(address).ask("PUT", "/api/kv/k", Some(&body)));
     wait_for(address, "aspen_disk_stalled", |it| it > 0.0);
     let recording = Recording::of(&[address]);
     drop(frozen);
