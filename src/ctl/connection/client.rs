@@ -316,7 +316,7 @@ impl Client {
 }
 
 /// The request for a node's [`Status`].
-pub(super) const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
+pub(crate) const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
 
 impl Seen {
     /// Records an endpoint's answer to [`STATUS`]. Fails if it is of another cluster.
