@@ -1,0 +1,302 @@
+//! The cluster file: all that the members of a cluster share. `aspenctl` reads it, and no node does.
+//!
+//! People edit it, and copy it through Windows. So it is read as leniently as a configuration file, and
+//! each value is one line. No message shows a secret.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use toml_edit::{Document, Item, TableLike};
+
+use super::keys::keys_and_defaults::SettingKind;
+use super::keys::value_types::Raw;
+use super::sources::near_toml::repaired;
+use super::values::Secret;
+use crate::typed::{address, encoding, words};
+
+const KEYS: [&str; 6] = [
+    "secret",
+    "admin_token",
+    "token",
+    "ca_certificate",
+    "ca_key",
+    "members",
+];
+
+/// The content of a cluster file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterFile {
+    pub(crate) secret: Secret,
+    pub(crate) admin_token: Option<Secret>,
+    /// Without it, keys need no token.
+    pub(crate) token: Option<Secret>,
+    /// Without it, the API has no TLS.
+    pub(crate) ca: Option<ApiAuthority>,
+    /// Never empty.
+    pub(crate) members: BTreeMap<u64, MemberLine>,
+}
+
+/// The CA of the API, in DER.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct ApiAuthority {
+    pub(crate) certificate: Vec<u8>,
+    pub(crate) key: Vec<u8>,
+}
+
+impl std::fmt::Debug for ApiAuthority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(hidden)")
+    }
+}
+
+/// The addresses of a member, each as `HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MemberLine {
+    pub(crate) peer: String,
+    /// `None` leaves the port to the command: a legacy node keeps its own.
+    pub(crate) http: Option<String>,
+}
+
+impl ClusterFile {
+    /// The error says what is wrong, and what was expected.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let text = repaired(&encoding::decode(bytes).0);
+        let document = Document::parse(text.as_str()).map_err(|error| {
+            let start = error.span().map_or(text.len(), |span| span.start);
+            let line = text.get(..start).unwrap_or(&text).matches('\n').count() + 1;
+            format!(
+                "line {line} is not valid TOML: {}",
+                error.message().replace('\n', ", ")
+            )
+        })?;
+        let items = named_items(document.as_table(), &KEYS)?;
+        let secret = |name: &str, kind: SettingKind| {
+            let read = items.get(name).map(|item| read_secret(name, item, &kind));
+            read.transpose()
+        };
+        let der = |name: &str| {
+            items
+                .get(name)
+                .map(|item| read_base64(name, item))
+                .transpose()
+        };
+        let ca = match (der("ca_certificate")?, der("ca_key")?) {
+            (Some(certificate), Some(key)) => Some(ApiAuthority { certificate, key }),
+            (None, None) => None,
+            _ => return Err("it needs both ca_certificate and ca_key, or neither".into()),
+        };
+        let file = Self {
+            secret: secret("secret", SettingKind::Secret)?
+                .ok_or("it has no secret; aspenctl cluster-file makes such a file")?,
+            admin_token: secret("admin_token", SettingKind::Token)?,
+            token: secret("token", SettingKind::Token)?,
+            ca,
+            members: read_members(items.get("members").copied())?,
+        };
+        file.require_distinct_addresses()?;
+        Ok(file)
+    }
+
+    pub(crate) fn require_distinct_addresses(&self) -> Result<(), String> {
+        let mut owners = BTreeMap::new();
+        for (id, line) in &self.members {
+            for address in std::iter::once(&line.peer).chain(&line.http) {
+                if let Some(other) = owners.insert(address.to_ascii_lowercase(), id) {
+                    return Err(format!(
+                        "{address} is named twice, for the members {other} and {id}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn to_text(&self) -> String {
+        let mut text = "# All that the members of one Aspen cluster share. Whoever has this file controls the cluster.\n".to_owned();
+        let mut add = |comment: &str, name: &str, value: Option<&str>| {
+            if let Some(value) = value {
+                // Writing to a String does not fail.
+                let _ = writeln!(
+                    text,
+                    "\n# {comment}\n{name} = {}",
+                    toml_edit::Value::from(value)
+                );
+            }
+        };
+        add(
+            "With it, the members authenticate each other.",
+            "secret",
+            Some(self.secret.reveal()),
+        );
+        add(
+            "For backups and changes to the cluster.",
+            "admin_token",
+            self.admin_token.as_ref().map(Secret::reveal),
+        );
+        add(
+            "For applications: it allows all keys.",
+            "token",
+            self.token.as_ref().map(Secret::reveal),
+        );
+        if let Some(ca) = &self.ca {
+            add(
+                "The CA that signs the certificate of each member's API.",
+                "ca_certificate",
+                Some(&BASE64.encode(&ca.certificate)),
+            );
+            add("Its private key.", "ca_key", Some(&BASE64.encode(&ca.key)));
+        }
+        text += "\n# Members reach each other at `peer`. Add http = \"HOST:PORT\" to choose the port of an API.\n[members]\n";
+        for (id, line) in &self.members {
+            let http = line
+                .http
+                .as_ref()
+                .map(|http| format!(", http = \"{http}\""));
+            let _ = writeln!(
+                text,
+                "{id} = {{ peer = \"{}\"{} }}",
+                line.peer,
+                http.unwrap_or_default()
+            );
+        }
+        text
+    }
+}
+
+/// The items of `table` by their names, however these are spelt. A name must be one of `known`.
+fn named_items<'a>(
+    table: &'a dyn TableLike,
+    known: &[&str],
+) -> Result<BTreeMap<String, &'a Item>, String> {
+    let mut items = BTreeMap::new();
+    for (written, item) in table.iter() {
+        let name = words::name(written);
+        if !known.contains(&name.as_str()) {
+            return Err(format!(
+                "found the key {written:?}, expected one of {}",
+                known.join(", ")
+            ));
+        }
+        if items.insert(name, item).is_some() {
+            return Err(format!("found the key {written:?} twice"));
+        }
+    }
+    Ok(items)
+}
+
+fn read_secret(name: &str, item: &Item, kind: &SettingKind) -> Result<Secret, String> {
+    let read = item
+        .as_value()
+        .and_then(|value| kind.read(Raw::Toml(value), None).ok());
+    let text = read.as_ref().and_then(|it| it.value.as_str());
+    text.map(Secret::new)
+        .ok_or_else(|| format!("{name} must be {}", kind.expected()))
+}
+
+fn read_base64(name: &str, item: &Item) -> Result<Vec<u8>, String> {
+    let text: String = words::bare(item.as_str().unwrap_or_default())
+        .split_whitespace()
+        .collect();
+    let bytes = BASE64.decode(text).ok().filter(|bytes| !bytes.is_empty());
+    bytes.ok_or_else(|| format!("{name} is damaged or cut short; copy the file again"))
+}
+
+fn read_members(item: Option<&Item>) -> Result<BTreeMap<u64, MemberLine>, String> {
+    let table = item
+        .and_then(Item::as_table_like)
+        .filter(|table| !table.is_empty());
+    let mut members = BTreeMap::new();
+    for (name, item) in table.ok_or("it has no lines under [members]")?.iter() {
+        let expected = || {
+            format!(
+                "found {name:?} under [members], expected a line such as 1 = {{ peer = \"db1:7000\" }}"
+            )
+        };
+        let id = words::bare(name)
+            .parse()
+            .ok()
+            .filter(|id| *id > 0)
+            .ok_or_else(expected)?;
+        let fields = named_items(
+            item.as_table_like().ok_or_else(expected)?,
+            &["peer", "http"],
+        )?;
+        let address = |name: &str| {
+            let text = fields
+                .get(name)
+                .map(|item| item.as_str().unwrap_or_default());
+            text.map(address::of_peer)
+                .transpose()
+                .map_err(|why| format!("{name} of member {id}: {why}"))
+        };
+        let line = MemberLine {
+            peer: address("peer")?.ok_or_else(expected)?,
+            http: address("http")?,
+        };
+        if members.insert(id, line).is_some() {
+            return Err(format!("member {id} has two lines"));
+        }
+    }
+    Ok(members)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const SECRET: &str = "0123456789abcdefghijklmnopqrstuvwxyz";
+
+    fn sample() -> ClusterFile {
+        let line = |peer: &str, http: Option<&str>| MemberLine {
+            peer: peer.into(),
+            http: http.map(Into::into),
+        };
+        ClusterFile {
+            secret: Secret::new(SECRET),
+            admin_token: Some(Secret::new("the-token-of-admins")),
+            token: None,
+            ca: Some(ApiAuthority {
+                certificate: vec![1, 2, 3],
+                key: vec![4, 5],
+            }),
+            members: BTreeMap::from([
+                (1, line("db1:7000", None)),
+                (12, line("[::1]:7000", Some("[::1]:81"))),
+            ]),
+        }
+    }
+
+    #[test]
+    fn a_file_reads_the_same_after_windows_has_saved_it() {
+        let text = sample().to_text();
+        let crlf = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = crlf.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), crlf.as_bytes(), &utf16] {
+            assert_eq!(ClusterFile::parse(bytes).unwrap(), sample());
+        }
+    }
+
+    #[test]
+    fn a_mistake_is_named_and_no_secret_is_shown() {
+        for (from, to, message) in [
+            ("admin_token =", "admin_tokn =", "admin_tokn"),
+            (SECRET, "0123456789", "secret must be"),
+            ("ca_key =", "# ca_key =", "both"),
+            ("\"AQID\"", "\"AQ!\"", "ca_certificate is damaged"),
+            ("db1:7000", "db1", "peer of member 1"),
+            ("[::1]:7000", "DB1:7000", "named twice"),
+            ("12 =", "01 =", "two lines"),
+            ("12 =", "token =", "under [members]"),
+        ] {
+            let text = sample().to_text().replace(from, to);
+            let error = ClusterFile::parse(text.as_bytes()).unwrap_err();
+            assert!(
+                error.contains(message) && !error.contains("0123456789"),
+                "{error}"
+            );
+        }
+    }
+}
