@@ -122,6 +122,9 @@ pub(super) enum CtlError {
         "the configuration of the node on this machine cannot be used; name a node with --endpoint"
     )]
     Config(#[from] ConfigError),
+    /// A host name is not valid in a certificate, or a key cannot be made.
+    #[error("cannot make a certificate for the API")]
+    Issue(#[from] rcgen::Error),
     /// A configuration file cannot be changed.
     #[error(transparent)]
     Rewrite(#[from] RewriteFailure),
@@ -277,9 +280,12 @@ impl CtlError {
             }
             Self::Config(error) => error.exit(),
             Self::Rewrite(_) => Exit::Config,
-            Self::Machine(obstacles) => obstacles
-                .first()
-                .map_or(Exit::Software, MachineObstacle::exit),
+            Self::Machine(obstacles) => {
+                return obstacles
+                    .first()
+                    .map_or(Exit::Software.code(), MachineObstacle::exit);
+            }
+            Self::Issue(_) => Exit::Config,
             Self::Lock(error) => error.exit(),
             Self::Durable(error) => error.exit(),
             Self::Open(error) => error.exit(),

@@ -9,6 +9,7 @@
 
 mod commands;
 mod connection;
+mod consent;
 mod error;
 mod files;
 mod machine;
@@ -29,7 +30,8 @@ use self::commands::{
 };
 use self::connection::client::Client;
 use self::error::CtlError;
-use self::machine::procedures::{rollback, upgrade};
+use self::machine::cluster::file as cluster_file;
+use self::machine::procedures::{join, restore_service, rollback, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::os::system_resources;
@@ -86,8 +88,7 @@ Examples:
   aspenctl status                               show the state of every member
   aspenctl put motd 'hello'; aspenctl get motd  write and read a key
   aspenctl backup /var/backups/aspen --keep 7   make a backup, keep the newest 7
-  aspenctl restore --from BACKUP --data-dir /var/lib/aspen --node-id 1
-                                                create a new cluster from a backup, on one node
+  aspenctl restore --from BACKUP --replace      serve a backup in place of the present data
 
 Exit status:
   0 done, 1 no such key, a failed condition, or a check found a problem,
@@ -181,6 +182,19 @@ enum CtlCommand {
     ///
     /// Run it as root. If it fails or is interrupted, run it again, or run aspenctl upgrade.
     Rollback(rollback::RollbackOptions),
+    /// Write all that the members of a cluster share into one file: addresses, secrets and a CA
+    ///
+    /// With members, it makes a new cluster's file, for `aspenctl join` or `aspenctl upgrade --cluster`.
+    /// Without, run it as root on a member to get the file of that cluster.
+    ClusterFile(cluster_file::ClusterFileOptions),
+    /// Make this machine a member of the cluster in a cluster file
+    ///
+    /// The machine founds the cluster if none answers, and joins it otherwise. On a member, the command
+    /// renews the certificate. With --replace, a member that is barred, damaged or stopped, or that has
+    /// the data of another cluster, comes back with the data of the others.
+    ///
+    /// Run it as root. It prints a plan, and asks once.
+    Join(join::JoinOptions),
     /// Restart all members one after another while the cluster serves
     RollingRestart(rolling_restart::RestartOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
@@ -208,11 +222,11 @@ enum CtlCommand {
         #[arg(value_parser = visible_path())]
         path: PathBuf,
     },
-    /// Create a new cluster from a backup; offline, on one node only
+    /// Create a new cluster from a backup, on one node only
     ///
-    /// This restores the backup into an empty data directory, as SQLite. Each restore creates a
-    /// separate cluster, so do not run it on the other nodes. Start those with an empty data
-    /// directory and cluster.join = true, and add them with `aspenctl members add`.
+    /// With --replace, the backup takes the place of the data of this machine's service. Otherwise it
+    /// is restored into an empty data directory, as SQLite. Each restore creates a separate cluster,
+    /// so do not run it on the other nodes: run `aspenctl join --replace` there.
     Restore(restore::RestoreOptions),
     /// Create a new cluster from a surviving node after a majority was lost; offline, on one node
     /// only
@@ -310,7 +324,10 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         | CtlCommand::Salvage(_)
         | CtlCommand::Restore(_)
         | CtlCommand::NewCluster(_) => "works on files and asks no node",
-        CtlCommand::Upgrade(_) | CtlCommand::Rollback(_) => "works on this machine",
+        CtlCommand::Upgrade(_)
+        | CtlCommand::Rollback(_)
+        | CtlCommand::Join(_)
+        | CtlCommand::ClusterFile(_) => "works on this machine",
         _ => return Ok(()),
     };
     if arguments.connection.is_given() {
@@ -368,7 +385,10 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         }
         CtlCommand::Upgrade(options) => upgrade::run(options, json),
         CtlCommand::Rollback(options) => rollback::run(options, json),
+        CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
+        CtlCommand::Join(options) => join::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
+        CtlCommand::Restore(options) if options.replace => restore_service::run(options, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),
     }?;

@@ -434,11 +434,6 @@ impl<'p> DirectoryEntry<'p> {
         )?)
     }
 
-    /// Removes the empty directory of this name.
-    pub(super) fn remove_dir(&self) -> io::Result<()> {
-        Ok(unlinkat(self.dir(), self.name, UnlinkatFlags::RemoveDir)?)
-    }
-
     /// Removes the name.
     pub(super) fn unlink(&self) -> io::Result<()> {
         let key = self.key()?;

@@ -7,7 +7,7 @@ use super::convert::preflight::{self, PlannedWrites};
 use super::planner::lone_file;
 use super::planner::stored_log::StoredLog;
 use crate::format::Kind;
-use crate::format::raft_metadata::Membership;
+use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::{FileRole, Source};
@@ -26,6 +26,8 @@ pub(crate) struct DataSummary {
     pub(crate) keys: u64,
     /// The lengths of both files.
     pub(crate) bytes: u64,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) cluster_id: Option<String>,
     pub(crate) membership: Membership,
 }
 
@@ -55,6 +57,8 @@ impl DataSummary {
             engine: source.identity().kind,
             keys: source.rows()?,
             bytes: source.identity().length + log_bytes,
+            applied: metadata.last_applied,
+            cluster_id: metadata.cluster,
             membership,
             state,
             log,

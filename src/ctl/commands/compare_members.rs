@@ -41,7 +41,7 @@ impl Compared {
 const APPLY_WAIT: Duration = Duration::from_secs(10);
 
 /// Asks the nodes at `endpoints` to compute their digests at the same entry.
-pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared, CtlError> {
+pub(crate) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared, CtlError> {
     let mut deadline = Instant::now() + COMPARE_TIMEOUT;
     let mut previous_poll = None;
     loop {

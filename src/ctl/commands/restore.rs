@@ -21,6 +21,7 @@ use serde_json::json;
 
 use super::verify_backup;
 use crate::config::visible_path;
+use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
@@ -31,7 +32,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, Converted, convert_view};
-use crate::migration::history::{RunInfo, Verified};
+use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::progress::Control;
@@ -53,13 +54,21 @@ const RECEIVED: &str = "received-backup";
 pub(crate) struct RestoreOptions {
     /// The backup: a state machine in SQLite or redb; - is standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
-    from: PathBuf,
+    pub(crate) from: PathBuf,
+    /// Replace the data of this machine's service, which is stopped and started for that; as root
+    #[arg(long, conflicts_with_all = ["data_dir", "node_id", "peer"])]
+    pub(crate) replace: bool,
+    /// With --replace: the service, if this machine has several
+    #[arg(long, value_name = "NAME", requires = "replace")]
+    pub(crate) unit: Option<String>,
+    #[command(flatten)]
+    pub(crate) consent: ConsentOptions,
     /// The data directory; it must hold no data of a node, and is created if it is missing
-    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
-    data_dir: PathBuf,
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse), required_unless_present = "replace", conflicts_with = "dry_run")]
+    data_dir: Option<PathBuf>,
     /// The id of this node, the first member of the new cluster
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-    node_id: u64,
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "replace")]
+    node_id: Option<u64>,
     /// The address at which the other nodes will reach this node
     #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
     peer: String,
@@ -79,13 +88,26 @@ pub(crate) struct NewClusterOptions {
     yes: bool,
 }
 
-pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
-    let stream = InputStream::open(&options.from)?;
-    durable::create_dir(&options.data_dir)?;
-    let dir = DataDir::new(&options.data_dir);
+/// The result of a restore.
+pub(crate) struct Restored {
+    founded: NewCluster,
+    record: Record,
+    /// The backup, as the operator has named it.
+    name: String,
+}
+
+/// Restores the backup `backup` into `dir`, as the only member `node_id` of a new cluster.
+pub(crate) fn restore_into(
+    dir: &DataDir,
+    backup: &Path,
+    node_id: u64,
+    peer: &str,
+) -> Result<Restored, CtlError> {
+    let stream = InputStream::open(backup)?;
+    durable::create_dir(dir.path())?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
-    let has_leftover_log = require_empty(&dir)?;
-    let marker = RestoreMarker::begin(&dir)?;
+    let has_leftover_log = require_empty(dir)?;
+    let marker = RestoreMarker::begin(dir)?;
     let (target, log) = (dir.sqlite(), dir.raft_log());
     if has_leftover_log {
         remove_log(&log)?;
@@ -95,7 +117,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     let control = Control::new(&steps);
     // The path goes into the record of the restore. Make it absolute, because a later reader does
     // not know the current working directory.
-    let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
+    let from = std::path::absolute(backup).unwrap_or_else(|_| backup.to_owned());
     let copy = |source: &Path| copy_backup(source, &target, &run_info, &control);
     let (converted, from) = match &stream {
         Some(stream) => (
@@ -114,9 +136,8 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     let missing = format!("all that was written after {last}, the last one in the backup");
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
-        let founded =
-            raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
-        append_to_history(&dir, &recovery)?;
+        let founded = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
+        append_to_history(dir, &recovery)?;
         let (_, record, _) = converted.publish(&target, false, &control)?;
         Ok::<_, CtlError>((founded, record))
     })();
@@ -126,6 +147,31 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     }
     let (founded, record) = published?;
     drop((marker, locked, steps));
+    let name = stream.map_or_else(|| backup.display().to_string(), |stream| stream.name);
+    Ok(Restored {
+        founded,
+        record,
+        name,
+    })
+}
+
+pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
+    let (Some(data_dir), Some(node_id)) = (&options.data_dir, options.node_id) else {
+        return Err(CtlError::Usage(
+            "give --replace, or --data-dir and --node-id".to_owned(),
+        ));
+    };
+    let Restored {
+        founded,
+        record,
+        name,
+    } = restore_into(
+        &DataDir::new(data_dir),
+        &options.from,
+        node_id,
+        &options.peer,
+    )?;
+    let applied = record.last_applied;
     if json {
         output::json(&json!({
             "cluster_id": founded.cluster_id, "node_id": founded.node_id, "keys": record.keys,
@@ -137,10 +183,9 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     output::line(&format!(
         "Restored and verified {} keys from {}. Last applied entry: {applied}.\n\
          What was written after the backup is lost.",
-        record.keys,
-        stream.map_or_else(|| options.from.display().to_string(), |stream| stream.name)
+        record.keys, name
     ))?;
-    print_next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
+    print_next_steps(&founded, data_dir, &options.peer, SQLITE_SETTING)
 }
 
 /// Copies the backup at `source` under a temporary name, and verifies the copy.

@@ -40,7 +40,7 @@ pub(crate) struct VerifiedBackup {
     /// The ids of that cluster's members, learners included.
     pub(crate) members: Vec<u64>,
     /// When the file was made, if it is a backup.
-    pub(super) backed_up_at: Option<String>,
+    pub(crate) backed_up_at: Option<String>,
     /// The program and the time of the latest migration or restore that the file records. Only a
     /// SQLite file has such records.
     pub(super) migrated_by: Option<String>,
@@ -54,7 +54,7 @@ pub(crate) struct VerifiedBackup {
 
 /// Resolves the symbolic links of a path from the command line. Fails if the file is compressed, or
 /// is a backup and has companions beside it: see [`require_no_companions`].
-pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
+pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(CtlError::file("read", path))?;
     let mut start = [0; 8];
     let marked = durable::open(&path).and_then(|file| {
@@ -91,7 +91,7 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 
 /// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
 /// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
-pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
+pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
     let path = &resolve_path(path)?;
     read_all(path).map_err(|error| match error {

@@ -9,6 +9,7 @@ use super::tls::LocalCertificate;
 use super::token::BearerToken;
 use crate::config;
 use crate::config::sections::Sections;
+use crate::config::settings::Secret;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
 use crate::typed::address;
@@ -30,6 +31,20 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
+    /// The nodes at `urls`, of which there must be one at least.
+    pub(crate) fn named(
+        urls: Vec<String>,
+        token: Option<&Secret>,
+        authority: Option<CertificateDer<'static>>,
+    ) -> Self {
+        Self {
+            urls,
+            token: BearerToken::fixed(token),
+            authority,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
         let mut lists = with_those_before_the_command(&connection.endpoints);
         if lists.is_empty() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use crate::config::sections::HttpSection;
+use crate::config::settings::Secret;
 use crate::config::{self, Invisible};
 use crate::ctl::error::CtlError;
 use crate::typed::standard_stream::{self, or_standard_input};
@@ -35,6 +36,13 @@ impl BearerToken {
         };
         let current = Mutex::new(Some(read_token(path)?));
         Ok(Self { source, current })
+    }
+
+    pub(super) fn fixed(token: Option<&Secret>) -> Self {
+        Self {
+            source: TokenSource::Nothing,
+            current: Mutex::new(token.map(|it| it.reveal().to_owned())),
+        }
     }
 
     pub(super) fn of_local_node(http: &HttpSection) -> Self {

@@ -9,7 +9,9 @@
 //!
 //! `systemd` asks the service manager, `drop_ins` has the texts that are written for it, and
 //! `service` the paths of a packaged service. `replacement` is what an upgrade notes for the way back.
+//! `cluster` has the cluster file, and the ways to the other members.
 
+pub(super) mod cluster;
 mod drop_ins;
 mod facts;
 pub(super) mod obstacle;
@@ -19,3 +21,11 @@ mod replacement;
 mod service;
 mod steps;
 mod systemd;
+
+/// The present time in UTC, for the name of what is set aside.
+fn time_stamp() -> String {
+    let format = time::macros::format_description!("[year][month][day]-[hour][minute][second]");
+    time::OffsetDateTime::now_utc()
+        .format(format)
+        .unwrap_or_default()
+}

@@ -1,5 +1,6 @@
 //! Why a procedure does not begin, and what the operator can do. Nothing was changed then.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::os::exit::Exit;
@@ -66,14 +67,91 @@ pub(in crate::ctl) enum MachineObstacle {
     #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
     SharedConfig { file: PathBuf, other: String },
     #[error(
-        "this node is one of {0} members of a cluster, and its configuration does not list them. See \
-         /usr/share/doc/aspen/docs/migrating.md, \"Migrating a cluster\""
+        "this node is one of {0} members of a cluster. Make a file with aspenctl cluster-file, and name \
+         it with --cluster; see /usr/share/doc/aspen/docs/migrating.md"
     )]
     MembersNotListed(usize),
     #[error(
-        "this node is one of {0} members of a cluster, which must all get the same data. See {BY_HAND}"
+        "this node is one of {0} members of a cluster, which must all get the same data. Run \
+         aspenctl rollback --via 'ssh {{host}}', or see {BY_HAND}"
     )]
     RollbackOfMember(usize),
+    #[error("the cluster file {} cannot be used: {why}", path.display())]
+    ClusterFile { path: PathBuf, why: String },
+    #[error(
+        "this node has no cluster file, because {0}. See /usr/share/doc/aspen/docs/cluster-reference.md"
+    )]
+    NoClusterFile(&'static str),
+    #[error(
+        "this is node {0}, which the cluster file does not list. Add its line, or, if the cluster has \
+         removed it, stop it for good"
+    )]
+    NotListed(u64),
+    #[error(
+        "this is node {id}, but the cluster file has it at {peer}, which is another machine. Correct the file"
+    )]
+    OtherHost { id: u64, peer: String },
+    #[error(
+        "the cluster file has this node's API at {http}, but its clients use the port {port}. Correct the file"
+    )]
+    OtherPort { http: String, port: u16 },
+    #[error(
+        "the cluster has the members {stored:?}, but the cluster file lists {listed:?}. List every \
+         member, learners too, and no removed one{}",
+        if *may_be_behind { ". If this node was down while members changed, add --missed-change" } else { "" }
+    )]
+    OtherMembers {
+        stored: BTreeSet<u64>,
+        listed: BTreeSet<u64>,
+        may_be_behind: bool,
+    },
+    #[error(
+        "the members {0:?} have lost writes under the legacy release, and the others are no majority. \
+         See /usr/share/doc/aspen/docs/legacy-data.md, \"If no majority is sound\""
+    )]
+    NoSoundMajority(Vec<u64>),
+    #[error(
+        "some members still run the legacy release, and others do not. Finish aspenctl upgrade first"
+    )]
+    UpgradeUnfinished,
+    #[error("this member is in a live migration. Wait for it with aspenctl wait-migration")]
+    MemberMigrates,
+    #[error(
+        "the cluster has the members {present:?} now, but the legacy nodes have the ids {former:?}. \
+         See {BY_HAND}"
+    )]
+    MembersChanged { present: Vec<u64>, former: Vec<u64> },
+    #[error("{0} is a legacy node, or its upgrade is unfinished. Run aspenctl upgrade")]
+    StillLegacy(String),
+    #[error("{}", match .0.as_slice() {
+        [] => "no line of the cluster file leads to this machine. Add one, or name its line with --id".to_owned(),
+        ids => format!("the lines {ids:?} of the cluster file lead to this machine. Name one at a time with --id"),
+    })]
+    NoOwnLine(Vec<u64>),
+    #[error(
+        "something answers at the address of member {id}, but not as a member with this file's secrets: \
+         {why}. Make the file of a running cluster on one of its members: aspenctl cluster-file FILE"
+    )]
+    Stranger { id: u64, why: String },
+    #[error(
+        "no cluster with a leader answers at the addresses in the file, so this machine cannot get its \
+         data from one. Start the other members; aspenctl status on one of them says more"
+    )]
+    NoLeader,
+    #[error(
+        "this machine has data of another cluster, or of another member. With --replace, it is set aside"
+    )]
+    OtherData,
+    #[error(
+        "a cluster has at most five voters. Found it with five lines, and let the others join with --learner"
+    )]
+    TooManyFounders,
+    #[error(
+        "the legacy node on this machine is node {found}, not {wanted}. Correct the cluster file"
+    )]
+    OtherId { wanted: u64, found: u64 },
+    #[error("{why}")]
+    OfMember { why: String, exit: u8 },
     #[error("the node would not start: {why}")]
     Start { why: String, exit: Exit },
     #[error(
@@ -117,11 +195,13 @@ pub(in crate::ctl) enum MachineObstacle {
 }
 
 impl MachineObstacle {
-    pub(in crate::ctl) fn exit(&self) -> Exit {
-        match self {
+    pub(in crate::ctl) fn exit(&self) -> u8 {
+        let exit = match self {
+            Self::OfMember { exit, .. } => return *exit,
+            Self::NoSoundMajority(_) | Self::OtherData => Exit::Data,
             Self::NotRoot => Exit::Permission,
-            Self::Busy => Exit::TemporaryFailure,
-            Self::SeveralNodes { .. } | Self::NoSuchUnit(_) => Exit::Usage,
+            Self::Busy | Self::NoLeader | Self::MemberMigrates => Exit::TemporaryFailure,
+            Self::SeveralNodes { .. } | Self::NoSuchUnit(_) | Self::NoOwnLine(_) => Exit::Usage,
             Self::NoNode
             | Self::NoNodeInUnit { .. }
             | Self::NoUpgrade
@@ -141,8 +221,21 @@ impl MachineObstacle {
             | Self::MembersNotListed(_)
             | Self::RollbackOfMember(_)
             | Self::DataMoved { .. }
-            | Self::FixedBackend { .. } => Exit::Config,
-        }
+            | Self::FixedBackend { .. }
+            | Self::ClusterFile { .. }
+            | Self::NoClusterFile(_)
+            | Self::NotListed(_)
+            | Self::OtherId { .. }
+            | Self::OtherHost { .. }
+            | Self::OtherPort { .. }
+            | Self::OtherMembers { .. }
+            | Self::UpgradeUnfinished
+            | Self::MembersChanged { .. }
+            | Self::StillLegacy(_)
+            | Self::Stranger { .. }
+            | Self::TooManyFounders => Exit::Config,
+        };
+        exit.code()
     }
 }
 

@@ -3,28 +3,17 @@
 use std::fs::File;
 use std::path::Path;
 
-use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::obstacle::MachineObstacle;
 use super::steps::{self, MachineStep};
 use super::systemd;
+use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable;
 
 const LOCK: &str = "/run/aspenctl.lock";
-
-/// The options that all procedures have.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ConsentOptions {
-    /// Do not ask
-    #[arg(long, short)]
-    pub(super) yes: bool,
-    /// Print the plan, and change nothing; exit 0 if the command would go through
-    #[arg(long)]
-    pub(super) dry_run: bool,
-}
 
 /// Facts under a headline, for people and for programs.
 #[derive(Debug, Default)]
@@ -44,7 +33,17 @@ impl FactSheet {
 
     /// Adds a line of text, and the fields of the JSON object `fields`, which say the same.
     pub(super) fn add(&mut self, label: &str, text: &str, fields: Value) {
-        self.lines.push(format!("  {label:9} {text}"));
+        self.add_text(&format!("  {label:9} {text}"), fields);
+    }
+
+    /// Like [`Self::add`], for text without a label.
+    pub(super) fn add_text(&mut self, text: &str, fields: Value) {
+        self.lines.push(text.to_owned());
+        self.add_fields(fields);
+    }
+
+    /// Adds facts that only programs need.
+    pub(super) fn add_fields(&mut self, fields: Value) {
         if let Value::Object(fields) = fields {
             self.fields.extend(fields);
         }
@@ -96,6 +95,9 @@ impl MachinePlan {
             }
         } else {
             self.require_consent(consent, json)?;
+            output::stderr_line(
+                "If this is interrupted, the node may stay down until you run it again.",
+            );
             steps::execute(&self.steps, &self.after_failure)?;
             let summary = summary();
             if !json {
@@ -138,6 +140,7 @@ impl MachinePlan {
         let steps: Vec<_> = self.steps.iter().map(ToString::to_string).collect();
         json!({
             "message": self.found.headline,
+            "lines": self.found.lines,
             "found": self.found.fields,
             "steps": steps,
             "warnings": self.warnings,
@@ -164,12 +167,4 @@ pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, Ctl
         return Err(MachineObstacle::Busy.into());
     }
     Ok(Some(lock))
-}
-
-/// The present time in UTC, for the name of what is set aside.
-pub(super) fn time_stamp() -> String {
-    let format = time::macros::format_description!("[year][month][day]-[hour][minute][second]");
-    time::OffsetDateTime::now_utc()
-        .format(format)
-        .unwrap_or_default()
 }

@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::service::PackagedService;
-use super::steps::MachineStep;
+use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::ctl::error::CtlError;
+use crate::format::wire::api::requests::Role;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::with_suffix;
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
+/// See [`Replacement::service_suffix`].
+pub(super) const SERVICE_SUFFIX: &str = ".upgrade-of-";
 /// It holds a configuration file and a unit's variables.
 const MAX_BYTES: u64 = 8 << 20;
 
@@ -37,6 +40,19 @@ pub(super) struct Replacement {
     pub(super) hidden_variables: Vec<String>,
     /// The files whose names the service needs.
     pub(super) displaced: Vec<DisplacedFile>,
+    /// `None` unless it is upgraded with a cluster file.
+    pub(super) member: Option<MemberNote>,
+}
+
+/// What is noted of a member of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct MemberNote {
+    /// The text of the cluster file, with the port of every API.
+    pub(super) file: String,
+    /// Its role, until a member that has lost writes has joined again.
+    pub(super) rejoins_as: Option<Role>,
+    /// Whether a rollback has given it the same files as all other members.
+    pub(super) has_shared_files: bool,
 }
 
 /// What a legacy node needs to run again.
@@ -52,6 +68,7 @@ pub(super) struct FormerNode {
     /// What its unit starts, which may be a wrapper script.
     pub(super) command: Launch,
     pub(super) program: PathBuf,
+    pub(super) listen: SocketAddr,
     pub(super) config_file: Option<PathBuf>,
     pub(super) dir_owner: FileOwner,
     pub(super) file_owner: FileOwner,
@@ -105,15 +122,15 @@ impl Replacement {
         Path::new(DIRECTORY).join(format!("{}.json", self.legacy.unit))
     }
 
-    /// The step that saves this, with another value of `is_complete`.
-    pub(super) fn save(&self, is_complete: bool, purpose: &str) -> MachineStep {
-        let changed = Self {
-            is_complete,
-            ..self.clone()
-        };
-        // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
-        let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
-        MachineStep::write_private(self.file(), text, purpose)
+    /// Whether it is a member that has lost writes, and has not joined again yet.
+    pub(super) fn must_rejoin(&self) -> bool {
+        self.member
+            .as_ref()
+            .is_some_and(|it| it.rejoins_as.is_some())
+    }
+
+    pub(super) fn cluster_file(&self) -> Option<ClusterFile> {
+        ClusterFile::parse(self.member.as_ref()?.file.as_bytes()).ok()
     }
 
     /// Whether the legacy unit and the service have one name.
@@ -136,6 +153,6 @@ impl Replacement {
 
     /// The suffix under which a rollback sets the service's files aside.
     pub(super) fn service_suffix(&self) -> String {
-        format!(".upgrade-of-{}", self.stamp)
+        format!("{SERVICE_SUFFIX}{}", self.stamp)
     }
 }

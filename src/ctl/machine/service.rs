@@ -25,6 +25,16 @@ pub(super) struct PackagedService {
 }
 
 impl PackagedService {
+    /// The service that has this name, whatever file its unit has now.
+    pub(super) fn named(unit: &str) -> Option<Self> {
+        if unit == DEFAULT_UNIT {
+            return Some(Self::default());
+        }
+        let instance = unit.strip_prefix("aspen-node@")?.strip_suffix(".service")?;
+        let instance = Some(instance.to_owned());
+        Some(Self { instance })
+    }
+
     pub(super) fn unit(&self) -> String {
         match &self.instance {
             Some(name) => format!("aspen-node@{name}.service"),
@@ -56,6 +66,23 @@ impl PackagedService {
             .into_iter()
             .chain(own);
         all.map(PathBuf::from).collect()
+    }
+
+    /// The file from which the unit loads the secret `key`.
+    pub(super) fn credential(&self, key: &str) -> PathBuf {
+        let unit = self.unit();
+        let name = format!("{}.{key}", unit.trim_end_matches(".service"));
+        Path::new("/etc/credstore").join(name)
+    }
+
+    /// Its copy of the cluster file, which only root may read.
+    pub(super) fn cluster_file(&self) -> PathBuf {
+        self.credential("cluster.toml")
+    }
+
+    /// The directory of its certificate and of the CA's. All may enter it.
+    pub(super) fn cluster_dir(&self) -> PathBuf {
+        Path::new("/etc").join(format!("{}-api", self.dir_name()))
     }
 
     fn dir_name(&self) -> String {

@@ -9,7 +9,7 @@ use crate::ctl::error::CtlError;
 
 const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,User,WorkingDirectory,StateDirectory,Environment,EnvironmentFiles,UnsetEnvironment,\
-    StatusText,InvocationID,ExecMainStatus";
+    StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy";
 /// systemd 257 sometimes aborts a query right after a failed start.
 const QUERY_ATTEMPTS: usize = 5;
 const QUERY_PAUSE: Duration = Duration::from_millis(200);
@@ -34,6 +34,8 @@ pub(super) struct UnitFacts {
     pub(super) environment: Vec<String>,
     pub(super) environment_files: Vec<PathBuf>,
     pub(super) unset_variables: Vec<String>,
+    /// The services that require or want it.
+    pub(super) dependents: Vec<String>,
     pub(super) status_text: String,
     pub(super) invocation: String,
     pub(super) exit_code: u8,
@@ -76,6 +78,10 @@ impl UnitFacts {
                         .extend(file.map(|(path, _)| path.into()));
                 }
                 "UnsetEnvironment" => unit.unset_variables = words(),
+                "RequiredBy" | "BoundBy" | "WantedBy" => {
+                    unit.dependents
+                        .extend(words().into_iter().filter(|it| it.ends_with(".service")));
+                }
                 "StatusText" => unit.status_text = value.into(),
                 "InvocationID" => unit.invocation = value.into(),
                 "ExecMainStatus" => unit.exit_code = value.parse().unwrap_or(0),

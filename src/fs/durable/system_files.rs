@@ -5,17 +5,20 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
+use nix::unistd::{UnlinkatFlags, unlinkat};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Result, context, crash_point, create_dir, create_new, fsync, fsync_parent, is_dir,
+    FILE_MODE, Result, context, crash_point, create_dir, create_new, fsync, fsync_parent, is_dir,
     open_to_write, parent, remove, rename_over,
 };
-use crate::fs::directory_handle::{self, DirectoryEntry};
+use crate::fs::directory_handle;
 use crate::fs::names;
 
 /// Mode of a directory of drop-ins, which `systemctl cat` reads for any user.
 const PUBLIC_DIR_MODE: u32 = 0o755;
+/// Mode of a directory that is made for a private file.
+const PRIVATE_DIR_MODE: u32 = 0o700;
 
 /// A user and a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,9 +46,13 @@ pub(crate) fn write_file(
     let dir = parent(path);
     if !is_dir(dir) {
         create_dir(dir)?;
+        let dir_mode = if mode == FILE_MODE {
+            PRIVATE_DIR_MODE
+        } else {
+            PUBLIC_DIR_MODE
+        };
         let opened = directory_handle::open_to_read(dir);
-        let changed =
-            opened.and_then(|it| it.set_permissions(Permissions::from_mode(PUBLIC_DIR_MODE)));
+        let changed = opened.and_then(|it| it.set_permissions(Permissions::from_mode(dir_mode)));
         context(changed, "set the mode of", dir)?;
     }
     let temporary = names::temporary(path);
@@ -89,7 +96,9 @@ fn set_owner(opened: io::Result<File>, path: &Path, owner: FileOwner) -> Result<
 /// Removes an empty directory.
 pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
     crash_point("remove directory", dir);
-    let removed = DirectoryEntry::of(dir).and_then(|entry| entry.remove_dir());
+    let name = dir.file_name().unwrap_or_default();
+    let holder = directory_handle::open_to_read(parent(dir));
+    let removed = holder.and_then(|it| Ok(unlinkat(it, name, UnlinkatFlags::RemoveDir)?));
     context(removed, "remove", dir)?;
     fsync_parent(dir)
 }

@@ -4,7 +4,6 @@ use super::dry_run::rehearse;
 use crate::config::LoadedConfig;
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
-use crate::http::ListenerAccess;
 use crate::migration::planner::wording::report;
 use crate::os::exit::Exit;
 use crate::service::error::NodeError;
@@ -25,9 +24,6 @@ impl StartForecast {
         let (plan, errors) = rehearse(loaded);
         let dir = DataDir::new(&loaded.settings.node.data_dir);
         let mut obstacles = Vec::new();
-        if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
-            obstacles.push((Chain(&error).to_string(), error.exit()));
-        }
         for error in errors {
             let is_held = matches!(error, NodeError::Lock(LockError::Held { .. }));
             if !(is_held && replaces_running_node) {

@@ -1,15 +1,18 @@
 //! What plans and summaries say about a node's data: its size, and the space and time for a copy.
 
 use std::path::Path;
+use std::time::SystemTime;
 
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
 use crate::config::LoadedConfig;
+use crate::config::sections::Sections;
 use crate::config::settings::MigrationMode;
 use crate::ctl::machine::facts::read_text;
 use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::{FactSheet, MachinePlan};
+use crate::ctl::machine::steps::data::SET_ASIDE;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -116,8 +119,12 @@ pub(super) fn add_start(
         }
     }
     for (at, step) in forecast.steps.iter().enumerate() {
-        let label = if at == 0 { "its start" } else { "" };
-        sheet.add(label, step, json!({"start": forecast.steps}));
+        let label = if at == 0 { "the node" } else { "" };
+        sheet.add(
+            label,
+            &format!("will {step}"),
+            json!({"start": forecast.steps}),
+        );
     }
     obstacles
 }
@@ -163,4 +170,36 @@ pub(super) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
         let label = if at == 0 { "backups" } else { "" };
         sheet.add(label, backup, json!({"backups": backups}));
     }
+}
+
+/// Adds what clients need, and whether legacy clients have it.
+pub(super) fn add_clients(sheet: &mut FactSheet, settings: &Sections) {
+    let http = &settings.http;
+    let needs_token = http.token.is_some() || !http.clients.is_empty();
+    let text = match (http.tls().is_some(), needs_token) {
+        (true, true) => "need TLS and a token, so legacy clients do not work",
+        (true, false) => "need TLS, so legacy clients do not work",
+        (false, true) => "need a token, so legacy clients do not work",
+        (false, false) => "need neither TLS nor a token, so legacy clients work",
+    };
+    let fields = json!({"legacy_clients_work": http.tls().is_none() && !needs_token});
+    sheet.add("clients", text, fields);
+}
+
+/// Adds the data that `dir` has now, and where its former data is.
+pub(super) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
+    if let Ok(Some(data)) = DataSummary::read(dir) {
+        add_data(sheet, &data);
+    }
+    let mut names = durable::list(dir.path()).unwrap_or_default();
+    names.retain(|name| name.to_string_lossy().starts_with(SET_ASIDE));
+    let paths = names.iter().map(|name| dir.path().join(name));
+    if let Some(newest) = paths.max_by_key(|path| modified(path)) {
+        let path = newest.display().to_string();
+        sheet.add("set aside", &path, json!({"set_aside": path}));
+    }
+}
+
+pub(super) fn modified(path: &Path) -> Option<SystemTime> {
+    durable::metadata(path).and_then(|it| it.modified()).ok()
 }

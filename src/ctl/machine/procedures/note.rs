@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::figures::modified;
 use crate::config::ConfigError;
 use crate::config::launch::Launch;
 use crate::config::legacy::LegacySettings;
@@ -13,16 +14,16 @@ use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::time_stamp;
-use crate::ctl::machine::replacement::{DisplacedFile, FormerNode, Replacement};
+use crate::ctl::machine::replacement::{DisplacedFile, FormerNode, Replacement, SERVICE_SUFFIX};
 use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
 use crate::ctl::machine::systemd::UnitFacts;
+use crate::ctl::machine::time_stamp;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file;
 
 /// The configuration that the packages install.
-const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
+pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
 
 /// A replacement, and what only the first look at its legacy node shows.
 pub(super) struct Noted {
@@ -82,22 +83,29 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
             .into());
         }
     }
-    let stored_id = || lone_file::legacy_id(&DataDir::new(data_dir));
-    let node_id = translation.id.or_else(stored_id).unwrap_or(1);
     let mut replacement = Replacement {
         is_complete: false,
         stamp: time_stamp(),
         legacy: former_node(node, &translation)?,
-        node_id,
+        node_id: node_id(node, &translation),
         listen: translation.listen,
         data_dir: data_dir.clone(),
         config: String::new(),
         hidden_variables: hidden_variables(&service, &node.launch()),
         displaced: displaced_files(node, &service),
+        member: None,
         service,
     };
-    replacement.config = config_text(&replacement, &translation)?;
     let mut warnings = Vec::new();
+    replacement.config = config_text(&replacement, &translation, &mut warnings)?;
+    if !replacement.shares_unit_name() && !node.unit.dependents.is_empty() {
+        warnings.push(format!(
+            "These units depend on {}, which no longer starts: {}. Have them name {} instead.",
+            node.unit.name,
+            node.unit.dependents.join(", "),
+            replacement.service.unit()
+        ));
+    }
     if !translation.skipped.is_empty() {
         let names = translation.skipped.join(", ");
         warnings.push(format!(
@@ -110,6 +118,11 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
         legacy_settings: translation.legacy,
         warnings,
     })
+}
+
+pub(super) fn node_id(node: &FoundNode, translation: &Translation) -> u64 {
+    let stored = || lone_file::legacy_id(&DataDir::new(&node.data_dir));
+    translation.id.or_else(stored).unwrap_or(1)
 }
 
 fn require_data_on_disk(
@@ -204,6 +217,7 @@ fn former_node(node: &FoundNode, translation: &Translation) -> Result<FormerNode
         user: node.unit.user.clone(),
         command: node.command.clone(),
         program: node.wrapped.program.clone(),
+        listen: translation.listen,
         config_file: translation.file.clone(),
         dir_owner,
         file_owner,
@@ -258,15 +272,25 @@ pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 
 /// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
 /// and tokens. If it is the legacy node's own file, they go into the packaged one.
-fn config_text(replacement: &Replacement, translation: &Translation) -> Result<String, CtlError> {
+fn config_text(
+    replacement: &Replacement,
+    translation: &Translation,
+    warnings: &mut Vec<String>,
+) -> Result<String, CtlError> {
     let service = &replacement.service;
     let file = service.config_file();
     let mut settings = Vec::new();
     let mut text = rewrite::text_of(&file);
-    if text.is_empty()
-        || translate::is_legacy_file(&text)
-        || translation.file.as_ref() == Some(&file)
-    {
+    let is_legacy = translate::is_legacy_file(&text) || translation.file.as_ref() == Some(&file);
+    // The tokens of the service have outlived a rollback, so its TLS must too.
+    let former = rolled_back_config(&file).filter(|it| is_legacy || modified(it) > modified(&file));
+    if let Some(former) = former {
+        text = rewrite::text_of(&former);
+        warnings.push(format!(
+            "The service gets its former settings again, from {}.",
+            former.display()
+        ));
+    } else if text.is_empty() || is_legacy {
         text = PACKAGED_CONFIG.to_owned();
         settings.push(NewSetting::path("log.file", &service.log_file()));
     }
@@ -285,4 +309,15 @@ fn config_text(replacement: &Replacement, translation: &Translation) -> Result<S
         }
         .into()
     })
+}
+
+/// The configuration that the last rollback has set aside.
+fn rolled_back_config(file: &Path) -> Option<PathBuf> {
+    let dir = durable::parent(file);
+    let prefix = format!("{}{SERVICE_SUFFIX}", file.file_name()?.display());
+    let names = durable::list(dir).ok()?.into_iter();
+    let newest = names
+        .filter(|name| name.to_string_lossy().starts_with(&prefix))
+        .max()?;
+    Some(dir.join(newest))
 }

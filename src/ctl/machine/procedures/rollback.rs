@@ -1,35 +1,20 @@
-//! `aspenctl rollback`: back to the legacy node that an upgrade has replaced, or has begun to.
-//!
-//! A legacy node that has stopped never starts on its old redb files: it gets new ones, in SQLite. Both
-//! units are guarded until these are in place.
+//! `aspenctl rollback`: chooses the node, or has all members of a cluster go back.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::json;
 
-use super::figures;
-use super::take_over::command_for;
+use super::give_back;
+use super::rollback_of_member::{self, RollbackStage};
+use crate::config::visible_path;
+use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::cluster::via;
 use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::facts::{programs, read_text, wrapper};
 use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{ConsentOptions, FactSheet, MachinePlan, take_machine};
-use crate::ctl::machine::replacement::{FormerNode, Replacement};
-use crate::ctl::machine::service::{NODE_PROGRAM, PackagedService, SERVICE_USER, full_unit_name};
-use crate::ctl::machine::steps::files::text_with_sqlite;
-use crate::ctl::machine::steps::{MachineStep, data};
-use crate::format::Kind;
-use crate::format::entry::{Entry, Payload, Request};
-use crate::fs::durable;
-use crate::fs::names::{DataDir, with_suffix};
-use crate::migration::legacy::limits::{DataShape, limits};
-use crate::migration::planner::stored_log::StoredLog;
-use crate::migration::summary::DataSummary;
-use crate::storage::log;
-
-const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
+use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::service::full_unit_name;
 
 /// Options of `aspenctl rollback`.
 #[derive(Args, Debug)]
@@ -37,16 +22,37 @@ pub(crate) struct RollbackOptions {
     /// The unit of the node, legacy or packaged, if this machine has several
     #[arg(long, value_name = "NAME")]
     unit: Option<String>,
+    /// Do it on every member of a cluster, through this command, such as 'ssh {host}'
+    #[arg(long, value_name = "COMMAND", value_parser = via::parse_template, conflicts_with_all = ["unit", "id"])]
+    via: Option<String>,
+    /// The cluster file, if this machine is not a member
+    #[arg(long, value_name = "FILE", value_parser = visible_path(), requires = "via")]
+    cluster: Option<PathBuf>,
+    /// The id of the node, if this machine has several
+    #[arg(long)]
+    id: Option<u64>,
+    /// The part that --via has this member do
+    #[arg(long, hide = true)]
+    stage: Option<RollbackStage>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
 
 pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlError> {
+    if let Some(template) = options.via.clone() {
+        return rollback_of_member::run_on_all(
+            template,
+            options.cluster.as_deref(),
+            &options.consent,
+            json,
+        );
+    }
     let _lock = take_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let facts = MachineFacts::read(unit.as_ref())?;
     let is_meant = |it: &&Replacement| unit.as_ref().is_none_or(|unit| it.concerns(unit));
-    let candidates: Vec<_> = facts.replacements.iter().filter(is_meant).collect();
+    let mut candidates: Vec<_> = facts.replacements.iter().filter(is_meant).collect();
+    candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
             let mut legacy = facts.legacy_nodes().map(|node| &node.unit.name);
@@ -55,8 +61,16 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             let plan = MachinePlan::nothing_to_do(&format!("{legacy} is a legacy node"));
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
-        [replacement] => plan(replacement, &facts)?
-            .carry_out(&options.consent, json, || summary(replacement, &facts)),
+        [replacement] => match options.stage {
+            Some(stage) => {
+                rollback_of_member::run_stage(stage, replacement, &facts, &options.consent, json)
+            }
+            None => give_back::plan(replacement, &facts, false)?.carry_out(
+                &options.consent,
+                json,
+                || give_back::summary(replacement, &facts),
+            ),
+        },
         _ => {
             let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();
             Err(MachineObstacle::SeveralNodes {
@@ -66,405 +80,4 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             .into())
         }
     }
-}
-
-fn plan(replacement: &Replacement, facts: &MachineFacts) -> Result<MachinePlan, CtlError> {
-    let legacy = &replacement.legacy;
-    let service = replacement.service.unit();
-    let mut plan = MachinePlan {
-        found: FactSheet::new(format!(
-            "Found the upgrade of {} to the packaged {service}.",
-            legacy.unit
-        )),
-        after_failure: format!(
-            "No write is lost. Remove the cause and run {} again, or go forward with {}.",
-            command_for("rollback", replacement, facts),
-            command_for("upgrade", replacement, facts)
-        ),
-        ..MachinePlan::default()
-    };
-    let program = legacy.program.display().to_string();
-    let text = format!("{program}, as the user {}", legacy.user_name());
-    let fields = json!({"unit": legacy.unit, "service": service, "program": program, "user": legacy.user_name()});
-    plan.found.add("program", &text, fields);
-
-    if facts.running_legacy_node(&legacy.unit).is_some() {
-        figures::add_downtime(
-            &mut plan.found,
-            0,
-            ": the legacy node runs, and is not restarted",
-        );
-        plan.steps.extend(put_files_back(replacement));
-        plan.steps.push(MachineStep::remove_guard(&legacy.unit));
-    } else {
-        require_legacy_files(replacement)?;
-        require_same_data(replacement, facts)?;
-        let backend_files = files_that_choose_redb(replacement, facts)?;
-        plan.steps
-            .push(replacement.save(false, "Note that the rollback has begun"));
-        plan.steps.extend(put_programs_back(legacy));
-        plan.steps.extend(stop_both(replacement));
-        plan_data(&mut plan, replacement)?;
-        plan.steps.extend(put_files_back(replacement));
-        plan.steps
-            .extend(backend_files.into_iter().map(MachineStep::ChooseSqlite));
-        plan.steps.extend(start_legacy_node(replacement));
-    }
-    let note = replacement.file();
-    let to = durable::unused_name(with_suffix(&note, ".rolled-back"));
-    plan.steps.push(MachineStep::Rename { from: note, to });
-    Ok(plan)
-}
-
-/// Where a file of the legacy node is now.
-fn present_place(replacement: &Replacement, path: &Path) -> Option<PathBuf> {
-    let place = match replacement.displaced(path) {
-        Some(file) if file.is_aside() || replacement.is_complete => &file.aside,
-        _ => path,
-    };
-    durable::exists(place).then(|| place.to_owned())
-}
-
-fn require_legacy_files(replacement: &Replacement) -> Result<(), MachineObstacle> {
-    let legacy = &replacement.legacy;
-    let unit_file = legacy
-        .unit_file
-        .as_ref()
-        .ok_or(MachineObstacle::Overwritten("unit"))?;
-    // An upgrade may have given the unit a copy of its template.
-    let copy = super::note::for_instance(unit_file, &legacy.unit);
-    if present_place(replacement, unit_file)
-        .or(present_place(replacement, &copy))
-        .is_none()
-    {
-        return Err(MachineObstacle::LegacyFileGone(unit_file.clone()));
-    }
-    if let Some(file) = legacy
-        .config_file
-        .as_ref()
-        .filter(|it| present_place(replacement, it).is_none())
-    {
-        return Err(MachineObstacle::LegacyFileGone(file.clone()));
-    }
-    let program = &legacy.program;
-    if programs::is_packaged_node(program) {
-        let kept = programs::kept_name(Path::new(NODE_PROGRAM));
-        if !durable::exists(&kept) {
-            return Err(MachineObstacle::LegacyFileGone(kept));
-        }
-    } else if !durable::exists(program) && !durable::exists(&programs::kept_name(program)) {
-        return Err(MachineObstacle::LegacyFileGone(program.clone()));
-    }
-    Ok(())
-}
-
-/// What is left in the former directory of a service that has moved may be old.
-fn require_same_data(
-    replacement: &Replacement,
-    facts: &MachineFacts,
-) -> Result<(), MachineObstacle> {
-    let service = facts.node(&replacement.service.unit());
-    let Some(service) = service.filter(|it| replacement.is_complete && it.has_run()) else {
-        return Ok(());
-    };
-    if durable::is_same_dir(&service.data_dir, &replacement.data_dir) {
-        return Ok(());
-    }
-    Err(MachineObstacle::DataMoved {
-        former: replacement.data_dir.clone(),
-        present: service.data_dir.clone(),
-    })
-}
-
-/// The files that must be edited, because they would override the backend that a drop-in chooses.
-fn files_that_choose_redb(
-    replacement: &Replacement,
-    facts: &MachineFacts,
-) -> Result<Vec<PathBuf>, MachineObstacle> {
-    let legacy = &replacement.legacy;
-    let mut command = legacy.command.clone();
-    command
-        .variables
-        .insert(BACKEND_VARIABLE.into(), "sqlite".into());
-    let is_on_sqlite = |node: &wrapper::WrappedNode| {
-        let backend = node.launch.variables.get(BACKEND_VARIABLE);
-        backend.is_some_and(|it| it.to_ascii_lowercase().starts_with("sql"))
-    };
-    if is_on_sqlite(&wrapper::follow(&command, &|text| text)) {
-        return Ok(Vec::new());
-    }
-    let edited = wrapper::follow(&command, &text_with_sqlite);
-    let fixed = |file: &PathBuf, other| MachineObstacle::FixedBackend {
-        unit: legacy.unit.clone(),
-        file: file.clone(),
-        other,
-    };
-    let mut files = edited.scripts.clone();
-    if command
-        .arguments
-        .iter()
-        .any(|word| word.contains(BACKEND_VARIABLE))
-    {
-        files.extend(legacy.unit_file.iter().chain(&legacy.drop_ins).cloned());
-    }
-    if let Some(file) = files.first().filter(|_| !is_on_sqlite(&edited)) {
-        return Err(fixed(file, None));
-    }
-    files.retain(|file| {
-        let text = present_place(replacement, file).and_then(|place| read_text(&place));
-        text.is_some_and(|text| text_with_sqlite(text.clone()) != text)
-    });
-    for other in facts.legacy_nodes() {
-        if let Some(file) = other.setting_files().iter().find(|it| files.contains(it)) {
-            return Err(fixed(file, Some(other.unit.name.clone())));
-        }
-    }
-    Ok(files)
-}
-
-fn put_programs_back(legacy: &FormerNode) -> Vec<MachineStep> {
-    let mut places = programs::hiding_places();
-    places.extend(programs::SHARED_NAMES.map(|name| legacy.program.with_file_name(name)));
-    places.sort();
-    places.dedup();
-    places.retain(|it| !durable::exists(it) && durable::exists(&programs::kept_name(it)));
-    let steps = places.into_iter().map(|to| MachineStep::Rename {
-        from: programs::kept_name(&to),
-        to,
-    });
-    steps.collect()
-}
-
-fn stop_both(replacement: &Replacement) -> Vec<MachineStep> {
-    let legacy = &replacement.legacy.unit;
-    let service = replacement.service.unit();
-    let mut steps = vec![MachineStep::guard(&service)];
-    if !replacement.shares_unit_name() && !durable::exists(&drop_ins::guard_file(legacy)) {
-        steps.push(MachineStep::guard(legacy));
-        steps.push(MachineStep::Stop(legacy.clone()));
-    }
-    // Until then, a unit of this name is the legacy one.
-    if durable::exists(&drop_ins::data_access_file(&service)) {
-        steps.push(MachineStep::Disable(service.clone()));
-    }
-    steps.push(MachineStep::Stop(service));
-    steps
-}
-
-/// Adds the steps that leave the data in files for the legacy node, what they cost, and that release's limits.
-fn plan_data(plan: &mut MachinePlan, replacement: &Replacement) -> Result<(), CtlError> {
-    let dir = DataDir::new(&replacement.data_dir);
-    if data::is_swapping(&dir) {
-        plan.steps.push(MachineStep::SwapData(dir.clone()));
-    } else if !data::suits_legacy_node(&dir) {
-        if !durable::has_node_data(dir.path()) {
-            return Err(MachineObstacle::NoData(replacement.data_dir.clone()).into());
-        }
-        // A start that is migrating may rename the files at this moment. The conversion checks again.
-        if let Ok(Some(data)) = DataSummary::read(&dir) {
-            check_data(plan, &dir, &data)?;
-        }
-        let node_id = replacement.node_id;
-        plan.steps.push(MachineStep::ConvertForLegacy {
-            dir: dir.clone(),
-            node_id,
-        });
-        plan.steps.push(MachineStep::SwapData(dir.clone()));
-    }
-    let legacy = &replacement.legacy;
-    plan.steps.push(MachineStep::GiveData {
-        dir,
-        user: legacy.user_name().to_owned(),
-        dir_owner: legacy.dir_owner,
-        file_owner: legacy.file_owner,
-    });
-    Ok(())
-}
-
-fn check_data(
-    plan: &mut MachinePlan,
-    dir: &DataDir,
-    data: &DataSummary,
-) -> Result<(), MachineObstacle> {
-    let members = data.membership.nodes.len();
-    if members > 1 {
-        return Err(MachineObstacle::RollbackOfMember(members));
-    }
-    figures::add_data(&mut plan.found, data);
-    // The writes of a live migration reach a state machine only with its copy.
-    let copies = 1 + u64::from(durable::exists(&dir.live_migration_unfinished()));
-    if let Some(shortage) =
-        figures::add_space(&mut plan.found, dir.path(), copies * data.bytes_for_copy())
-    {
-        return Err(shortage);
-    }
-    figures::add_downtime(
-        &mut plan.found,
-        copies * figures::seconds_for_copy(data),
-        "",
-    );
-    let shape = DataShape {
-        snapshot_bytes: data.legacy_snapshot_bytes(),
-        members,
-        most_pairs: most_pairs_in(&data.log),
-    };
-    let limits = limits(Kind::Sqlite, shape);
-    plan.warnings
-        .extend(limits.iter().map(|limit| format!("{limit}.")));
-    plan.warnings.push(
-        "the legacy release knows no ttls, tokens or TLS. Every key stays, and its API is open."
-            .into(),
-    );
-    Ok(())
-}
-
-/// The pairs of the largest `SetMulti` in a Raft log, as far as it can be read beside its node.
-fn most_pairs_in(path: &Path) -> usize {
-    let Ok(stored) = StoredLog::peek(path) else {
-        return 0;
-    };
-    let mut most = 0;
-    let mut count = |entry: Entry| {
-        if let Payload::Normal(Request::SetMulti { pairs }) = &entry.payload {
-            most = most.max(pairs.len());
-        }
-    };
-    let _ = stored.for_each_entry(0, &mut count);
-    let in_wal = log::entries_in_wal(path, &stored.records, stored.last);
-    in_wal.into_iter().flatten().for_each(count);
-    most
-}
-
-/// Sets the service's own files aside, and gives the displaced ones their names again.
-fn put_files_back(replacement: &Replacement) -> Vec<MachineStep> {
-    let service = replacement.service.unit();
-    let mut own_files = vec![replacement.service.config_file()];
-    if replacement.shares_unit_name() {
-        let dir = drop_ins::dir_of(&service);
-        let files = durable::list(&dir)
-            .unwrap_or_default()
-            .into_iter()
-            .map(|name| dir.join(name));
-        own_files.extend(
-            files.filter(|it| {
-                it.extension() == Some("conf".as_ref()) && !drop_ins::is_generated(it)
-            }),
-        );
-    }
-    own_files.retain(|file| replacement.is_of_service(file));
-    let access = drop_ins::data_access_file(&service);
-    let mut steps = Vec::from_iter(MachineStep::remove_if_present(
-        access,
-        "End the packaged service's access to the data",
-    ));
-    for from in own_files {
-        let to = with_suffix(&from, &replacement.service_suffix());
-        steps.push(MachineStep::Rename { from, to });
-    }
-    for file in replacement.displaced.iter().filter(|file| file.is_aside()) {
-        steps.push(MachineStep::Rename {
-            from: file.aside.clone(),
-            to: file.path.clone(),
-        });
-    }
-    steps
-}
-
-fn start_legacy_node(replacement: &Replacement) -> Vec<MachineStep> {
-    let legacy = &replacement.legacy;
-    let unit = &legacy.unit;
-    let dir = DataDir::new(&replacement.data_dir);
-    let mut variables = drop_ins::variable_line(BACKEND_VARIABLE, "sqlite");
-    for (name, path) in [
-        ("ASPEN_SQLITE_SM_PATH", dir.sqlite()),
-        ("ASPEN_SQLITE_LOG_PATH", dir.legacy_sqlite_log()),
-    ] {
-        if legacy.command.variables.contains_key(name) {
-            variables += &drop_ins::variable_line(name, &path.to_string_lossy());
-        }
-    }
-    let variables_file = drop_ins::on_sqlite_variables_file(unit);
-    let purpose = format!("Choose the backend sqlite in {}", variables_file.display());
-    let drop_in = drop_ins::on_sqlite(&lines_beside_package(replacement));
-    let mut steps = vec![
-        MachineStep::write(variables_file, variables, &purpose),
-        MachineStep::write(
-            drop_ins::on_sqlite_file(unit),
-            drop_in,
-            &format!("Have {unit} read that file"),
-        ),
-    ];
-    if !replacement.shares_unit_name() {
-        steps.push(MachineStep::remove_guard(&replacement.service.unit()));
-    }
-    steps.push(MachineStep::remove_guard(unit));
-    if legacy.was_enabled {
-        steps.push(MachineStep::Enable(unit.clone()));
-    }
-    steps.push(MachineStep::Start(unit.clone()));
-    steps.push(MachineStep::AwaitLegacy {
-        unit: unit.clone(),
-        dir,
-        listen: replacement.listen,
-    });
-    steps
-}
-
-/// What a legacy unit needs because the package stays installed.
-fn lines_beside_package(replacement: &Replacement) -> Vec<String> {
-    let legacy = &replacement.legacy;
-    let packaged = PackagedService::default();
-    let mut lines = Vec::new();
-    if programs::is_packaged_node(&legacy.program) {
-        let kept = programs::kept_name(Path::new(NODE_PROGRAM));
-        lines.push("# The package has the path of the legacy program.".to_owned());
-        lines.push(format!(
-            "BindReadOnlyPaths={}:{NODE_PROGRAM}",
-            kept.display()
-        ));
-    }
-    if legacy.user.is_empty() || legacy.user == SERVICE_USER {
-        return lines;
-    }
-    let has_packaged_config = legacy.config_file == Some(packaged.config_file());
-    if replacement.data_dir.starts_with(packaged.state_dir()) || has_packaged_config {
-        lines.push(
-            "# The package has given /var/lib/aspen and /etc/aspen to this group.".to_owned(),
-        );
-        lines.push(format!("SupplementaryGroups={SERVICE_USER}"));
-    }
-    if replacement.data_dir == packaged.state_dir() {
-        lines.push("# Each boot gives this directory to the package's user.".to_owned());
-        lines.push("StateDirectory=aspen".to_owned());
-    }
-    lines
-}
-
-fn summary(replacement: &Replacement, facts: &MachineFacts) -> FactSheet {
-    let unit = &replacement.legacy.unit;
-    let mut sheet = FactSheet::new(format!(
-        "Done. The legacy node {unit} serves on {}.",
-        replacement.listen
-    ));
-    if facts.running_legacy_node(unit).is_none() {
-        let dir = DataDir::new(&replacement.data_dir);
-        if let Ok(Some(data)) = DataSummary::read(&dir) {
-            figures::add_data(&mut sheet, &data);
-        }
-        let names = durable::list(dir.path()).unwrap_or_default().into_iter();
-        if let Some(name) = names
-            .filter(|it| it.to_string_lossy().starts_with(data::SET_ASIDE))
-            .max()
-        {
-            let path = dir.path().join(name).display().to_string();
-            sheet.add("set aside", &path, json!({"set_aside": path}));
-        }
-    }
-    let upgrade = command_for("upgrade", replacement, facts);
-    sheet.add(
-        "forward",
-        &upgrade,
-        json!({"unit": unit, "listen": replacement.listen, "upgrade": upgrade}),
-    );
-    sheet
 }

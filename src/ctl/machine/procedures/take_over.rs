@@ -7,16 +7,13 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::figures;
 use super::note::{self, Noted};
-use super::upgrade::UpgradeOptions;
-use crate::config::launch::Launch;
-use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::{ConfigError, LoadedConfig};
+use super::{figures, member, service_config};
+use crate::config::LoadedConfig;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
-use crate::ctl::machine::facts::{programs, read_text, unit_command};
+use crate::ctl::machine::facts::{programs, read_text};
 use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::{FactSheet, MachinePlan};
 use crate::ctl::machine::replacement::{DisplacedFile, Replacement};
@@ -24,7 +21,7 @@ use crate::ctl::machine::service::{self, LOCAL_UNITS, SERVICE_USER};
 use crate::ctl::machine::steps::{MachineStep, data};
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::fs::durable;
-use crate::fs::names::{DataDir, with_suffix};
+use crate::fs::names::DataDir;
 use crate::fs::shell_quote;
 use crate::migration::summary::DataSummary;
 
@@ -34,7 +31,7 @@ const NETWORK: &str = "network-online.target";
 pub(super) fn plan(
     noted: Noted,
     facts: &MachineFacts,
-    options: &UpgradeOptions,
+    is_live: bool,
 ) -> Result<MachinePlan, CtlError> {
     let mut replacement = noted.replacement;
     let mut plan = MachinePlan {
@@ -47,9 +44,14 @@ pub(super) fn plan(
         ),
         ..MachinePlan::default()
     };
-    let config = settle_config(&mut replacement, noted.is_new, options, &mut plan.warnings)?;
+    let config =
+        service_config::settle(&mut replacement, noted.is_new, is_live, &mut plan.warnings)?;
     let loaded = config.loaded.with_legacy(noted.legacy_settings);
+    figures::add_clients(&mut plan.found, &loaded.settings);
     check_start(&mut plan, &replacement, &loaded, facts)?;
+    if let Some(member) = &mut replacement.member {
+        member.has_shared_files = false;
+    }
 
     let service = replacement.service.unit();
     let has_handed_over = !noted.is_new
@@ -58,7 +60,8 @@ pub(super) fn plan(
     if has_handed_over {
         plan.steps.extend(config.steps);
     } else {
-        plan.steps.push(replacement.save(
+        plan.steps.push(MachineStep::save(
+            &replacement,
             false,
             &format!("Note the way back in {}", replacement.file().display()),
         ));
@@ -68,18 +71,29 @@ pub(super) fn plan(
         if replacement.service.instance.is_some() {
             plan.steps.extend(split_template(facts));
         }
+        plan.steps.extend(config.secret_steps);
         plan.steps.extend(config.steps);
         plan.steps.extend(hand_over(&replacement)?);
     }
     plan.steps.push(MachineStep::Enable(service.clone()));
     plan.steps.push(MachineStep::Start(service.clone()));
     plan.steps.extend(retire_legacy_node(&replacement, facts));
+    if let Some(file) = replacement.cluster_file() {
+        plan.steps
+            .push(member::add_step(&replacement, &file, &loaded.settings));
+    }
+    if let Some(member) = &mut replacement.member {
+        member.rejoins_as = None;
+    }
     plan.steps.push(MachineStep::AwaitSqlite {
         unit: service,
         settings: Box::new(loaded.settings),
     });
-    plan.steps
-        .push(replacement.save(true, "Note that the upgrade is complete"));
+    plan.steps.push(MachineStep::save(
+        &replacement,
+        true,
+        "Note that the upgrade is complete",
+    ));
     Ok(plan)
 }
 
@@ -113,86 +127,9 @@ fn describe(replacement: &Replacement, facts: &MachineFacts, is_new: bool) -> Fa
         "id {}, listening on {}",
         replacement.node_id, replacement.listen
     );
-    let fields = json!({"node_id": replacement.node_id, "listen": replacement.listen, "service": replacement.service.unit()});
+    let fields = json!({"node_id": replacement.node_id, "listen": replacement.listen, "port": replacement.listen.port(), "is_new": is_new, "service": replacement.service.unit()});
     sheet.add("node", &text, fields);
     sheet
-}
-
-/// The configuration with which the service is going to start, and the steps that put it in place.
-struct SettledConfig {
-    loaded: LoadedConfig,
-    steps: Vec<MachineStep>,
-}
-
-/// A file that an earlier run has written stays, with the operator's corrections.
-fn settle_config(
-    replacement: &mut Replacement,
-    is_new: bool,
-    options: &UpgradeOptions,
-    warnings: &mut Vec<String>,
-) -> Result<SettledConfig, CtlError> {
-    let file = replacement.service.config_file();
-    let rolled_back = with_suffix(&file, &replacement.service_suffix());
-    let mut steps = Vec::from_iter(replacement.displaced(&file).and_then(set_aside));
-    let mut written = None;
-    if !is_new && replacement.is_of_service(&file) {
-        written = Some(rewrite::text_of(&file));
-    } else if !is_new && durable::exists(&rolled_back) {
-        written = Some(rewrite::text_of(&rolled_back));
-        steps.push(MachineStep::Rename {
-            from: rolled_back,
-            to: file.clone(),
-        });
-    }
-    let text = written
-        .clone()
-        .unwrap_or_else(|| replacement.config.clone());
-
-    let mut variables = unit_command::variables_in(&replacement.service.environment_files());
-    variables.retain(|name, _| !replacement.hidden_variables.contains(name));
-    let launch = Launch {
-        variables,
-        directory: "/".into(),
-        ..Launch::default()
-    };
-    let unit = replacement.service.unit();
-    let load = |text: &str| {
-        launch
-            .load(Some((&file, text)))
-            .map_err(|it| note::settings_obstacle(&unit, &it))
-    };
-
-    let mut settings = Vec::new();
-    if options.live {
-        settings.push(NewSetting::text("migration.mode", "live"));
-    }
-    let (_, conflicts) = load(&text)?;
-    if conflicts
-        .iter()
-        .any(|it| it.key.as_deref() == Some("http.listen"))
-    {
-        settings.push(NewSetting::boolean("http.insecure", true));
-        warnings.push(format!(
-            "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
-             you accept that: http.insecure is set. To protect the API, first put a certificate and a \
-             token into {}.",
-            replacement.listen,
-            file.display()
-        ));
-    }
-    let changed = with_settings(&text, &settings)?;
-    let (loaded, conflicts) = load(&changed)?;
-    if !conflicts.is_empty() {
-        return Err(note::settings_obstacle(&unit, &ConfigError::Invalid(conflicts)).into());
-    }
-    if written.is_none() {
-        let purpose = format!("Write the same settings to {}", file.display());
-        replacement.config.clone_from(&changed);
-        steps.push(MachineStep::write_with_mode(file, changed, 0o640, &purpose));
-    } else if changed != text {
-        steps.push(MachineStep::Configure { file, settings });
-    }
-    Ok(SettledConfig { loaded, steps })
 }
 
 /// Rehearses the start, unless the service runs already, or its files are half swapped.
@@ -209,11 +146,22 @@ fn check_start(
         .filter(|it| it.is_legacy);
     let is_legacy_up = legacy.is_some_and(|it| it.unit.is_up());
     let is_service_up = !is_legacy_up && UnitFacts::of(&replacement.service.unit())?.is_up();
+    // If the files cannot be read, the rehearsal says why.
+    let data = DataSummary::read(&dir).ok().flatten();
+    if let Some(note) = &replacement.member {
+        member::describe(&mut plan.found, note, data.as_ref());
+        if note.rejoins_as.is_some() {
+            plan.warnings.push(
+                "This member has lost writes under the legacy release. Once the others have a leader, its \
+                 data is set aside, and it gets theirs."
+                    .to_owned(),
+            );
+            return Ok(());
+        }
+    }
     if is_service_up || data::is_swapping(&dir) {
         return Ok(());
     }
-    // If the files cannot be read, the rehearsal says why.
-    let data = DataSummary::read(&dir).ok().flatten();
     let members = data.as_ref().map_or(1, |it| it.membership.nodes.len());
     if members > 1 && loaded.settings.cluster.initial_members.is_empty() {
         return Err(MachineObstacle::MembersNotListed(members).into());
@@ -224,13 +172,6 @@ fn check_start(
         return Err(CtlError::Machine(obstacles));
     }
     Ok(())
-}
-
-fn set_aside(file: &DisplacedFile) -> Option<MachineStep> {
-    (!file.is_aside()).then(|| MachineStep::Rename {
-        from: file.path.clone(),
-        to: file.aside.clone(),
-    })
 }
 
 /// If the legacy program had the packaged one's path, its running process is the only copy.
@@ -290,7 +231,7 @@ fn split_template(facts: &MachineFacts) -> Vec<MachineStep> {
     steps.extend(
         originals
             .into_iter()
-            .filter_map(|file| set_aside(&DisplacedFile::new(file))),
+            .filter_map(|file| MachineStep::set_aside(&DisplacedFile::new(file))),
     );
     steps
 }
@@ -306,6 +247,9 @@ fn hand_over(replacement: &Replacement) -> Result<Vec<MachineStep>, CtlError> {
         steps.push(MachineStep::Start(NETWORK.to_owned()));
     }
     steps.push(MachineStep::Stop(legacy.clone()));
+    if !replacement.shares_unit_name() && UnitFacts::of(&service)?.is_up() {
+        steps.push(MachineStep::Stop(service.clone()));
+    }
     if data::is_swapping(&dir) {
         steps.push(MachineStep::SwapData(dir.clone()));
     }
@@ -313,7 +257,7 @@ fn hand_over(replacement: &Replacement) -> Result<Vec<MachineStep>, CtlError> {
         .displaced
         .iter()
         .filter(|it| it.path != replacement.service.config_file());
-    steps.extend(unit_files.filter_map(set_aside));
+    steps.extend(unit_files.filter_map(MachineStep::set_aside));
     for file in [
         drop_ins::on_sqlite_file(legacy),
         drop_ins::on_sqlite_variables_file(legacy),
@@ -328,6 +272,10 @@ fn hand_over(replacement: &Replacement) -> Result<Vec<MachineStep>, CtlError> {
         dir_owner: owner,
         file_owner: owner,
     });
+    let has_lost_writes = replacement.must_rejoin();
+    if let Some(file) = replacement.cluster_file().filter(|_| has_lost_writes) {
+        steps.extend(member::leave_steps(replacement, &file));
+    }
     steps.push(MachineStep::write(
         drop_ins::data_access_file(&service),
         drop_ins::data_access(
@@ -396,7 +344,10 @@ pub(super) fn summary(replacement: &Replacement, facts: &MachineFacts) -> FactSh
     let config = replacement.service.config_file().display().to_string();
     let fields = json!({"service": service, "listen": replacement.listen, "config": config});
     sheet.add("settings", &config, fields);
-    let rollback = command_for("rollback", replacement, facts);
+    let mut rollback = command_for("rollback", replacement, facts);
+    if replacement.member.is_some() {
+        "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
+    }
     sheet.add("way back", &rollback, json!({"rollback": rollback}));
     sheet
 }

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 
-use super::upgrade::UpgradeOptions;
 use super::{figures, note};
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
@@ -26,7 +25,7 @@ pub(super) fn is_due(node: &FoundNode) -> bool {
         && (durable::exists(&dir.redb()) || durable::exists(&dir.live_migration_unfinished()))
 }
 
-pub(super) fn plan(node: &FoundNode, options: &UpgradeOptions) -> Result<MachinePlan, CtlError> {
+pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<MachinePlan, CtlError> {
     let unit = &node.unit.name;
     let dir = DataDir::new(&node.data_dir);
     let mut plan = MachinePlan {
@@ -34,7 +33,7 @@ pub(super) fn plan(node: &FoundNode, options: &UpgradeOptions) -> Result<Machine
         after_failure: "No write is lost. Remove the cause, and run the command again.".to_owned(),
         ..MachinePlan::default()
     };
-    let loaded = plan_settings(&mut plan, node, options)?;
+    let loaded = plan_settings(&mut plan, node, is_live)?;
     let text = format!(
         "id {}, listening on {}",
         loaded.settings.node.id, loaded.settings.http.listen
@@ -68,7 +67,7 @@ pub(super) fn plan(node: &FoundNode, options: &UpgradeOptions) -> Result<Machine
 fn plan_settings(
     plan: &mut MachinePlan,
     node: &FoundNode,
-    options: &UpgradeOptions,
+    is_live: bool,
 ) -> Result<LoadedConfig, CtlError> {
     let unit = &node.unit.name;
     let refuse = |error: ConfigError| note::settings_obstacle(unit, &error);
@@ -87,7 +86,7 @@ fn plan_settings(
         if rewrite::names_other_backend(file, Backend::Sqlite) {
             settings.push(NewSetting::text("cluster.storage_backend", "sqlite"));
         }
-        if options.live {
+        if is_live {
             settings.push(NewSetting::text("migration.mode", "live"));
         }
         let text = rewrite::text_of(file);
@@ -97,7 +96,7 @@ fn plan_settings(
             plan.steps.push(MachineStep::Configure { file, settings });
         }
         planned = Some((file, changed));
-    } else if options.live {
+    } else if is_live {
         let why =
             "it has no configuration file for --live; set ASPEN_MIGRATION__MODE=live in its unit"
                 .into();

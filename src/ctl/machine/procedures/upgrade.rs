@@ -1,13 +1,20 @@
 //! `aspenctl upgrade`: chooses the node, and the procedure that fits it.
 
-use clap::Args;
+use std::path::PathBuf;
 
-use super::{note, take_over, to_sqlite};
+use clap::Args;
+use serde_json::json;
+
+use super::{member, note, take_over, to_sqlite, whole_cluster};
+use crate::config::visible_path;
+use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::file;
+use crate::ctl::machine::cluster::via::{self, RemoteMachines};
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{ConsentOptions, FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
 use crate::ctl::machine::replacement::Replacement;
 use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::systemd::UnitFacts;
@@ -21,7 +28,19 @@ pub(crate) struct UpgradeOptions {
     unit: Option<String>,
     /// Serve while the data is migrated
     #[arg(long)]
-    pub(super) live: bool,
+    live: bool,
+    /// The cluster file, for a member of a cluster; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = visible_path())]
+    cluster: Option<PathBuf>,
+    /// Do it on every member, through this command, such as 'ssh {host}'
+    #[arg(long, value_name = "COMMAND", value_parser = via::parse_template, requires = "cluster", conflicts_with_all = ["unit", "id"])]
+    via: Option<String>,
+    /// The id of the node, if this machine has several
+    #[arg(long)]
+    id: Option<u64>,
+    /// This member was down while members changed, so its own list may differ from the file's
+    #[arg(long, requires = "cluster")]
+    missed_change: bool,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -42,6 +61,16 @@ impl Upgradable<'_> {
         }
     }
 
+    fn id(&self) -> Option<u64> {
+        match self {
+            Self::Legacy(node) => note::translate(node)
+                .ok()
+                .map(|it| note::node_id(node, &it)),
+            Self::Unfinished(replacement) => Some(replacement.node_id),
+            Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
+        }
+    }
+
     fn is_named(&self, unit: &str) -> bool {
         match self {
             Self::Unfinished(replacement) => replacement.concerns(unit),
@@ -51,7 +80,14 @@ impl Upgradable<'_> {
 }
 
 pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
-    let _lock = take_machine(&options.consent)?;
+    let consent = &options.consent;
+    let cluster = options.cluster.as_deref().map(file::read).transpose()?;
+    if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
+        let mut machines = RemoteMachines { template, file };
+        let plan = whole_cluster::upgrade(&mut machines, options.live)?;
+        return plan.carry_out(consent, json, || whole_cluster::summary(&machines.file));
+    }
+    let _lock = take_machine(consent)?;
     let mut unit = options.unit.as_deref().map(full_unit_name);
     if let Some(name) = &unit {
         // It may be an alias.
@@ -60,23 +96,39 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     let facts = MachineFacts::read(unit.as_ref())?;
     let mut candidates = candidates(&facts);
     candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
-    let consent = &options.consent;
+    if let Some(id) = options.id {
+        let other_id = candidates.first().and_then(Upgradable::id);
+        candidates.retain(|it| it.id() == Some(id));
+        let done = facts.replacements.iter().find(|it| it.node_id == id);
+        if let Some(done) = done.filter(|_| candidates.is_empty()) {
+            let mut plan = without_candidate(&facts, Some(&done.legacy.unit))?;
+            plan.found.add_fields(json!({"port": done.listen.port()}));
+            return plan.carry_out(consent, json, FactSheet::default);
+        }
+        if let Some(found) = other_id.filter(|_| candidates.is_empty()) {
+            return Err(MachineObstacle::OtherId { wanted: id, found }.into());
+        }
+    }
     match candidates.as_slice() {
         [] => {
             without_candidate(&facts, unit.as_deref())?.carry_out(consent, json, FactSheet::default)
         }
         [Upgradable::Legacy(node)] => {
-            let noted = note::of(node, &facts)?;
+            let mut noted = note::of(node, &facts)?;
+            if let Some(file) = cluster {
+                member::note(&mut noted.replacement, file, options.missed_change)?;
+            }
             let replacement = noted.replacement.clone();
-            let plan = take_over::plan(noted, &facts, options)?;
+            let plan = take_over::plan(noted, &facts, options.live)?;
             plan.carry_out(consent, json, || take_over::summary(&replacement, &facts))
         }
         [Upgradable::Unfinished(replacement)] => {
-            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, options)?;
+            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, options.live)?;
             plan.carry_out(consent, json, || take_over::summary(replacement, &facts))
         }
         [Upgradable::OnRedb(node)] => {
-            to_sqlite::plan(node, options)?.carry_out(consent, json, || to_sqlite::summary(node))
+            to_sqlite::plan(node, options.live)?
+                .carry_out(consent, json, || to_sqlite::summary(node))
         }
         _ => {
             let units = candidates.iter().map(|it| it.unit().to_owned()).collect();

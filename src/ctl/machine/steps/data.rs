@@ -18,8 +18,11 @@ use crate::config::launch::Launch;
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::file::random_secret;
+use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::service::NODE_PROGRAM;
 use crate::ctl::machine::systemd::{self, UnitFacts};
+use crate::ctl::machine::time_stamp;
 use crate::ctl::progress::Steps;
 use crate::format::Kind;
 use crate::fs::durable;
@@ -29,16 +32,19 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::{RunInfo, Verified};
-use crate::migration::progress::Control;
+use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rollback_to_legacy::{self, CheckedLog};
+use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 use crate::statefile::reader::Source;
 
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 const WORK: &str = "rollback-unfinished";
 const NEW: &str = "new";
-/// The beginning of the name of a directory with the files that a rollback has replaced.
-pub(in crate::ctl::machine) const SET_ASIDE: &str = "set-aside-upgrade";
+/// The beginning of the name of a directory with the files that a procedure has replaced.
+pub(in crate::ctl::machine) const SET_ASIDE: &str = "set-aside";
+/// Its name until all files are in it.
+const SETTING_ASIDE: &str = "set-aside.unfinished";
 /// The temporary service that brings a state machine up to date, and its configuration.
 const CATCH_UP_UNIT: &str = "aspenctl-catch-up.service";
 const CATCH_UP_CONFIG: &str = "/run/aspenctl-catch-up.toml";
@@ -82,7 +88,7 @@ pub(in crate::ctl::machine) fn suits_legacy_node(dir: &DataDir) -> bool {
 pub(in crate::ctl::machine) fn is_swapping(dir: &DataDir) -> bool {
     let work = dir.path().join(WORK);
     let has_former_files = durable::list(&work).is_ok_and(|names| names.iter().any(|it| it != NEW));
-    has_former_files || durable::exists(&DataDir::new(work.join(NEW)).sqlite())
+    has_former_files || durable::exists(&staging_dir(dir).sqlite())
 }
 
 pub(super) fn convert_for_legacy(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
@@ -106,15 +112,36 @@ pub(super) fn convert_for_legacy(dir: &DataDir, node_id: u64) -> Result<(), CtlE
 
 fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    let new = DataDir::new(dir.path().join(WORK).join(NEW));
+    let metadata = Source::open(source, Arc::default())?.metadata()?;
+    let log = CheckedLog::beside(source, metadata.last_applied, &Control::new(&NoObserver))?;
+    write_legacy_files(dir, source, &log)
+}
+
+/// The entries that this member has not applied were never confirmed: see [`super::transfer::share`].
+pub(super) fn convert_for_members(dir: &DataDir) -> Result<(), CtlError> {
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    let data = DataSummary::read(dir)?.ok_or(MachineObstacle::NoData(dir.path().to_owned()))?;
+    write_legacy_files(dir, &data.state, &CheckedLog::default())
+}
+
+/// Where the files for the legacy release are made.
+pub(super) fn staging_dir(dir: &DataDir) -> DataDir {
+    DataDir::new(dir.path().join(WORK).join(NEW))
+}
+
+pub(super) fn empty_staging_dir(dir: &DataDir) -> Result<DataDir, CtlError> {
+    let new = staging_dir(dir);
     durable::create_dir(new.path())?;
     for leftover in files_in(new.path(), |_| true)? {
         durable::remove(&leftover)?;
     }
+    Ok(new)
+}
+
+fn write_legacy_files(dir: &DataDir, source: &Path, log: &CheckedLog) -> Result<(), CtlError> {
+    let new = empty_staging_dir(dir)?;
     let bar = Steps::new();
     let control = Control::new(&bar);
-    let metadata = Source::open(source, Arc::default())?.metadata()?;
-    let log = CheckedLog::beside(source, metadata.last_applied, &control)?;
     let target = new.sqlite();
     let request = Conversion {
         source,
@@ -128,7 +155,7 @@ fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
         run_info: &RunInfo::now(PROGRAM),
     };
     let published: Result<_, MigrationError> = convert(&request, &control)
-        .and_then(|converted| rollback_to_legacy::publish(converted, &target, &log, &control));
+        .and_then(|converted| rollback_to_legacy::publish(converted, &target, log, &control));
     Ok(published.map(drop)?)
 }
 
@@ -143,7 +170,7 @@ fn catch_up(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
         NewSetting::number("node.id", node_id),
         NewSetting::path("node.data_dir", dir.path()),
         NewSetting::text("http.listen", &address.to_string()),
-        NewSetting::text("http.token", &format!("{:032x}", rand::random::<u128>())),
+        NewSetting::text("http.token", random_secret().reveal()),
         NewSetting::text("cluster.storage_backend", "sqlite"),
     ];
     let file = Path::new(CATCH_UP_CONFIG);
@@ -197,7 +224,7 @@ fn stop_catch_up() -> Result<(), CtlError> {
 pub(super) fn swap(dir: &DataDir) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let work = dir.path().join(WORK);
-    let new = DataDir::new(work.join(NEW));
+    let new = staging_dir(dir);
     if durable::exists(&new.legacy_sqlite_log()) {
         for file in files_in(dir.path(), names::is_data_file)? {
             files::rename(&file, &work.join(file.file_name().unwrap_or_default()))?;
@@ -206,11 +233,31 @@ pub(super) fn swap(dir: &DataDir) -> Result<(), CtlError> {
     }
     files::rename(&new.sqlite(), &dir.sqlite())?;
     if durable::exists(new.path()) {
-        for leftover in files_in(new.path(), |_| true)? {
-            durable::remove(&leftover)?;
-        }
-        system_files::remove_dir(new.path())?;
+        system_files::remove_dir(empty_staging_dir(dir)?.path())?;
     }
-    let name = format!("{SET_ASIDE}-{}", crate::ctl::machine::plan::time_stamp());
+    let name = format!("{SET_ASIDE}-upgrade-{}", time_stamp());
+    files::rename(&work, &durable::unused_name(dir.path().join(name)))
+}
+
+/// Whether [`set_aside`] moves the file of this name. A backup stays: it may be what is restored.
+pub(in crate::ctl::machine) fn is_replaced(name: &str) -> bool {
+    names::is_data_file(name) && !name.contains(names::BACKUP_INFIX)
+}
+
+pub(in crate::ctl::machine) fn is_setting_aside(dir: &DataDir) -> bool {
+    durable::exists(&dir.path().join(SETTING_ASIDE))
+}
+
+pub(super) fn set_aside(dir: &DataDir) -> Result<(), CtlError> {
+    if !durable::is_dir(dir.path()) {
+        return Ok(());
+    }
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    let work = dir.path().join(SETTING_ASIDE);
+    for file in files_in(dir.path(), is_replaced)? {
+        durable::create_dir(&work)?;
+        files::rename(&file, &work.join(file.file_name().unwrap_or_default()))?;
+    }
+    let name = format!("{SET_ASIDE}-{}", time_stamp());
     files::rename(&work, &durable::unused_name(dir.path().join(name)))
 }

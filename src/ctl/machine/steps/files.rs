@@ -1,15 +1,54 @@
 //! The steps that change a single file.
 
+use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::facts::read_text;
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::with_suffix;
 
 /// The names that a node takes for redb.
 const REDB_NAMES: [&str; 3] = ["redb", "persistent", "disk"];
+
+/// A file with a secret or a certificate.
+pub(in crate::ctl::machine) struct InstalledFile {
+    pub(crate) path: PathBuf,
+    pub(crate) text: String,
+    pub(crate) mode: u32,
+    /// `None` is the owner of its directory.
+    pub(crate) owner: Option<FileOwner>,
+}
+
+impl fmt::Debug for InstalledFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
+}
+
+pub(super) fn install(file: &InstalledFile) -> Result<(), CtlError> {
+    let InstalledFile {
+        path,
+        text,
+        mode,
+        owner,
+    } = file;
+    if let Some(former) = read_text(path) {
+        if former.trim() == text.trim() {
+            return Ok(());
+        }
+        let aside = durable::unused_name(with_suffix(path, ".replaced"));
+        system_files::write_file(&aside, former.as_bytes(), durable::FILE_MODE, None)?;
+    }
+    Ok(system_files::write_file(
+        path,
+        text.as_bytes(),
+        *mode,
+        *owner,
+    )?)
+}
 
 /// Removes a file, and its directory if nothing else is in it.
 pub(super) fn remove(path: &Path) -> Result<(), CtlError> {

@@ -1,10 +1,11 @@
 //! The steps of all procedures, and their executor.
 //!
 //! A step is durable when it ends, and may be repeated. `files` changes files, `data` the data
-//! directory, and `units` starts a unit and waits for it.
+//! directory, and `units` starts a unit and waits for it. `transfer` carries data between members.
 
 pub(super) mod data;
 pub(super) mod files;
+pub(super) mod transfer;
 mod units;
 
 use std::fmt;
@@ -14,12 +15,18 @@ use std::sync::Arc;
 
 use signal_hook::consts::SIGHUP;
 
+use self::files::InstalledFile;
+use super::cluster::access::ClusterAccess;
+use super::cluster::via::{self, RemoteMachines};
 use super::drop_ins;
+use super::replacement::{DisplacedFile, Replacement};
 use super::systemd::systemctl;
 use crate::config::rewrite::{self, NewSetting};
 use crate::config::sections::Sections;
+use crate::ctl::commands::restore;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::DataDir;
@@ -88,16 +95,60 @@ pub(super) enum MachineStep {
     },
     /// Sets the node's own files aside, and puts those for the legacy release in their place.
     SwapData(DataDir),
+    /// Like `ConvertForLegacy`, for the stopped member that has applied most.
+    ConvertForMembers(DataDir),
+    /// Like `ConvertForLegacy`, with another member's files from standard input.
+    ReceiveLegacyFiles(DataDir),
+    /// Writes files that belong together. One that has other content is set aside.
+    Install {
+        files: Vec<InstalledFile>,
+        purpose: String,
+    },
+    /// Has a running node load its secrets and its certificate.
+    Reload(String),
+    /// Moves the node's files into a new directory beside them.
+    SetDataAside(DataDir),
+    /// Makes a new cluster of one node from a backup.
+    Restore {
+        from: PathBuf,
+        dir: DataDir,
+        node_id: u64,
+        peer: String,
+    },
+    /// Waits until the cluster has a leader, and has it remove the member `id`, if there is one.
+    RemoveMember {
+        access: ClusterAccess,
+        id: Option<u64>,
+    },
+    /// Has the cluster add the node of `unit`, or store its address, and waits until it takes part.
+    /// Without a `role`, it must be a member already.
+    AddMember {
+        access: ClusterAccess,
+        unit: String,
+        settings: Box<Sections>,
+        peer: String,
+        role: Option<Role>,
+    },
+    CompareData(ClusterAccess),
+    /// Runs `aspenctl` on the machines of these members, at the same time.
+    Remote {
+        machines: Box<RemoteMachines>,
+        ids: Vec<u64>,
+        arguments: String,
+        purpose: String,
+    },
+    /// See [`transfer::share`].
+    ShareLegacyFiles {
+        machines: Box<RemoteMachines>,
+        source: Option<u64>,
+        targets: Vec<u64>,
+    },
 }
 
 impl MachineStep {
     /// Writes a file that all may read.
     pub(super) fn write(path: PathBuf, text: String, purpose: &str) -> Self {
         Self::write_with_mode(path, text, 0o644, purpose)
-    }
-
-    pub(super) fn write_private(path: PathBuf, text: String, purpose: &str) -> Self {
-        Self::write_with_mode(path, text, 0o600, purpose)
     }
 
     pub(super) fn write_with_mode(path: PathBuf, text: String, mode: u32, purpose: &str) -> Self {
@@ -116,6 +167,25 @@ impl MachineStep {
         durable::exists(&path).then_some(Self::Remove { path, purpose })
     }
 
+    /// Saves `replacement`, with this value of `is_complete`.
+    pub(super) fn save(replacement: &Replacement, is_complete: bool, purpose: &str) -> Self {
+        let changed = Replacement {
+            is_complete,
+            ..replacement.clone()
+        };
+        // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
+        let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
+        Self::write_with_mode(replacement.file(), text, durable::FILE_MODE, purpose)
+    }
+
+    /// `None` if the file is aside already.
+    pub(super) fn set_aside(file: &DisplacedFile) -> Option<Self> {
+        (!file.is_aside()).then(|| Self::Rename {
+            from: file.path.clone(),
+            to: file.aside.clone(),
+        })
+    }
+
     pub(super) fn guard(unit: &str) -> Self {
         let purpose = format!("Keep {unit} from starting");
         Self::write(drop_ins::guard_file(unit), drop_ins::guard(), &purpose)
@@ -126,6 +196,13 @@ impl MachineStep {
             path: drop_ins::guard_file(unit),
             purpose: format!("Allow {unit} to start"),
         }
+    }
+
+    fn is_remote(&self) -> bool {
+        matches!(
+            self,
+            Self::Remote { .. } | Self::CompareData(_) | Self::ShareLegacyFiles { .. }
+        )
     }
 
     /// Whether it may change a file that systemd reads.
@@ -171,6 +248,41 @@ impl MachineStep {
             } => data::give(dir, *dir_owner, *file_owner),
             Self::ConvertForLegacy { dir, node_id } => data::convert_for_legacy(dir, *node_id),
             Self::SwapData(dir) => data::swap(dir),
+            Self::ConvertForMembers(dir) => data::convert_for_members(dir),
+            Self::ReceiveLegacyFiles(dir) => transfer::receive(dir),
+            Self::Install { files, .. } => files.iter().try_for_each(files::install),
+            Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
+            Self::SetDataAside(dir) => data::set_aside(dir),
+            Self::Restore {
+                from,
+                dir,
+                node_id,
+                peer,
+            } => restore::restore_into(dir, from, *node_id, peer).map(drop),
+            Self::RemoveMember {
+                access,
+                id: Some(id),
+            } => access.remove(*id),
+            Self::RemoveMember { access, id: None } => access.members().map(drop),
+            Self::AddMember {
+                access,
+                unit,
+                settings,
+                peer,
+                role,
+            } => units::add_member(access, unit, settings, peer, *role),
+            Self::CompareData(access) => via::compare_data(access),
+            Self::Remote {
+                machines,
+                ids,
+                arguments,
+                ..
+            } => machines.run(ids, arguments).map(drop),
+            Self::ShareLegacyFiles {
+                machines,
+                source,
+                targets,
+            } => transfer::share(machines, *source, targets),
         }
     }
 }
@@ -179,15 +291,18 @@ impl fmt::Display for MachineStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
         match self {
-            Self::Write { purpose, .. } | Self::Remove { purpose, .. } => f.write_str(purpose),
+            Self::Write { purpose, .. }
+            | Self::Remove { purpose, .. }
+            | Self::Install { purpose, .. }
+            | Self::Remote { purpose, .. } => f.write_str(purpose),
             Self::Rename { from, to } => write!(f, "Rename {} to {}", from.display(), name(to)),
             Self::KeepProgram { to, .. } => {
                 write!(f, "Keep the running program as {}", to.display())
             }
-            Self::Configure { file, settings } => {
-                let keys: Vec<_> = settings.iter().map(|it| it.key.as_str()).collect();
-                write!(f, "Set {} in {}", keys.join(" and "), file.display())
-            }
+            Self::Configure { file, settings } => match settings.as_slice() {
+                [only] => write!(f, "Set {} in {}", only.key, file.display()),
+                _ => write!(f, "Change the settings in {}", file.display()),
+            },
             Self::ChooseSqlite(file) => write!(
                 f,
                 "Change the backend to sqlite in {}, and keep a copy beside it",
@@ -203,7 +318,31 @@ impl fmt::Display for MachineStep {
                 f.write_str("Wait until the legacy node serves from SQLite")
             }
             Self::GiveData { user, .. } => write!(f, "Give the data to the user {user}"),
-            Self::ConvertForLegacy { .. } => {
+            Self::ReceiveLegacyFiles(_) => {
+                f.write_str("Receive the files for the legacy release, and verify them")
+            }
+            Self::Reload(unit) => write!(f, "Reload {unit}"),
+            Self::SetDataAside(dir) => write!(f, "Set the data aside in {}", dir.path().display()),
+            Self::Restore { .. } => f.write_str("Restore the backup, and verify it"),
+            Self::RemoveMember { id: Some(id), .. } => {
+                write!(f, "Have the other members remove node {id}")
+            }
+            Self::RemoveMember { id: None, .. } => {
+                f.write_str("Make sure that the cluster has a leader")
+            }
+            Self::AddMember {
+                role: None, peer, ..
+            } => write!(f, "Have the cluster store the peer address {peer}"),
+            Self::AddMember { settings, .. } => write!(
+                f,
+                "Have the cluster add node {}, and wait for its data",
+                settings.node.id
+            ),
+            Self::CompareData(_) => f.write_str("Compare the data of all members"),
+            Self::ShareLegacyFiles { .. } => {
+                f.write_str("Stop all members, and give each the data of the most advanced one")
+            }
+            Self::ConvertForLegacy { .. } | Self::ConvertForMembers(_) => {
                 f.write_str("Copy all keys into files for the legacy release, and verify them")
             }
             Self::SwapData(_) => f.write_str(
@@ -217,8 +356,8 @@ impl fmt::Display for MachineStep {
 pub(super) fn execute(steps: &[MachineStep], after_failure: &str) -> Result<(), CtlError> {
     // A lost connection must not leave the node down. Without the handler, it only may.
     let _ = signal_hook::flag::register(SIGHUP, Arc::default());
-    // A run that was killed may have changed a unit.
-    let mut needs_reload = true;
+    // A run that was killed may have changed a unit. A command with `--via` changes none here.
+    let mut needs_reload = !steps.iter().any(MachineStep::is_remote);
     for (number, step) in (1..).zip(steps) {
         system_files::step_point(number);
         output::stderr_line(&format!("[{number}/{}] {step}", steps.len()));

@@ -10,11 +10,14 @@ use super::MachineStep;
 use crate::config::sections::Sections;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::Client;
+use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::access::{ClusterAccess, patiently};
 use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::service::LOCAL_UNITS;
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
 use crate::ctl::{output, progress};
+use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::os::exit::Exit;
@@ -130,6 +133,42 @@ pub(super) fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlErr
         }),
         Err(error) => require_running(unit).and(Err(error)),
     }
+}
+
+pub(super) fn add_member(
+    access: &ClusterAccess,
+    unit: &str,
+    settings: &Sections,
+    peer: &str,
+    role: Option<Role>,
+) -> Result<(), CtlError> {
+    let client = Client::of_node(settings)?;
+    let own_status = || {
+        require_running(unit)?;
+        // After a reload, the node may still show its former certificate for a moment.
+        let status = status_of(&client, &client.endpoints()[0]);
+        let status = status.map_err(|error| CtlError::Transient(error.to_string()))?;
+        match &status.barred {
+            Some(why) => Err(CtlError::Data(format!(
+                "the cluster bars this node: {why}. aspenctl join --replace gives it a new id"
+            ))),
+            None => Ok(status),
+        }
+    };
+    patiently(own_status)?;
+    let added = access.add(settings.node.id, peer, role);
+    patiently(|| {
+        let status = own_status()?;
+        let has_data =
+            status.leader.is_some() && status.behind.is_none() && status.last_applied.is_some();
+        if added.is_ok() && !has_data {
+            return Err(CtlError::Transient(
+                "this node has not caught up yet".to_owned(),
+            ));
+        }
+        Ok(())
+    })?;
+    added
 }
 
 pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Result<(), CtlError> {

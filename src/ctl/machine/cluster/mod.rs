@@ -1,0 +1,39 @@
+//! What the procedures need for a member of a cluster.
+//!
+//! `file` reads and makes cluster files, and `certificates` is their CA. `access` asks the members that a file names. `via` runs a procedure on
+//! other machines.
+
+pub(super) mod access;
+pub(super) mod certificates;
+pub(in crate::ctl) mod file;
+pub(super) mod via;
+
+use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
+
+/// The host of `HOST:PORT`, without the brackets of an IPv6 address.
+pub(super) fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_matches(['[', ']'])
+}
+
+pub(super) fn port_of(address: &str) -> Option<u16> {
+    address.rsplit_once(':')?.1.parse().ok()
+}
+
+/// `address` with another port.
+pub(super) fn with_port(address: &str, port: u16) -> String {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    format!("{host}:{port}")
+}
+
+pub(super) fn resolve(address: &str) -> Vec<IpAddr> {
+    let found = address.to_socket_addrs().into_iter().flatten();
+    found.map(|it| it.ip()).collect()
+}
+
+/// Whether `address` leads to this machine. A socket can be bound only to an address of its own.
+pub(super) fn is_local(address: &str) -> bool {
+    resolve(address)
+        .iter()
+        .any(|ip| UdpSocket::bind((*ip, 0)).is_ok())
+}

@@ -1,0 +1,164 @@
+//! What an upgrade does in addition for a member of a legacy cluster.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::member_setup::listen_address;
+use crate::config::LoadedConfig;
+use crate::config::cluster_file::ClusterFile;
+use crate::config::sections::Sections;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::ctl::machine::cluster::{is_local, port_of, with_port};
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::plan::FactSheet;
+use crate::ctl::machine::replacement::{MemberNote, Replacement};
+use crate::ctl::machine::steps::MachineStep;
+use crate::format::raft_metadata::Membership;
+use crate::format::wire::api::requests::Role;
+use crate::fs::names::DataDir;
+use crate::migration::planner::lone_file::SourceView;
+use crate::migration::summary::DataSummary;
+
+/// The keys that a cluster file decides, apart from its secrets.
+const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
+
+/// Checks `file` against the legacy node's data, and notes it in `replacement`.
+pub(super) fn note(
+    replacement: &mut Replacement,
+    mut file: ClusterFile,
+    may_be_behind: bool,
+) -> Result<(), CtlError> {
+    let id = replacement.node_id;
+    let data = DataSummary::read(&DataDir::new(&replacement.data_dir))?;
+    let membership = data
+        .as_ref()
+        .map(|it| it.membership.clone())
+        .unwrap_or_default();
+    let line = file
+        .members
+        .get(&id)
+        .ok_or(MachineObstacle::NotListed(id))?;
+    if !is_local(&line.peer) && file.members.values().any(|it| is_local(&it.peer)) {
+        return Err(MachineObstacle::OtherHost {
+            id,
+            peer: line.peer.clone(),
+        }
+        .into());
+    }
+    let port = replacement.listen.port();
+    if let Some(http) = line.http.as_ref().filter(|it| port_of(it) != Some(port)) {
+        return Err(MachineObstacle::OtherPort {
+            http: http.clone(),
+            port,
+        }
+        .into());
+    }
+    let stored = BTreeSet::from_iter(membership.nodes.keys().copied());
+    let listed = BTreeSet::from_iter(file.members.keys().copied());
+    if !stored.is_empty() && stored != listed && !may_be_behind {
+        return Err(MachineObstacle::OtherMembers {
+            stored,
+            listed,
+            may_be_behind: true,
+        }
+        .into());
+    }
+    // The other members' `aspenctl` must reach it.
+    if replacement.listen.ip().is_loopback() {
+        replacement.listen = listen_address(&with_port(&line.peer, port));
+    }
+    guess_ports(&mut file, &membership, id, port);
+    let disorder = data.and_then(|it| SourceView::of(&it.state).disorder);
+    let has_lost_writes = disorder.is_some_and(|(it, _)| it.alone.is_none());
+    let role = if voters_of(&membership).contains(&id) {
+        Role::Voter
+    } else {
+        Role::Learner
+    };
+    replacement.member = Some(MemberNote {
+        file: file.to_text(),
+        rejoins_as: has_lost_writes.then_some(role),
+        has_shared_files: false,
+    });
+    Ok(())
+}
+
+fn voters_of(membership: &Membership) -> BTreeSet<u64> {
+    membership.configs.iter().flatten().copied().collect()
+}
+
+/// Each legacy node keeps its port. If the cluster has stored this node's HTTP address, it has stored
+/// those of the others. Otherwise they probably have the same port.
+fn guess_ports(file: &mut ClusterFile, membership: &Membership, own_id: u64, own_port: u16) {
+    let stored_port = |id: u64| port_of(&membership.nodes.get(&id)?.addr);
+    let stores_http = stored_port(own_id) == Some(own_port);
+    for (id, line) in &mut file.members {
+        let port = stored_port(*id).filter(|_| stores_http).unwrap_or(own_port);
+        line.http.get_or_insert_with(|| with_port(&line.peer, port));
+    }
+}
+
+/// A variable or a flag of the service must not undo what the file says.
+pub(super) fn require_no_override(
+    loaded: &LoadedConfig,
+    unit: &str,
+) -> Result<(), MachineObstacle> {
+    let mut contradictions = loaded.contradictions();
+    contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
+    match contradictions.first() {
+        Some(first) => Err(MachineObstacle::Settings {
+            unit: unit.to_owned(),
+            why: format!("{first}; remove one of them"),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Adds the member's place in its cluster, also for the command that compares all members.
+pub(super) fn describe(sheet: &mut FactSheet, note: &MemberNote, data: Option<&DataSummary>) {
+    let membership = data.map(|it| it.membership.clone()).unwrap_or_default();
+    let members: Vec<_> = membership.nodes.keys().collect();
+    let voters = voters_of(&membership);
+    let mut text = format!("the members {members:?}, of which {} vote", voters.len());
+    if members.is_empty() {
+        "this node was never reached, and gets all data from the others".clone_into(&mut text);
+    }
+    let fields = json!({
+        "members": members,
+        "voters": voters,
+        "applied": data.and_then(|it| it.applied).map(|it| it.index),
+        "has_lost_writes": note.rejoins_as.is_some(),
+    });
+    sheet.add("cluster", &text, fields);
+}
+
+/// Removes a member that has lost writes, and sets its data aside, once the others have a leader.
+pub(super) fn leave_steps(replacement: &Replacement, file: &ClusterFile) -> [MachineStep; 2] {
+    let id = replacement.node_id;
+    let others = file.members.keys().copied().filter(|it| *it != id);
+    let access = ClusterAccess::to_lines(file, others.collect());
+    [
+        MachineStep::RemoveMember {
+            access,
+            id: Some(id),
+        },
+        MachineStep::SetDataAside(DataDir::new(&replacement.data_dir)),
+    ]
+}
+
+/// Stores the member's peer address in place of the legacy text, or adds the member again.
+pub(super) fn add_step(
+    replacement: &Replacement,
+    file: &ClusterFile,
+    settings: &Sections,
+) -> MachineStep {
+    MachineStep::AddMember {
+        access: ClusterAccess::to_all(file),
+        unit: replacement.service.unit(),
+        settings: Box::new(settings.clone()),
+        peer: file.members[&replacement.node_id].peer.clone(),
+        role: replacement.member.as_ref().and_then(|it| it.rejoins_as),
+    }
+}

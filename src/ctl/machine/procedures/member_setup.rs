@@ -1,0 +1,149 @@
+//! The settings and the files that make a service a member of the cluster in a file.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use crate::config::cluster_file::{ApiAuthority, ClusterFile};
+use crate::config::rewrite::NewSetting;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::file::http_of;
+use crate::ctl::machine::cluster::{certificates, host_of, port_of, resolve};
+use crate::ctl::machine::service::{self, PackagedService};
+use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::steps::files::InstalledFile;
+use crate::fs::durable::system_files::FileOwner;
+
+const KEY: &str = "node.key";
+const CERTIFICATE: &str = "node.crt";
+
+/// What a member needs besides its id and its data.
+pub(super) struct MemberSetup {
+    pub(super) settings: Vec<NewSetting>,
+    /// The secrets as variables, for a check of the settings before the credentials are written.
+    pub(super) variables: BTreeMap<String, String>,
+    pub(super) steps: Vec<MachineStep>,
+}
+
+impl MemberSetup {
+    /// For the member with the line `id`, whose API listens on `listen`.
+    pub(super) fn of(
+        file: &ClusterFile,
+        id: u64,
+        listen: SocketAddr,
+        service: &PackagedService,
+    ) -> Result<Self, CtlError> {
+        let mut settings = vec![
+            NewSetting::text("http.listen", &listen.to_string()),
+            NewSetting::text(
+                "cluster.peer_listen",
+                &listen_address(&file.members[&id].peer).to_string(),
+            ),
+        ];
+        for (id, line) in &file.members {
+            let table = format!("cluster.initial_members.{id}");
+            settings.push(NewSetting::text(&format!("{table}.peer"), &line.peer));
+            settings.push(NewSetting::text(
+                &format!("{table}.http"),
+                &http_of(file, *id),
+            ));
+        }
+        let private = |path: PathBuf, text: String| InstalledFile {
+            path,
+            text,
+            mode: 0o600,
+            owner: None,
+        };
+        let mut files = vec![private(service.cluster_file(), file.to_text())];
+        let mut variables = BTreeMap::new();
+        let secrets = [
+            ("cluster.secret", Some(&file.secret)),
+            ("http.admin_token", file.admin_token.as_ref()),
+            ("http.token", file.token.as_ref()),
+        ];
+        for (key, secret) in secrets {
+            if let Some(secret) = secret {
+                let name = format!("ASPEN_{}", key.replace('.', "__").to_ascii_uppercase());
+                variables.insert(name, secret.reveal().to_owned());
+                files.push(private(
+                    service.credential(key),
+                    format!("{}\n", secret.reveal()),
+                ));
+            }
+        }
+        let purpose = "Install the cluster's secrets in /etc/credstore".to_owned();
+        let mut steps = vec![MachineStep::Install { files, purpose }];
+        if let Some(ca) = &file.ca {
+            let dir = service.cluster_dir();
+            settings.push(NewSetting::path("http.tls_key", &dir.join(KEY)));
+            settings.push(NewSetting::path(
+                "http.tls_certificate",
+                &dir.join(CERTIFICATE),
+            ));
+            steps.push(issue_step(ca, names_of(file, id, listen), &dir)?);
+        }
+        settings.push(NewSetting::boolean(
+            "http.insecure",
+            file.ca.is_none() || file.token.is_none(),
+        ));
+        Ok(Self {
+            settings,
+            variables,
+            steps,
+        })
+    }
+}
+
+fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<MachineStep, CtlError> {
+    let issued = certificates::issue(ca, names)?;
+    let public = |name: &str, text| InstalledFile {
+        path: dir.join(name),
+        text,
+        mode: 0o644,
+        owner: None,
+    };
+    let key = InstalledFile {
+        mode: 0o640,
+        owner: Some(FileOwner {
+            uid: 0,
+            ..service::owner()?
+        }),
+        ..public(KEY, issued.key)
+    };
+    Ok(MachineStep::Install {
+        files: vec![
+            public("ca.crt", certificates::authority_pem(ca)),
+            key,
+            public(CERTIFICATE, issued.chain),
+        ],
+        purpose: format!("Issue a certificate for the API in {}", dir.display()),
+    })
+}
+
+/// Where a member listens that others reach at `address`. A host's own name often leads to a loopback
+/// address there, so only a literal loopback address narrows it.
+pub(super) fn listen_address(address: &str) -> SocketAddr {
+    let found = resolve(address);
+    let is_only_v6 = !found.is_empty() && found.iter().all(IpAddr::is_ipv6);
+    let ip = match host_of(address).parse::<IpAddr>() {
+        Ok(ip) if ip.is_loopback() => ip,
+        _ if is_only_v6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    };
+    SocketAddr::new(ip, port_of(address).unwrap_or(0))
+}
+
+/// The names by which clients may reach the member.
+fn names_of(file: &ClusterFile, id: u64, listen: SocketAddr) -> Vec<String> {
+    let mut names = Vec::from(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    for address in [&file.members[&id].peer, &http_of(file, id)] {
+        names.push(host_of(address).to_owned());
+        names.extend(resolve(address).iter().map(ToString::to_string));
+    }
+    if !listen.ip().is_unspecified() {
+        names.push(listen.ip().to_string());
+    }
+    names.sort();
+    names.dedup();
+    names
+}

@@ -1,0 +1,124 @@
+//! The service of this release on which `join` and `restore` work, and the steps that they share.
+
+use std::path::PathBuf;
+
+use super::note::settings_obstacle;
+use crate::config::LoadedConfig;
+use crate::config::launch::Launch;
+use crate::ctl::connection::client::{Client, STATUS};
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
+use crate::ctl::machine::facts::unit_command;
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::service::PackagedService;
+use crate::ctl::machine::steps::MachineStep;
+use crate::format::wire::api::answers::Status;
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+
+/// A packaged service, which need not have run.
+pub(super) struct OwnService {
+    pub(super) service: PackagedService,
+    pub(super) launch: Launch,
+    /// `None` if it has no configuration file yet.
+    pub(super) loaded: Option<LoadedConfig>,
+    pub(super) is_up: bool,
+}
+
+impl OwnService {
+    pub(super) fn of(
+        service: PackagedService,
+        facts: &MachineFacts,
+    ) -> Result<Self, MachineObstacle> {
+        let unit = service.unit();
+        if facts.legacy_nodes().any(|node| node.unit.name == unit) {
+            return Err(MachineObstacle::StillLegacy(unit));
+        }
+        if let Some(unfinished) = facts
+            .replacements
+            .iter()
+            .find(|it| !it.is_complete && it.concerns(&unit))
+        {
+            return Err(MachineObstacle::StillLegacy(unfinished.legacy.unit.clone()));
+        }
+        let node = facts.node(&unit);
+        // The unit's own view: the credentials of a process are gone when it stops.
+        let mut launch = node.map(|it| it.wrapped.launch.clone()).unwrap_or_default();
+        if node.is_none() {
+            launch.directory = "/".into();
+            launch.arguments = vec![
+                "--config".into(),
+                service.config_file().display().to_string(),
+            ];
+            launch.variables = unit_command::variables_in(&service.environment_files());
+            launch.variables.insert(
+                "STATE_DIRECTORY".into(),
+                service.state_dir().display().to_string(),
+            );
+        }
+        let mut loaded = None;
+        if durable::exists(&service.config_file()) {
+            let read = launch
+                .load(None)
+                .map_err(|error| settings_obstacle(&unit, &error))?;
+            loaded = Some(read.0);
+        }
+        Ok(Self {
+            is_up: node.is_some_and(|it| it.unit.is_up()),
+            service,
+            launch,
+            loaded,
+        })
+    }
+
+    /// The packaged services that have run, or that are being set up.
+    pub(super) fn in_use(facts: &MachineFacts) -> Vec<PackagedService> {
+        let is_in_use = |node: &&FoundNode| {
+            let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
+            !node.is_legacy && (node.has_run() || has_lock || node.unit.is_enabled)
+        };
+        let nodes = facts.nodes.iter().filter(is_in_use);
+        nodes
+            .filter_map(|node| PackagedService::named(&node.unit.name))
+            .collect()
+    }
+
+    pub(super) fn data_dir(&self) -> DataDir {
+        let configured = self
+            .loaded
+            .as_ref()
+            .map(|it| it.settings.node.data_dir.clone());
+        DataDir::new(configured.unwrap_or_else(|| self.service.state_dir()))
+    }
+
+    pub(super) fn config_file(&self) -> PathBuf {
+        let named = self.loaded.as_ref().and_then(|it| it.file.clone());
+        named.unwrap_or_else(|| self.service.config_file())
+    }
+
+    /// What its node says of itself, if it runs.
+    pub(super) fn status(&self) -> Option<Status> {
+        let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
+        let client = Client::of_node(&loaded.settings).ok()?;
+        client.ask_briefly(&client.endpoints()[0], STATUS).ok()
+    }
+
+    /// No boot may start the node between these steps and those of [`Self::start_steps`].
+    pub(super) fn stop_steps(&self) -> [MachineStep; 2] {
+        let unit = self.service.unit();
+        [MachineStep::guard(&unit), MachineStep::Stop(unit)]
+    }
+
+    pub(super) fn start_steps(&self) -> [MachineStep; 3] {
+        let unit = self.service.unit();
+        [
+            MachineStep::remove_guard(&unit),
+            MachineStep::Enable(unit.clone()),
+            MachineStep::Start(unit),
+        ]
+    }
+
+    pub(super) fn is_guarded(&self) -> bool {
+        durable::exists(&drop_ins::guard_file(&self.service.unit()))
+    }
+}

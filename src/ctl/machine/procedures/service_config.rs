@@ -1,0 +1,155 @@
+//! The configuration with which a packaged service takes over from a legacy node.
+
+use std::path::Path;
+
+use super::member_setup::MemberSetup;
+use super::{member, note};
+use crate::config::launch::Launch;
+use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::{ConfigError, LoadedConfig};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::facts::unit_command;
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::steps::MachineStep;
+use crate::fs::durable;
+use crate::fs::names::with_suffix;
+use crate::http::ListenerAccess;
+use crate::telemetry::Chain;
+
+/// The settings, and the steps that put them in place.
+pub(super) struct SettledConfig {
+    pub(super) loaded: LoadedConfig,
+    /// For the secrets and the certificate of a member.
+    pub(super) secret_steps: Vec<MachineStep>,
+    pub(super) steps: Vec<MachineStep>,
+}
+
+/// A file that an earlier run has written stays, with the operator's corrections.
+pub(super) fn settle(
+    replacement: &mut Replacement,
+    is_new: bool,
+    is_live: bool,
+    warnings: &mut Vec<String>,
+) -> Result<SettledConfig, CtlError> {
+    let file = replacement.service.config_file();
+    let rolled_back = with_suffix(&file, &replacement.service_suffix());
+    let mut steps = Vec::from_iter(
+        replacement
+            .displaced(&file)
+            .and_then(MachineStep::set_aside),
+    );
+    let mut launch = launch_of(replacement);
+    let unit = replacement.service.unit();
+
+    let mut written = None;
+    if !is_new && replacement.is_of_service(&file) {
+        written = Some(rewrite::text_of(&file));
+    } else if !is_new && durable::exists(&rolled_back) {
+        let text = rewrite::text_of(&rolled_back);
+        // A mistake in it must be reported under the name that it has now.
+        launch
+            .load(Some((&rolled_back, &text)))
+            .map_err(|it| note::settings_obstacle(&unit, &it))?;
+        written = Some(text);
+        steps.push(MachineStep::Rename {
+            from: rolled_back,
+            to: file.clone(),
+        });
+    }
+    let text = written
+        .clone()
+        .unwrap_or_else(|| replacement.config.clone());
+
+    let mut settings = Vec::new();
+    let mut secret_steps = Vec::new();
+    if is_live {
+        settings.push(NewSetting::text("migration.mode", "live"));
+    }
+    if let Some(cluster) = replacement.cluster_file() {
+        let setup = MemberSetup::of(
+            &cluster,
+            replacement.node_id,
+            replacement.listen,
+            &replacement.service,
+        )?;
+        settings.extend(setup.settings);
+        launch.variables.extend(setup.variables);
+        secret_steps = setup.steps;
+        if replacement.must_rejoin() {
+            settings.push(NewSetting::boolean("cluster.join", true));
+        }
+        if cluster.ca.is_none() {
+            warnings.push(
+                "Other machines can reach the API without TLS, as the cluster file says."
+                    .to_owned(),
+            );
+        }
+    } else if let Ok((_, conflicts)) = launch.load(Some((&file, &text)))
+        && conflicts
+            .iter()
+            .any(|it| it.key.as_deref() == Some("http.listen"))
+    {
+        settings.push(NewSetting::boolean("http.insecure", true));
+        warnings.push(open_port_warning(replacement));
+    }
+    let changed = with_settings(&text, &settings)?;
+    let loaded = load_checked(replacement, &launch, &file, &changed)?;
+    if written.is_none() {
+        let purpose = format!("Write the same settings to {}", file.display());
+        replacement.config.clone_from(&changed);
+        steps.push(MachineStep::write_with_mode(file, changed, 0o640, &purpose));
+    } else if changed != text {
+        steps.push(MachineStep::Configure { file, settings });
+    }
+    Ok(SettledConfig {
+        loaded,
+        secret_steps,
+        steps,
+    })
+}
+
+fn load_checked(
+    replacement: &Replacement,
+    launch: &Launch,
+    file: &Path,
+    text: &str,
+) -> Result<LoadedConfig, MachineObstacle> {
+    let unit = replacement.service.unit();
+    let refuse = |error| note::settings_obstacle(&unit, &error);
+    let (loaded, conflicts) = launch.load(Some((file, text))).map_err(refuse)?;
+    if !conflicts.is_empty() {
+        return Err(refuse(ConfigError::Invalid(conflicts)));
+    }
+    if replacement.member.is_some() {
+        // Its certificate is still to be made.
+        member::require_no_override(&loaded, &unit)?;
+    } else if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
+        return Err(MachineObstacle::Start {
+            why: Chain(&error).to_string(),
+            exit: error.exit(),
+        });
+    }
+    Ok(loaded)
+}
+
+/// How the packaged unit starts the node.
+fn launch_of(replacement: &Replacement) -> Launch {
+    let mut variables = unit_command::variables_in(&replacement.service.environment_files());
+    variables.retain(|name, _| !replacement.hidden_variables.contains(name));
+    Launch {
+        variables,
+        directory: "/".into(),
+        ..Launch::default()
+    }
+}
+
+fn open_port_warning(replacement: &Replacement) -> String {
+    format!(
+        "Other machines can reach {} without TLS, as they could with the legacy node. If you go on, \
+         you accept that: http.insecure is set. To protect the API, first put a certificate and a \
+         token into {}.",
+        replacement.listen,
+        replacement.service.config_file().display()
+    )
+}
