@@ -3,13 +3,14 @@
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::host::Host;
 use common::client::{ask, until};
-use common::manual::{block, steps};
+use common::manual::block;
 use common::rig::cluster::{IDS, api};
 use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
 const CLUSTER: &str = include_str!("../../docs/cluster.md");
+const BY_HAND: &str = include_str!("../../docs/cluster-reference.md");
 
 /// Puts the Debian package where it lies in the clone.
 pub(super) fn put_package(machine: &Machine) {
@@ -37,11 +38,11 @@ fn a_new_node_is_installed_and_takes_keys() {
     host.ok("cd /tmp; if aspen-node; then false; else test $? = 78; fi; test ! -e data");
 }
 
-/// Lets root on the first of these machines log in on all, as docs/cluster.md demands.
-fn let_root_log_in(machines: &[Machine]) {
+/// Lets root on the first of these machines log in on all, as the manual demands.
+pub(super) fn let_root_log_in(machines: &[Machine]) {
     let key = machines[0].ok("mkdir -p -m 700 /root/.ssh
          ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub");
-    for (machine, id) in machines.iter().zip(IDS) {
+    for (machine, id) in machines.iter().zip(1..) {
         machine.write("/root/.ssh/authorized_keys", &key);
         let host =
             machine.ok("chmod 700 /root/.ssh; cut -d' ' -f1,2 /etc/ssh/ssh_host_ed25519_key.pub");
@@ -70,16 +71,16 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         for machine in &machines {
             run_in_clone(machine, install);
         }
-        run_in_clone(&machines[0], block(CLUSTER, "openssl rand"));
-        run_in_clone(&machines[0], block(CLUSTER, "scp -p"));
+        run_in_clone(&machines[0], block(BY_HAND, "openssl rand"));
+        run_in_clone(&machines[0], block(BY_HAND, "scp -p"));
         for (machine, id) in machines.iter().zip(IDS) {
             // The id and the listeners differ between the machines.
-            let config = block(CLUSTER, "[cluster.initial_members]")
+            let config = block(BY_HAND, "[cluster.initial_members]")
                 .replace("id = 1 ", &format!("id = {id} "))
                 .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
             machine.write("/etc/aspen/config.toml", config);
         }
-        let start = block(CLUSTER, "systemctl enable");
+        let start = block(BY_HAND, "systemctl enable");
         for at in [2, 0, 1] {
             run_in_clone(&machines[at], start);
         }
@@ -89,19 +90,44 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         }
         let output = run_in_clone(&machines[0], block(CLUSTER, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
-        let [remove, restart_empty @ .., add] = &steps(CLUSTER, "Replacing a member")[..] else {
-            panic!("too few steps");
-        };
-        run_in_clone(&machines[0], remove);
-        for step in restart_empty {
-            run_in_clone(&machines[2], step);
-        }
-        run_in_clone(&machines[2], "aspen-node --check-config");
-        run_in_clone(&machines[0], add);
+        // The file of a cluster that was set up by hand serves, too.
+        run_in_clone(
+            &machines[0],
+            "aspenctl cluster-file /root/made.toml; scp /root/made.toml 10.0.0.3:",
+        );
+        run_in_clone(
+            &machines[2],
+            "systemctl stop aspen-node; aspenctl join /root/made.toml --replace --yes",
+        );
         until(
             || ask(api(3), "GET", "/readyz", None),
             |answer| answer.status == 200,
         );
         assert_eq!(ask(api(3), "GET", "/status", None).json()["node_id"], 4);
     });
+}
+
+#[test]
+fn the_example_runs_three_nodes_without_root_and_the_drill_leaves_the_service_alone() {
+    let Some(host) = Host::running() else {
+        return;
+    };
+    host.write(
+        "/tmp/three-nodes",
+        include_str!("../../examples/three-nodes"),
+    );
+    let printed = host.ok("runuser -u nobody -- env PROGRAMS=/usr/bin sh /tmp/three-nodes");
+    assert!(printed.contains("127.0.0.1:7003"), "{printed}");
+
+    host.ok("aspenctl put a 1; aspenctl backup /root/backup.db; aspenctl put b 2");
+    let drill = block(include_str!("../../docs/backup.md"), "--data-dir drill");
+    let printed = host.ok(&format!(
+        "cd /root; {}",
+        drill.replace("BACKUP", "backup.db")
+    ));
+    assert!(printed.ends_with("\n1"), "{printed}");
+    assert_eq!(host.starts("aspen-node"), 1);
+
+    host.ok("aspenctl restore --from /root/backup.db --replace --yes; ls /var/lib/aspen/set-aside-*/state-machine.db");
+    assert_eq!(host.ok("aspenctl list --keys-only"), "a");
 }

@@ -282,7 +282,7 @@ fn every_key_and_variable_that_is_named_exists() {
                 .all(|c| c.is_ascii_alphanumeric() || "._".contains(c));
             if dotted
                 && word.contains('.')
-                && word != "http.clients.NAME"
+                && !["http.clients.NAME", "cluster.toml"].contains(&word)
                 && sections.contains(section)
             {
                 assert!(

@@ -36,17 +36,18 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         cluster.systemctl("stop", 3);
 
         let steps = common::manual::steps(PAGE, "When a majority is lost");
-        let [_status, _stop, found, start, join @ ..] = &steps[..] else {
+        let [_status, _stop, found, start] = &steps[..] else {
             panic!("too few steps");
         };
         cluster[3].ok(found);
         cluster[3].ok(start);
         wait_until_ready(api(3));
         for id in [1, 2] {
-            let add = format!("members add {id} 10.0.0.{id}");
-            for step in join {
-                cluster[id].ok(&step.replace("members add 1 10.0.0.1", &add));
-            }
+            // As in "Replacing a member by hand".
+            cluster[id].ok(r"mkdir /root/former; mv /var/lib/aspen/* /root/former
+                 sed -i '/^ *\[cluster]/a join = true' /etc/aspen/config.toml");
+            cluster.systemctl("start", id);
+            cluster[3].ok(&format!("aspenctl members add {id} 10.0.0.{id}:7000"));
         }
         for id in IDS {
             cluster.wait_until_caught_up(id);

@@ -24,7 +24,7 @@ pub(super) fn prepare(machine: &Machine) {
     machine.write("/usr/local/bin/aspen-node", PROGRAM);
     machine.ok(
         "chmod 755 /usr/local/bin/aspen-node; install -d -m 1777 /var/log/legacy
-         useradd --system aspen; useradd --system --create-home kv; chmod 700 /home/kv",
+         id aspen || useradd --system aspen; useradd --system --create-home kv; chmod 700 /home/kv",
     );
 }
 
@@ -59,7 +59,7 @@ pub(super) struct LegacyNode<'a> {
     user: String,
     recording: Installation,
     /// Whether it was recorded during writes, which it may hold without having confirmed them.
-    was_writing: bool,
+    pub(super) was_writing: bool,
     /// The id in the recording, and in the log of starts.
     pub(super) id: u64,
     pub(super) port: u16,
@@ -177,7 +177,11 @@ impl<'a> LegacyNode<'a> {
     /// This release serves every row.
     pub(super) fn assert_upgraded(&self) {
         assert!(self.health().contains(r#""storage":"sqlite""#));
-        let export = format!("aspenctl --endpoint 127.0.0.1:{} export -", self.port);
+        self.assert_exports_rows(&format!("--endpoint 127.0.0.1:{}", self.port));
+    }
+
+    pub(super) fn assert_exports_rows(&self, options: &str) {
+        let export = format!("aspenctl {options} export -");
         let mut rows = BTreeMap::new();
         for line in self.machine.ok(&export).lines() {
             let row: BTreeMap<String, String> = serde_json::from_str(line).unwrap();
