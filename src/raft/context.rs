@@ -1,5 +1,6 @@
 //! The handles that a running node shares with its background tasks.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ pub(super) struct Context {
     pub(super) space: Arc<Space>,
     pub(super) raft: Raft,
     pub(super) peers: Peers,
+    pub(super) peer_listen: SocketAddr,
     pub(super) gate: Arc<WriteGate>,
     pub(super) floor: PurgeFloor,
     pub(super) history: Arc<WatchHistory>,

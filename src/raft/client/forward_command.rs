@@ -9,7 +9,7 @@ use super::{KnownLeader, LeaderClient};
 use crate::format::wire::api::answers::NEWCOMER_UNREACHABLE;
 use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::identity::peer_identities::ProcessClass;
-use crate::raft::leader::{leadership_transfer, members};
+use crate::raft::leader::{leadership_transfer, members, own_address};
 use crate::raft::network::handshake::{HandshakeError, sanitize};
 use crate::raft::{CommandError, Leadership};
 use crate::telemetry::Chain;
@@ -66,6 +66,9 @@ impl LeaderClient {
             Command::SetMember { id, peer, voter } => {
                 let _guard = self.begin_change()?;
                 let is_there = self.check_node(id, &peer, voter).await?;
+                if !members::is_member(&self.context.raft, id) {
+                    own_address::prepare_for(&self.context, &peer).await?;
+                }
                 members::set_member(&self.context, id, &peer, voter, is_there).await?;
                 self.members()
             }

@@ -3,4 +3,5 @@
 
 pub(crate) mod leadership_transfer;
 pub(crate) mod members;
+pub(super) mod own_address;
 pub(crate) mod vote_lease;

@@ -151,6 +151,7 @@ impl Node {
             space,
             raft: startup.run_unless_disk_full(&gate).await?,
             peers,
+            peer_listen: options.peer_listen,
             gate,
             floor,
             history,

@@ -95,6 +95,49 @@ fn every_member_knows_the_api_of_the_others_even_on_all_addresses() {
     }
 }
 
+/// Regression test: the new members were added, and could forward no request.
+#[test]
+fn a_node_that_was_restored_without_an_address_stores_its_own_before_it_adds_a_member() {
+    let machines = Machines::new();
+    let source = machines.start(1, 1);
+    put(machines.api(1), "key", "value");
+    let backup = machines.dir.join("backup.db");
+    let backup = backup.to_str().unwrap();
+    printed(&machines.ctl(1, &["backup", backup]), 0);
+    source.stop().with(0);
+    let data = machines.dir.join("1");
+    std::fs::remove_dir_all(&data).unwrap();
+    let data = data.to_str().unwrap();
+    let restore = [
+        "restore",
+        "--from",
+        backup,
+        "--data-dir",
+        data,
+        "--node-id",
+        "1",
+    ];
+    printed(&offline(&restore), 0);
+
+    let _nodes = machines.three();
+    let members = printed(&machines.ctl(1, &["members"]), 0);
+    assert!(members.contains(&machines.peer(1)), "{members}");
+    for machine in [2, 3] {
+        assert_eq!(value(machines.api(machine), "key").unwrap(), "value");
+    }
+}
+
+#[test]
+fn a_leader_on_a_loopback_address_refuses_a_member_on_another_machine() {
+    let machines = Machines::new();
+    let _first = machines.start(1, 1);
+    let refused = machines.ctl(1, &["members", "add", "2", "10.0.0.2:7000", "--learner"]);
+    printed(&refused, 65);
+    let cure = "aspenctl members add 1 HOST:PORT";
+    assert!(text(&refused).contains(cure), "{refused:?}");
+    assert!(!printed(&machines.ctl(1, &["members"]), 0).contains("learner"));
+}
+
 #[test]
 fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing() {
     let machines = Machines::new();
