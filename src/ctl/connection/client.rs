@@ -1,8 +1,8 @@
 //! One request to whichever node answers.
 //!
-//! If a node cannot be reached, is silent, or answers 502, 503 or 504, the next node gets the
-//! request. Any other answer is final, and the next request goes to the node that gave it. A write
-//! has an `Idempotency-Key`, so it is applied only once, however often it is sent.
+//! If a node cannot be reached, is silent, refuses the token, or answers 502, 503 or 504, the next
+//! node gets the request. Any other answer is final, and the next request goes to the node that gave
+//! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent.
 //!
 //! Of several endpoints, each is asked for its cluster before it gets such a request. So a command
 //! never begins on one cluster and ends on another.
@@ -276,6 +276,7 @@ impl Client {
                         is_in_doubt |= is_write && is_unconfirmed(&error);
                         failures.push(error);
                     }
+                    Err(error) if refuses_token(&error) => failures.push(error),
                     Err(error @ CtlError::Clusters(_)) => return Err(error),
                     answered => {
                         self.prefer(endpoint);
@@ -285,7 +286,8 @@ impl Client {
             }
             // If time has run out during this round, the reason is that of the round before.
             failures.extend(refusal.take().filter(|_| left().is_zero()));
-            failures.sort_by_key(|error| cannot_watch(request, error));
+            // A node that knows the token has the better reason, and may serve after an election.
+            failures.sort_by_key(|error| (refuses_token(error), cannot_watch(request, error)));
             let error = CtlError::most_informative(failures);
             let is_late = began.elapsed() > RETRY_NOTICE_DELAY;
             if !may_be_temporary(&error, is_late, idempotency_key.is_some()) || left() < PAUSE {
@@ -376,6 +378,18 @@ fn is_retryable(error: &CtlError) -> bool {
     }
 }
 
+/// Whether the node does not know the token, or gives it too few rights. Each node has its own
+/// configuration, so another may serve the request.
+fn refuses_token(error: &CtlError) -> bool {
+    matches!(
+        error,
+        CtlError::Refused {
+            status: 401 | 403,
+            ..
+        }
+    )
+}
+
 /// Whether a write that has ended with `error` may take effect all the same.
 fn is_unconfirmed(error: &CtlError) -> bool {
     match error {
@@ -387,7 +401,7 @@ fn is_unconfirmed(error: &CtlError) -> bool {
 /// A node that says "nothing was done" speaks only of the attempt that it refuses.
 fn with_doubt(mut error: CtlError, is_in_doubt: bool) -> CtlError {
     if let CtlError::Refused {
-        status: 503 | 507,
+        status: 401 | 403 | 503 | 507,
         message,
         ..
     } = &mut error
