@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::messages::error::ApiError;
@@ -20,6 +21,19 @@ use crate::migration::live_state::LiveHandle;
 use crate::raft::{Member, Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// How long a status waits to learn whether the node has a key. Its disk may hang.
+const KEY_CHECK_TIME: Duration = Duration::from_millis(200);
+
+/// A start without data, beside signs of some.
+#[derive(Clone)]
+pub(crate) struct EmptyStart {
+    /// Their paths, for a message.
+    pub(crate) signs: String,
+    /// Whether the node was told to join a cluster. That cluster's data is then the right data,
+    /// even if it has no key.
+    pub(crate) joins: bool,
+}
 
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
@@ -126,6 +140,8 @@ struct SharedAppState {
     live_migration: OnceLock<LiveHandle>,
     backup_kind: OnceLock<BackupKind>,
     addresses: OnceLock<BTreeMap<u64, String>>,
+    /// Until the node has data.
+    empty_start: RwLock<Option<EmptyStart>>,
     description: OnceLock<Bytes>,
     stop: Notify,
     is_serving: watch::Sender<bool>,
@@ -143,6 +159,7 @@ impl Default for SharedAppState {
             live_migration: OnceLock::new(),
             backup_kind: OnceLock::new(),
             addresses: OnceLock::new(),
+            empty_start: RwLock::default(),
             description: OnceLock::new(),
             stop: Notify::new(),
             is_serving: watch::Sender::new(false),
@@ -201,6 +218,26 @@ impl AppState {
     /// first call has an effect.
     pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         let _ = self.0.addresses.set(addresses);
+    }
+
+    pub(crate) fn set_empty_start(&self, start: EmptyStart) {
+        *self.0.empty_start.write() = Some(start);
+    }
+
+    /// The signs of data beside which the node has started empty, until it is seen to have data.
+    pub(crate) fn signs_of_data(&self) -> Option<String> {
+        let start = self.0.empty_start.read();
+        start.as_ref().map(|start| start.signs.clone())
+    }
+
+    /// Like [`Self::signs_of_data`], but first looks whether `node` has data by now.
+    pub(crate) async fn refresh_signs_of_data(&self, node: &Node) -> Option<String> {
+        let start = self.0.empty_start.read().clone()?;
+        let has_joined = start.joins && node.status().leader.is_some();
+        if has_joined || timeout(KEY_CHECK_TIME, node.has_keys()).await == Ok(true) {
+            *self.0.empty_start.write() = None;
+        }
+        self.signs_of_data()
     }
 
     /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.

@@ -22,6 +22,7 @@ use tokio::net::TcpListener;
 
 pub use self::access::reload_tls_and_tokens::ListenerAccess;
 pub use self::access::tls::TlsError;
+pub(crate) use self::app_state::EmptyStart;
 pub use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
 pub use self::listener::connection::Timeouts;
 #[doc(hidden)]

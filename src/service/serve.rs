@@ -1,10 +1,11 @@
 //! Step 7 of a node's lifecycle: it serves until a stop is requested.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
 
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
@@ -12,7 +13,7 @@ use super::{Lifecycle, reload};
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
-use crate::raft::Node;
+use crate::raft::{Node, RaftStatus};
 use crate::storage::StateMachine;
 use crate::telemetry::{self, events};
 
@@ -59,6 +60,7 @@ impl Lifecycle {
         }
         let mut data_loss = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
+        let mut first_data = std::pin::pin!(notice_first_data(self.app_state.clone(), node));
         loop {
             tokio::select! {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
@@ -71,6 +73,7 @@ impl Lifecycle {
                     }
                 }
                 error = &mut data_loss => return Err(error),
+                never = &mut first_data => match never {},
                 _ = expiry_checks.tick() => reload::warn_of_expiry(self.settings()),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
@@ -127,20 +130,60 @@ impl Lifecycle {
     }
 }
 
-/// The line that `systemctl status` shows. It says if the node is barred or removed. The other
-/// members report such a node only as unreachable, so the operator needs this line for the reason.
+/// The line that `systemctl status` shows. It says what a node waits for, and if it is barred or
+/// removed: the other members report such a node only as unreachable.
 fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let migration = app_state.live_migration();
     let migration = migration.map_or(String::new(), |it| format!("; {it}"));
     let status = node.status();
-    if let Some(damage) = status.integrity.damage {
+    if let Some(damage) = &status.integrity.damage {
         return format!("Degraded: {damage}");
     }
-    match (status.barred, status.membership) {
-        (Some(why), _) => format!("Barred from its cluster: {why}"),
-        (None, "removed") => "Not a member of its cluster".to_owned(),
-        _ => format!("Ready: {} on {url}{migration}", status.backend),
+    if let Some(why) = &status.barred {
+        return format!("Barred from its cluster: {why}");
     }
+    if status.membership == "removed" {
+        return "Not a member of its cluster".to_owned();
+    }
+    let mut notes = Vec::from_iter(what_it_waits_for(&status));
+    if let Some(signs) = app_state.signs_of_data() {
+        notes.push(format!("Empty, although there are signs of data: {signs}"));
+    }
+    let serves = format!("{} on {url}{migration}", status.backend);
+    if notes.is_empty() {
+        return format!("Ready: {serves}");
+    }
+    format!("{}; {serves}", notes.join(". "))
+}
+
+/// Why a node that has started cannot serve its clients yet.
+fn what_it_waits_for(status: &RaftStatus) -> Option<String> {
+    if status.leader.is_some() {
+        return None;
+    }
+    let voters = status.members.iter().filter(|member| member.voter);
+    let voters: Vec<_> = voters.map(|member| member.id.to_string()).collect();
+    Some(match voters.as_slice() {
+        [] => format!(
+            "Waiting to be added: aspenctl members add {} HOST:PORT, on a member",
+            status.node_id
+        ),
+        [only] => format!("Waiting for a leader: node {only} is the only voter"),
+        _ => format!(
+            "Waiting for a leader: {} of the voters {} must run and reach each other",
+            voters.len() / 2 + 1,
+            voters.join(", ")
+        ),
+    })
+}
+
+/// Ends the note of an empty start once the node has data. It is apart from the status checks,
+/// because it reads the disk.
+async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
+    while app_state.refresh_signs_of_data(node).await.is_some() {
+        sleep(STATUS_INTERVAL).await;
+    }
+    std::future::pending().await
 }
 
 /// Finds out why consensus failed. If another program has overwritten the state machine's file,

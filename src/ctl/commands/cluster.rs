@@ -222,6 +222,12 @@ fn problems_of_node(
         _ if !ready => problems.push("is not ready; see /readyz?verbose".to_owned()),
         _ => {}
     }
+    if let Some(signs) = &status.signs_of_data {
+        problems.push(format!(
+            "has started empty, although there are signs of data: {signs}. If that is its data, \
+             stop it before it takes writes, and check node.data_dir"
+        ));
+    }
     let reported = [
         &status.barred,
         &status.disk_full,

@@ -29,6 +29,7 @@ pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     }
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
+    body.signs_of_data = app.refresh_signs_of_data(&node).await;
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_answer::json(StatusCode::OK, &body))
@@ -83,6 +84,7 @@ fn body(
         migration: migration.cloned().map(self::migration),
         live_migration: None,
         watchers_exhausted: None,
+        signs_of_data: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
         requests: answers::RecentRequests::default(),

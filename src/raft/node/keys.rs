@@ -70,6 +70,17 @@ impl Node {
         self.if_servable(consistency, read).await
     }
 
+    /// Whether this node's own data has a key; `false` if it cannot be read.
+    pub(crate) async fn has_keys(&self) -> bool {
+        let first = Range {
+            limit: 1,
+            max_bytes: 1,
+            ..Range::default()
+        };
+        let page = self.scan(first, Consistency::Stale).await;
+        page.is_ok_and(|page| !page.pairs.is_empty())
+    }
+
     /// How many keys have a ttl.
     pub(crate) fn expiring_keys(&self) -> usize {
         self.0.context.timers.count()

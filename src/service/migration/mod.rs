@@ -22,6 +22,7 @@ use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
 use crate::fs::lock::LockedDir;
+use crate::http::EmptyStart;
 use crate::migration::MigrationError;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
@@ -77,7 +78,11 @@ impl Lifecycle {
             Ok(ReadyToOpen {
                 begun,
                 waits_for_leader,
+                empty_start,
             }) => {
+                if let Some(start) = empty_start {
+                    self.app_state.set_empty_start(start);
+                }
                 self.waits_for_leader = waits_for_leader;
                 if let Begun::Prepared(prepared) = &begun {
                     reporter.completed(prepared);
@@ -101,6 +106,7 @@ impl Lifecycle {
 struct ReadyToOpen {
     begun: Begun,
     waits_for_leader: bool,
+    empty_start: Option<EmptyStart>,
 }
 
 /// Plans the start, and does its steps up to the one that opens storage.
@@ -134,9 +140,17 @@ fn prepare(
         let file = file.display();
         tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
     }
+    let empty_start = match &plan.beginning {
+        Beginning::Empty(signs) if !signs.is_empty() => Some(EmptyStart {
+            signs: wording::listed(signs),
+            joins: loaded.settings.cluster.join,
+        }),
+        _ => None,
+    };
     Ok(ReadyToOpen {
         begun,
         waits_for_leader: plan.waits_for_leader,
+        empty_start,
     })
 }
 

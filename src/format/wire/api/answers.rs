@@ -182,6 +182,9 @@ pub(crate) struct Status {
     /// Null if this node takes another watcher; else a message that says what to do.
     #[schema(required)]
     pub(crate) watchers_exhausted: Option<String>,
+    /// Only while this node has no data, if it has started empty beside signs of some: their paths.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) signs_of_data: Option<String>,
     /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,
