@@ -182,3 +182,19 @@ tests:
       - expr: ALERTS{alertname="AspenWatchersExhausted"}
         eval_time: 25m
         exp_samples: []
+
+  - name: a member whose settings stay different, and one that is reloaded a little later
+    interval: 1m
+    input_series:
+      - {series: 'aspen_raft_member_settings_differ{job="aspen", instance="a:8080", member="2"}', values: '0x2 1x5 0x20'}
+      - {series: 'aspen_raft_member_settings_differ{job="aspen", instance="a:8080", member="3"}', values: '0x2 1x25'}
+      - {series: 'aspen_raft_member_settings_differ{job="aspen", instance="b:8080", member="3"}', values: '0x2 1x25'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="AspenMemberSettingsDiffer", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: []
+      - expr: ALERTS{alertname="AspenMemberSettingsDiffer"}
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="AspenMemberSettingsDiffer", alertstate="firing", job="aspen", member="3", severity="warning"}'
+            value: 1

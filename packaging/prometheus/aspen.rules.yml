@@ -282,3 +282,12 @@ groups:
         annotations:
           summary: "The last nightly backup of Aspen on {{ $labels.instance }} failed"
           description: "See why with journalctl -u aspen-backup, then take it again: systemctl start aspen-backup"
+
+      - alert: AspenMemberSettingsDiffer
+        expr: max by (job, member) (aspen_raft_member_settings_differ{job="aspen"}) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.member }} of Aspen protects less than other members, differs from them, or is not reached by all"
+          description: "aspenctl status names the difference; docs/troubleshooting.md, \"When settings differ\", says what to do."

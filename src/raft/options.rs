@@ -5,9 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use super::disk::health::LockReport;
 use super::network::transport::tcp::Transport;
 use crate::config::settings::Protection;
+use crate::format::wire::member_settings::ApiProtection;
 use crate::storage::log::Disk;
 
 /// The options with which a node starts.
@@ -46,6 +49,8 @@ pub(crate) struct Options {
     pub(crate) disk: Option<Arc<dyn Disk>>,
     /// The address of this node's API, which it tells its peers. `None` until the API listens.
     pub(crate) http: Option<String>,
+    /// How the API is protected, which the members compare. `None` without an API.
+    pub(crate) api_protection: Option<watch::Receiver<ApiProtection>>,
     /// Whether the configuration provides for peers. Even a single node listens for them then: see
     /// `accidental_cluster`.
     pub(crate) expects_peers: bool,

@@ -70,6 +70,7 @@ impl From<NodeOptions> for Options {
             lock_report: options.lock_report,
             disk: options.disk,
             http: None,
+            api_protection: None,
             expects_peers: false,
             waits_for_leader: false,
         }

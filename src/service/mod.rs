@@ -5,11 +5,13 @@
 //! - `preflight`: all checks before the first change, and the dry run that prints their result.
 //! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
+//! - `api_protection`: what other members learn of the configuration.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
 //!
 //! This file holds the state that the steps share.
 
+mod api_protection;
 mod arguments;
 mod error;
 mod http_socket;
@@ -130,6 +132,7 @@ fn node_options(loaded: &LoadedConfig) -> raft::Options {
         lock_report: raft::LockReport::default(),
         disk: None,
         http: None,
+        api_protection: None,
         expects_peers: loaded.provides_for_peers(),
         waits_for_leader: false,
     }

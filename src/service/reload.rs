@@ -5,11 +5,13 @@ use std::mem::discriminant;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
-use super::NodeArguments;
+use super::{NodeArguments, api_protection};
 use crate::config::LoadedConfig;
 use crate::config::sections::{ClusterSection, HttpSection, MigrationSection, Sections};
 use crate::config::settings::Protection;
+use crate::format::wire::member_settings::ApiProtection;
 use crate::http::ListenerAccess;
 use crate::net::certificate;
 use crate::os::throttle::Throttle;
@@ -21,6 +23,8 @@ pub(super) struct Configuration {
     pub(super) arguments: NodeArguments,
     pub(super) loaded: LoadedConfig,
     pub(super) access: ListenerAccess,
+    /// What `access` has applied, for the other members.
+    pub(super) api_protection: watch::Sender<ApiProtection>,
     pub(super) log: telemetry::LoggingHandle,
     /// Of a live migration.
     pub(super) throttle: Throttle,
@@ -160,6 +164,8 @@ impl Configuration {
         }
         let were_keys_open = self.access.auth().are_keys_open();
         let reloaded = self.access.reload_section(newer);
+        let protection = api_protection::summarize(newer, &self.access);
+        self.api_protection.send_replace(protection);
         if !were_keys_open && self.access.auth().are_keys_open() {
             tracing::warn!(
                 target: "aspen::service::reload",

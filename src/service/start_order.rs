@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::error::NodeError;
 use super::http_socket::{self, HttpSocket};
@@ -36,7 +36,7 @@ use super::progress::StartStage;
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments, node_options, stop};
+use super::{Lifecycle, NodeArguments, api_protection, node_options, stop};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -126,6 +126,10 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         arguments: arguments.clone(),
         file_had_values: Mutex::new(loaded.has_file_values()),
         throttle: Throttle::new(loaded.settings.migration.share_percent),
+        api_protection: watch::Sender::new(api_protection::summarize(
+            &loaded.settings.http,
+            &access,
+        )),
         loaded,
         access,
         log,
@@ -397,6 +401,7 @@ impl Lifecycle {
         let mut options = node_options(&self.configuration.loaded);
         let configured = self.settings().cluster.initial_members.get(&options.id);
         options.http = Some(configured.map_or(listening.to_string(), |own| own.http.clone()));
+        options.api_protection = Some(self.configuration.api_protection.subscribe());
         options.waits_for_leader = self.waits_for_leader;
         let mut replay = ReplayWatcher::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);

@@ -7,6 +7,7 @@ mod hung_nodes;
 mod import_and_prefixes;
 mod invalid_input;
 mod member_changes;
+mod member_settings;
 mod members;
 mod retry;
 mod standard_streams;

@@ -142,7 +142,21 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
             "no node leads: nothing can be written{newest_log}{exception}"
         ));
     }
+    // Each member compares itself with all that it reaches, so most report the same.
+    let lists = survey.nodes.values().filter(|node| node.is_member());
+    let differences: BTreeSet<_> = lists
+        .flat_map(|node| differences(&node.status.members))
+        .collect();
+    problems.extend(differences);
     problems
+}
+
+/// How `members` differ from each other, one sentence for each difference.
+fn differences(members: &[Member]) -> impl Iterator<Item = String> {
+    members.iter().flat_map(|member| {
+        let texts = member.differences.iter();
+        texts.map(|text| format!("node {} {text}", member.id))
+    })
 }
 
 /// One row of `aspenctl status`.
@@ -266,12 +280,19 @@ fn problem_of_silent_node(
     member: Option<&Member>,
 ) -> Option<String> {
     if let Some(CtlError::Refused {
-        status: 503,
-        message,
-        ..
+        status, message, ..
     }) = survey.failure_of(id)
     {
-        return Some(format!("does not serve: {message}"));
+        match status {
+            503 => return Some(format!("does not serve: {message}")),
+            // Members cannot compare the tokens themselves, so only a client notices this.
+            401 | 403 => {
+                return Some(format!(
+                    "refuses a token that other members accept, or they need none: {message}"
+                ));
+            }
+            _ => {}
+        }
     }
     let member = member?;
     match (member.reachable, member.last_heard_ms) {
@@ -345,6 +366,9 @@ pub(crate) fn add_member(
     let request = HttpRequest::post("/admin/members", Some(&body));
     let members: Members = client.ask_redirected(request, &|| drop(prefer_leader()))?;
     show_members(&members, json)?;
+    for difference in differences(&members.members) {
+        output::stderr_line(&format!("aspenctl: warning: {difference}"));
+    }
     let is_silent = |member: &Member| member.id == id && member.condition.is_none();
     if !json && members.members.iter().any(is_silent) {
         output::line(&format!(

@@ -2,5 +2,6 @@
 //! It uses the records at the top of `format`, and no file format.
 
 pub(crate) mod api;
+pub(crate) mod member_settings;
 pub mod peer;
 pub mod write_result;

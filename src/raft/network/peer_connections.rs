@@ -51,13 +51,19 @@ pub(crate) struct Link {
 
 impl Link {
     /// Sends a request, and returns its answer.
-    pub(crate) async fn call(
-        &self,
-        call: &Call,
-        time_limit: Duration,
-    ) -> Result<Answer, PeerError> {
+    pub(crate) async fn call(&self, call: &Call, limit: Duration) -> Result<Answer, PeerError> {
         let message = encode_for(self.id, call)?;
-        let answer = timeout(time_limit, self.http.unary(grpc::CALL, message));
+        self.unary(grpc::CALL, message, limit).await
+    }
+
+    /// Sends one message, and decodes its answer.
+    pub(crate) async fn unary<T: serde::de::DeserializeOwned>(
+        &self,
+        path: &'static str,
+        message: Bytes,
+        time_limit: Duration,
+    ) -> Result<T, PeerError> {
+        let answer = timeout(time_limit, self.http.unary(path, message));
         let answer = answer.await.map_err(|_| self.timeout())?;
         let answer = answer.map_err(|status| self.lost(status))?;
         decode(&answer).map_err(|error| self.invalid_answer(&error))

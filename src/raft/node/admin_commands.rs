@@ -105,6 +105,20 @@ impl Node {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// Compares the protection of the members' APIs now, and notes in each how it differs.
+    pub(crate) async fn note_differences(&self, members: &mut Members) {
+        let addresses = members.members.iter().map(|it| (it.id, it.address.clone()));
+        let mut found = self
+            .0
+            .service
+            .settings
+            .compare_now(addresses.collect())
+            .await;
+        for member in &mut members.members {
+            member.differences = found.remove(&member.id).unwrap_or_default();
+        }
+    }
+
     /// Records that a backup of this node was verified and stored. `at` is the time, in seconds
     /// since 1970. The record survives a restart.
     pub async fn note_backup(&self, at: u64) {

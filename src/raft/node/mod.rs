@@ -42,8 +42,9 @@ use super::store::digest_at_index::WholeRead;
 use super::store::expiry_timers::ExpiryTimers;
 use super::store::log_storage::LogStore;
 use super::store::outgoing_snapshots::SnapshotFiles;
-use super::store::state_machine::RaftAdapter;
+use super::store::state_machine::{Offered, RaftAdapter};
 use super::store::watch_history::WatchHistory;
+use super::tasks::compare_settings::SettingsComparison;
 use super::tasks::disk_stall::{self, StallMonitor};
 use super::tasks::own_lag::OwnLag;
 use super::tasks::periodic_comparison::{self, ComparisonState};
@@ -78,7 +79,7 @@ struct RunningNode {
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
-    maintenance_tasks: [AbortHandle; 7],
+    maintenance_tasks: [AbortHandle; 8],
     lag: OwnLag,
     service: Arc<Service>,
     peer_server: AbortHandle,
@@ -159,32 +160,30 @@ impl Node {
             election_timeout,
         };
         let client = LeaderClient::new(context.clone());
-        let service = peer_service(dir, &client, &comparison, &files, vote_lease, &votes);
+        let service = peer_service(
+            dir,
+            &options,
+            &client,
+            &comparison,
+            &files,
+            vote_lease,
+            &votes,
+        );
         let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
-        let change_reporter = report_cluster_changes::start(&context);
         let lag = OwnLag::default();
-        let maintenance_tasks = [
-            membership_watcher::start(&client),
-            log_compaction::start(&context, options.log_keep, &files),
-            periodic_comparison::start(&context, &comparison, options.compare),
-            expire_keys::start(&client),
-            lag.watch(&context.raft),
-            scrub::start(comparison.digests(), options.scrub),
-            repair::start(&context, &files, offered),
-        ];
         Ok(Self(Arc::new(RunningNode {
+            change_reporter: report_cluster_changes::start(&context),
+            maintenance_tasks: start_maintenance(&service, &options, &lag, offered),
             reads: Reads::start(&client, options.readers),
             options,
             context,
             client,
             snapshot_files: files,
             recovery,
-            maintenance_tasks,
             lag,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
-            change_reporter,
             stall_monitor,
         })))
     }
@@ -401,9 +400,29 @@ async fn raft_adapter(
     })
 }
 
+fn start_maintenance(
+    service: &Service,
+    options: &Options,
+    lag: &OwnLag,
+    offered: Offered,
+) -> [AbortHandle; 8] {
+    let context = &service.leader.context;
+    [
+        membership_watcher::start(&service.leader),
+        log_compaction::start(context, options.log_keep, &service.snapshot_files),
+        periodic_comparison::start(context, &service.comparison, options.compare),
+        expire_keys::start(&service.leader),
+        lag.watch(&context.raft),
+        scrub::start(service.comparison.digests(), options.scrub),
+        repair::start(context, &service.snapshot_files, offered),
+        service.settings.start(),
+    ]
+}
+
 /// What answers the other members.
 fn peer_service(
     dir: &DataDir,
+    options: &Options,
     client: &LeaderClient,
     comparison: &ComparisonState,
     snapshot_files: &Arc<SnapshotFiles>,
@@ -428,6 +447,7 @@ fn peer_service(
             last: Arc::default(),
         },
         comparison: comparison.clone(),
+        settings: SettingsComparison::new(peers.clone(), options.api_protection.clone()),
         raft,
         peers,
         leader: client.clone(),

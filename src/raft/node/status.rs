@@ -1,7 +1,7 @@
 //! What a node reports about itself.
 
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Instant as _, ServerState};
+use openraft::{Instant as _, RaftMetrics, ServerState};
 
 use super::Node;
 use crate::format::raft_metadata::LogId;
@@ -10,7 +10,7 @@ use crate::raft::Member;
 use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
 use crate::raft::start::force_new_cluster::RecoveryRecord;
-use crate::raft::types::to_log_id;
+use crate::raft::types::{Types, to_log_id};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 use crate::telemetry::milliseconds;
@@ -121,6 +121,20 @@ impl Node {
         metrics.borrow_watched().snapshot.as_ref().map(to_log_id)
     }
 
+    /// The members, as this node knows them.
+    fn own_members(&self, metrics: &RaftMetrics<Types>) -> Vec<Member> {
+        let node = &self.0;
+        let leads = metrics.state == ServerState::Leader;
+        let known = members::member_states(metrics);
+        let mut members = members::with_reachable(known, leads, node.options.election_timeout);
+        for member in &mut members {
+            let link = node.context.peers.existing_link(member.id);
+            member.protocol = link.map(|link| link.protocol());
+            member.differences = node.service.settings.differences_of(member.id);
+        }
+        members
+    }
+
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> RaftStatus {
@@ -158,15 +172,7 @@ impl Node {
             },
             term: metrics.current_term,
             leader: leadership_transfer::known_leader(&metrics, local, election_timeout),
-            members: {
-                let known = members::member_states(&metrics);
-                let mut members = members::with_reachable(known, leads, election_timeout);
-                for member in &mut members {
-                    let link = node.context.peers.existing_link(member.id);
-                    member.protocol = link.map(|link| link.protocol());
-                }
-                members
-            },
+            members: self.own_members(&metrics),
             last_log_index: metrics.last_log_index,
             last_log_term_and_leader: {
                 let last = node.context.log.bounds().last;

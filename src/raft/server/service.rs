@@ -29,13 +29,16 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
-use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SNAPSHOT};
+use crate::raft::network::grpc::{
+    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SETTINGS, SNAPSHOT,
+};
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::sound_copy;
 use crate::raft::network::snapshot::{self, Receiver};
 use crate::raft::network::{LocalNode, Peers, append};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::Raft;
+use crate::raft::tasks::compare_settings::SettingsComparison;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::telemetry::counters;
@@ -53,6 +56,7 @@ pub(crate) struct Service {
     pub(crate) vote_lease: VoteLease,
     pub(crate) votes: Votes,
     pub(crate) comparison: ComparisonState,
+    pub(crate) settings: SettingsComparison,
     pub(crate) disk_usage: DiskUsageReader,
     /// Turns true when the node stops. Each open connection holds a receiver, so that a stop can
     /// wait until all are closed.
@@ -88,6 +92,7 @@ impl StreamingService<Bytes> for Rpc {
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
             let answers = match path.as_str() {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
+                SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 APPEND => {
                     let gate = &service.leader.context.gate;
                     append::receive(&service.raft, service.local(), gate, from, messages)
@@ -180,6 +185,17 @@ impl Service {
         let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
         let answer = futures_util::future::ready(Ok(answer.into()));
         Ok(Box::pin(futures_util::stream::once(answer)))
+    }
+
+    /// Answers a node that is no member, too: a new member is asked before it knows the others.
+    async fn settings(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
+        // An answer that overtook the question would reset the stream.
+        messages.message().await?;
+        let Some(settings) = self.settings.own_settings() else {
+            return Err(Status::unimplemented("this node has no API"));
+        };
+        let answer = encode(&settings).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(futures_util::stream::iter([Ok(answer.into())]).boxed())
     }
 
     /// Refuses the call if node `from` is not a member. The answer has the log index of the

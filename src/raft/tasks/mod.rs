@@ -4,6 +4,7 @@
 pub(crate) mod accidental_cluster;
 pub(crate) mod announce_feature_level;
 pub(crate) mod cluster_id;
+pub(crate) mod compare_settings;
 pub(crate) mod disk_stall;
 pub(crate) mod expire_keys;
 pub(crate) mod log_compaction;

@@ -75,6 +75,11 @@ pub struct Member {
     /// only while this node has a connection to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<u32>,
+    /// How the member differs from the others in TLS, tokens or clients, or who cannot reach it.
+    /// Each message continues "node ID". Only in `/status` and in the answer to `POST
+    /// /admin/members`, and only if there is a difference.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) differences: Vec<String>,
     /// Only in `/admin/members`, and only if the member answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) condition: Option<Condition>,

@@ -79,7 +79,8 @@ pub(crate) async fn set(
     let headers = request.headers().clone();
     let member = input::member(&json_body(&app, request).await?.bytes)?;
     let is_voter = member.role == requests::Role::Voter;
-    let members = node.set_member(member.id, member.peer, is_voter).await?;
+    let mut members = node.set_member(member.id, member.peer, is_voter).await?;
+    node.note_differences(&mut members).await;
     Ok(members_answer(&app, node, members, &headers).await)
 }
 

@@ -195,8 +195,11 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
     }
     raft.register("members", "Members of the cluster", kinds);
     let (reachable, heard) = (Labelled::default(), SecondsByLabel::default());
+    let differing = Labelled::default();
     for member in &status.members {
         let label = [("member", member.id.to_string())];
+        let differs = !member.differences.is_empty();
+        differing.get_or_create_owned(&label).set(differs.into());
         if let Some(lag) = member.lag {
             let gauge = lags.get_or_create_owned(&label);
             gauge.set(i64::try_from(lag).unwrap_or(i64::MAX));
@@ -218,6 +221,8 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
     raft.register("member_reachable", help, reachable);
     let help = "Time since a member last answered the leader; only the leader knows";
     raft.register_with_unit("member_last_heard", help, Unit::Seconds, heard);
+    let help = "Whether a member differs in TLS, tokens or clients, or another cannot reach it";
+    raft.register("member_settings_differ", help, differing);
 }
 
 /// Metrics of the storage and the disk.

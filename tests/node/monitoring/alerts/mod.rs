@@ -99,6 +99,23 @@ fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
 }
 
 #[test]
+fn a_member_without_tokens_fires() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let mut cluster = started(3);
+    cluster.settings[1].clear();
+    cluster.configure(3, &cluster.members());
+    cluster.reload(3);
+    wait_until_all_ready(&cluster);
+    let differs = "aspen_raft_member_settings_differ{member=\"3\"}";
+    wait_for(cluster.address(1), differs, |it| it > 0.0);
+    Recording::of(&addresses(&cluster))
+        .idle(11)
+        .assert_fired(&["AspenMemberSettingsDiffer"], "an open member");
+}
+
+#[test]
 fn lost_members_and_a_lost_majority_fire() {
     if !has(&["promtool"]) {
         return;

@@ -1,0 +1,163 @@
+//! Notices members that differ in the protection of their API, or whose address does not lead all
+//! members to them. A difference is only reported: it changes nothing that the cluster does.
+//!
+//! Each member asks all others, because any of them may be the one that an operator looks at, and
+//! because followers would otherwise find out only in an election that they cannot reach each other.
+//! A member that does not answer, as one of a release before 0.5.0, is left out.
+
+mod differences;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+
+use self::differences::{Difference, UnreachedAddresses};
+use crate::format::wire::member_settings::{ApiProtection, MemberSettings};
+use crate::raft::network::{CONNECT_TIME, PeerError, Peers, grpc};
+use crate::telemetry::events;
+
+/// The pause between two rounds of questions, and so the time in which a reload is noticed.
+const ROUND_PAUSE: Duration = Duration::from_secs(2);
+
+/// The comparison of this node with the other members; a cheap handle.
+#[derive(Clone)]
+pub(crate) struct SettingsComparison {
+    peers: Peers,
+    /// `None` on a node without an API, which takes no part.
+    api: Option<watch::Receiver<ApiProtection>>,
+    last_round: Arc<Mutex<LastRound>>,
+}
+
+#[derive(Default)]
+struct LastRound {
+    number: u64,
+    unreached: BTreeMap<u64, String>,
+    differences: BTreeSet<Difference>,
+}
+
+/// The result of asking the members once.
+#[derive(Default)]
+struct Answers {
+    /// Includes this node's own.
+    settings: BTreeMap<u64, MemberSettings>,
+    unreached: BTreeMap<u64, String>,
+}
+
+impl SettingsComparison {
+    pub(crate) fn new(peers: Peers, api: Option<watch::Receiver<ApiProtection>>) -> Self {
+        Self {
+            peers,
+            api,
+            last_round: Arc::default(),
+        }
+    }
+
+    /// Starts the task that compares.
+    pub(crate) fn start(&self) -> AbortHandle {
+        let comparison = self.clone();
+        let task = tokio::spawn(async move {
+            let mut addresses = UnreachedAddresses::default();
+            while comparison.api.is_some() {
+                sleep(ROUND_PAUSE).await;
+                comparison.run_round(&mut addresses).await;
+            }
+        });
+        task.abort_handle()
+    }
+
+    /// What this node answers to the others.
+    pub(crate) fn own_settings(&self) -> Option<MemberSettings> {
+        let api = self.api.as_ref()?.borrow().clone();
+        let last_round = self.last_round.lock();
+        Some(MemberSettings {
+            api,
+            round: last_round.number,
+            unreached: last_round.unreached.clone(),
+        })
+    }
+
+    /// How member `id` differed in the last round. Each text continues "node ID".
+    pub(crate) fn differences_of(&self, id: u64) -> Vec<String> {
+        differences::texts_of(&self.last_round.lock().differences, id)
+    }
+
+    /// Compares the protection of `members` now. They have their addresses with them, because this
+    /// node may not have the entry yet that added one.
+    pub(crate) async fn compare_now(
+        &self,
+        members: BTreeMap<u64, String>,
+    ) -> BTreeMap<u64, Vec<String>> {
+        let answers = self.ask(&members).await;
+        let found = differences::in_protection(&answers.settings);
+        let ids = members.into_keys();
+        ids.map(|id| (id, differences::texts_of(&found, id)))
+            .collect()
+    }
+
+    async fn run_round(&self, addresses: &mut UnreachedAddresses) {
+        let answers = self.ask(&self.members()).await;
+        let mut found = differences::in_protection(&answers.settings);
+        found.extend(addresses.confirm(&answers.settings));
+        let mut last_round = self.last_round.lock();
+        for Difference { member, text } in found.difference(&last_round.differences) {
+            tracing::warn!(
+                target: "aspen::raft::compare_settings",
+                MESSAGE_ID = events::MEMBER_SETTINGS_DIFFER,
+                ASPEN_MEMBER = member,
+                "Node {member} {text}"
+            );
+        }
+        last_round.number += 1;
+        last_round.unreached = answers.unreached;
+        last_round.differences = found;
+    }
+
+    /// The members and their addresses; none if this node is not one of them.
+    fn members(&self) -> BTreeMap<u64, String> {
+        let local = self.peers.local();
+        let cluster = &local.cluster;
+        if !cluster.is_member(local.id()) || cluster.is_removed() || cluster.barred().is_some() {
+            return BTreeMap::new();
+        }
+        let ids = cluster.member_ids().into_iter();
+        ids.map(|id| (id, cluster.address_of(id))).collect()
+    }
+
+    async fn ask(&self, members: &BTreeMap<u64, String>) -> Answers {
+        let mut answers = Answers::default();
+        let Some(own_settings) = self.own_settings() else {
+            return answers;
+        };
+        let own_id = self.peers.local().id();
+        if members.contains_key(&own_id) {
+            answers.settings.insert(own_id, own_settings);
+        }
+        let others = members.iter().filter(|(id, _)| **id != own_id);
+        let asked = others.map(|(id, address)| async move {
+            let answer = match self.peers.link(*id, address, CONNECT_TIME).await {
+                Ok(link) => link.unary(grpc::SETTINGS, Bytes::new(), CONNECT_TIME).await,
+                Err(error) => Err(error),
+            };
+            (*id, self.peers.address(*id, address), answer)
+        });
+        for (id, address, answer) in join_all(asked).await {
+            match answer {
+                Ok(settings) => {
+                    answers.settings.insert(id, settings);
+                }
+                Err(PeerError::Unreached { .. }) => {
+                    answers.unreached.insert(id, address);
+                }
+                Err(_) => {}
+            }
+        }
+        answers
+    }
+}

@@ -1,0 +1,40 @@
+//! What this node tells other members of `[http]`. No token is read here.
+
+use std::collections::BTreeMap;
+
+use crate::config::sections::HttpSection;
+use crate::format::wire::member_settings::{ApiProtection, RoleSummary, hash_of_rights};
+use crate::http::ListenerAccess;
+
+/// `access` must have applied `http`.
+pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProtection {
+    let mut roles = BTreeMap::new();
+    for (name, token, second_token) in [
+        ("http.token", &http.token, &http.second_token),
+        (
+            "http.admin_token",
+            &http.admin_token,
+            &http.second_admin_token,
+        ),
+    ] {
+        if token.is_some() || second_token.is_some() {
+            let role = RoleSummary {
+                has_second_token: token.is_some() && second_token.is_some(),
+                rights: 0,
+            };
+            roles.insert(name.to_owned(), role);
+        }
+    }
+    for (name, client) in &http.clients {
+        let role = RoleSummary {
+            has_second_token: client.second_token.is_some(),
+            rights: hash_of_rights(&client.read, &client.write, client.monitor),
+        };
+        roles.insert(format!("http.clients.{name}"), role);
+    }
+    ApiProtection {
+        has_tls: http.tls().is_some(),
+        are_keys_open: access.auth().are_keys_open(),
+        roles,
+    }
+}
