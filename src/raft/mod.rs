@@ -58,6 +58,7 @@ pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
 pub(crate) use self::server::answer_while_migrating::answer_while_migrating;
+pub(crate) use self::start::force_new_cluster::assign_cluster;
 pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };

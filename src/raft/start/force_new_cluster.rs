@@ -110,6 +110,25 @@ pub struct Owner {
     pub installing: Option<LogId>,
 }
 
+/// Makes the empty log of a node that is to join this cluster, and no other. Without it, the node joins
+/// the first cluster that calls, and a former one may still have its address.
+pub(crate) fn assign_cluster(
+    log: &Path,
+    node_id: u64,
+    cluster_id: &str,
+) -> Result<(), NewClusterError> {
+    let opened = Log::open(log, None)?;
+    let identity = NodeIdentity {
+        node_id,
+        cluster_id: cluster_id.to_owned(),
+        provisional: false,
+        since: None,
+    };
+    records::record(&opened, &identity, log)?;
+    opened.close()?;
+    durable::fsync_parent(log).map_err(|error| NewClusterError::Write(error.into_io()))
+}
+
 /// Reads which node a log belongs to.
 ///
 /// # Errors

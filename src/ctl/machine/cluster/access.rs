@@ -100,6 +100,12 @@ impl ClusterAccess {
         patiently(|| {
             let members = self.members_now()?;
             let known = members.members.iter().find(|member| member.id == id);
+            if role.is_none() && known.is_some_and(|member| member.address == peer) {
+                return Ok(());
+            }
+            if role.is_none() {
+                require_all_met(&members)?;
+            }
             let role = match (known, role) {
                 (Some(member), _) if member.voter => Role::Voter,
                 (_, Some(role)) => role,
@@ -118,6 +124,11 @@ impl ClusterAccess {
             self.ask_any::<IgnoredAny>(HttpRequest::post("/admin/members", Some(&body)))
                 .map(drop)
         })
+    }
+
+    pub(crate) fn store_addresses(&self) -> Result<(), CtlError> {
+        let mut lines = self.file.members.iter();
+        lines.try_for_each(|(id, line)| self.add(*id, &line.peer, None))
     }
 
     /// Waits for a leader, also if `id` is no member any more.
@@ -159,6 +170,19 @@ impl ClusterAccess {
             }
         }
         Err(CtlError::Transient(why.join("; ")))
+    }
+}
+
+/// A legacy member recognises its cluster by the stored addresses, until it has met it once. So these
+/// must not change before.
+fn require_all_met(members: &Members) -> Result<(), CtlError> {
+    match members.members.iter().find(|it| it.reachable != Some(true)) {
+        Some(absent) => Err(CtlError::Transient(format!(
+            "the cluster serves, but node {0} does not answer yet. If it is gone for good, run \
+             aspenctl members remove {0}",
+            absent.id
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -67,6 +67,8 @@ pub(super) struct WayIn {
     /// Whether it starts empty, and waits to be added.
     pub(super) joins: bool,
     pub(super) sets_data_aside: bool,
+    /// The id of the cluster that it joins; else empty.
+    pub(super) cluster_id: String,
     /// Its former identity.
     pub(super) removes: Option<u64>,
     pub(super) warnings: Vec<String>,
@@ -162,11 +164,13 @@ impl<'a> Surroundings<'a> {
             keeps_data: false,
             joins: false,
             sets_data_aside: false,
+            cluster_id: String::new(),
             removes: None,
             warnings: Vec::new(),
         };
         let cluster = self.newest.as_ref();
-        let is_own = cluster.is_some_and(|it| self.own.cluster_id.as_ref() == Some(&it.id));
+        let is_own = self.own.exists
+            && cluster.is_some_and(|it| self.own.cluster_id.as_ref() == Some(&it.id));
         let is_wanted = self.has_fitting_id && (!may_replace || self.own.works);
         if self.own.exists && (is_own || cluster.is_none()) && is_wanted {
             return Ok(self.keep(admission));
@@ -191,12 +195,13 @@ impl<'a> Surroundings<'a> {
             .filter(|line| *line != self.line);
         admission.access = Some(ClusterAccess::to_lines(self.file, others.collect()));
         admission.joins = true;
+        admission.cluster_id.clone_from(&cluster.id);
         self.choose_identity(&mut admission, members, may_replace, is_own);
         if self.own.exists && !is_own {
             let applied = self
                 .own
                 .applied
-                .map(|index| format!(", up to entry {index}"))
+                .map(|index| format!(" up to entry {index}"))
                 .unwrap_or_default();
             admission.warnings.push(format!(
                 "The data on this machine is not of this cluster. It may have writes{applied} that this cluster \

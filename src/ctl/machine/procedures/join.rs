@@ -169,6 +169,11 @@ fn plan(
             id: admission.removes,
         });
         plan.steps.push(MachineStep::SetDataAside(own.data_dir()));
+        plan.steps.push(MachineStep::AssignCluster {
+            dir: own.data_dir(),
+            node_id: id,
+            cluster_id: admission.cluster_id.clone(),
+        });
     }
     if is_restarted {
         plan.steps.extend(own.start_steps());

@@ -17,6 +17,9 @@ use crate::fs::names::with_suffix;
 use crate::http::ListenerAccess;
 use crate::telemetry::Chain;
 
+const OPEN_BY_FILE: &str =
+    "Other machines can reach the API without TLS, as the cluster file says.";
+
 /// The settings, and the steps that put them in place.
 pub(super) struct SettledConfig {
     pub(super) loaded: LoadedConfig,
@@ -57,9 +60,7 @@ pub(super) fn settle(
             to: file.clone(),
         });
     }
-    let text = written
-        .clone()
-        .unwrap_or_else(|| replacement.config.clone());
+    let text = written.as_ref().unwrap_or(&replacement.config).clone();
 
     let mut settings = Vec::new();
     let mut secret_steps = Vec::new();
@@ -80,10 +81,7 @@ pub(super) fn settle(
             settings.push(NewSetting::boolean("cluster.join", true));
         }
         if cluster.ca.is_none() {
-            warnings.push(
-                "Other machines can reach the API without TLS, as the cluster file says."
-                    .to_owned(),
-            );
+            warnings.push(OPEN_BY_FILE.to_owned());
         }
     } else if let Ok((_, conflicts)) = launch.load(Some((&file, &text)))
         && conflicts

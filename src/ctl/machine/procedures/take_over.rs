@@ -28,10 +28,18 @@ use crate::migration::summary::DataSummary;
 /// The packaged units wait for it, and nothing else on the machine may have asked for it yet.
 const NETWORK: &str = "network-online.target";
 
+/// What the command line chooses.
+#[derive(Clone, Copy)]
+pub(super) struct TakeOverManner {
+    pub(super) is_live: bool,
+    /// Whether a member waits for the others, to store its peer address.
+    pub(super) stores_address: bool,
+}
+
 pub(super) fn plan(
     noted: Noted,
     facts: &MachineFacts,
-    is_live: bool,
+    manner: TakeOverManner,
 ) -> Result<MachinePlan, CtlError> {
     let mut replacement = noted.replacement;
     let mut plan = MachinePlan {
@@ -44,8 +52,12 @@ pub(super) fn plan(
         ),
         ..MachinePlan::default()
     };
-    let config =
-        service_config::settle(&mut replacement, noted.is_new, is_live, &mut plan.warnings)?;
+    let config = service_config::settle(
+        &mut replacement,
+        noted.is_new,
+        manner.is_live,
+        &mut plan.warnings,
+    )?;
     let loaded = config.loaded.with_legacy(noted.legacy_settings);
     figures::add_clients(&mut plan.found, &loaded.settings);
     check_start(&mut plan, &replacement, &loaded, facts)?;
@@ -78,7 +90,8 @@ pub(super) fn plan(
     plan.steps.push(MachineStep::Enable(service.clone()));
     plan.steps.push(MachineStep::Start(service.clone()));
     plan.steps.extend(retire_legacy_node(&replacement, facts));
-    if let Some(file) = replacement.cluster_file() {
+    let waits = manner.stores_address || replacement.must_rejoin();
+    if let Some(file) = replacement.cluster_file().filter(|_| waits) {
         plan.steps
             .push(member::add_step(&replacement, &file, &loaded.settings));
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
+use super::take_over::TakeOverManner;
 use super::{member, note, take_over, to_sqlite, whole_cluster};
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
@@ -41,6 +42,9 @@ pub(crate) struct UpgradeOptions {
     /// This member was down while members changed, so its own list may differ from the file's
     #[arg(long, requires = "cluster")]
     missed_change: bool,
+    /// --via has checked the members, and is going to store their addresses
+    #[arg(long, hide = true)]
+    with_others: bool,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -99,16 +103,14 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     if let Some(id) = options.id {
         let other_id = candidates.first().and_then(Upgradable::id);
         candidates.retain(|it| it.id() == Some(id));
-        let done = facts.replacements.iter().find(|it| it.node_id == id);
-        if let Some(done) = done.filter(|_| candidates.is_empty()) {
-            let mut plan = without_candidate(&facts, Some(&done.legacy.unit))?;
-            plan.found.add_fields(json!({"port": done.listen.port()}));
-            return plan.carry_out(consent, json, FactSheet::default);
-        }
-        if let Some(found) = other_id.filter(|_| candidates.is_empty()) {
-            return Err(MachineObstacle::OtherId { wanted: id, found }.into());
+        if candidates.is_empty() {
+            return without_id(&facts, id, other_id)?.carry_out(consent, json, FactSheet::default);
         }
     }
+    let manner = TakeOverManner {
+        is_live: options.live,
+        stores_address: !options.with_others,
+    };
     match candidates.as_slice() {
         [] => {
             without_candidate(&facts, unit.as_deref())?.carry_out(consent, json, FactSheet::default)
@@ -116,14 +118,18 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         [Upgradable::Legacy(node)] => {
             let mut noted = note::of(node, &facts)?;
             if let Some(file) = cluster {
-                member::note(&mut noted.replacement, file, options.missed_change)?;
+                member::note(
+                    &mut noted.replacement,
+                    file,
+                    options.missed_change || options.with_others,
+                )?;
             }
             let replacement = noted.replacement.clone();
-            let plan = take_over::plan(noted, &facts, options.live)?;
+            let plan = take_over::plan(noted, &facts, manner)?;
             plan.carry_out(consent, json, || take_over::summary(&replacement, &facts))
         }
         [Upgradable::Unfinished(replacement)] => {
-            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, options.live)?;
+            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, manner)?;
             plan.carry_out(consent, json, || take_over::summary(replacement, &facts))
         }
         [Upgradable::OnRedb(node)] => {
@@ -229,4 +235,21 @@ fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<Machine
         (None, None) => MachineObstacle::NoNode,
     };
     Err(obstacle.into())
+}
+
+/// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.
+fn without_id(
+    facts: &MachineFacts,
+    id: u64,
+    other_id: Option<u64>,
+) -> Result<MachinePlan, CtlError> {
+    if let Some(done) = facts.replacements.iter().find(|it| it.node_id == id) {
+        let mut plan = without_candidate(facts, Some(&done.legacy.unit))?;
+        plan.found.add_fields(json!({"port": done.listen.port()}));
+        return Ok(plan);
+    }
+    match other_id {
+        Some(found) => Err(MachineObstacle::OtherId { wanted: id, found }.into()),
+        None => without_candidate(facts, None),
+    }
 }

@@ -45,7 +45,7 @@ pub(super) fn upgrade(
     machines: &mut RemoteMachines,
     is_live: bool,
 ) -> Result<MachinePlan, CtlError> {
-    let mut arguments = "upgrade --cluster - --missed-change".to_owned();
+    let mut arguments = "upgrade --cluster - --with-others".to_owned();
     if is_live {
         arguments += " --live";
     }
@@ -68,6 +68,10 @@ pub(super) fn upgrade(
         &arguments,
         what,
     ));
+    plan.steps
+        .push(MachineStep::StoreAddresses(ClusterAccess::to_all(
+            &machines.file,
+        )));
     plan.steps
         .push(MachineStep::CompareData(ClusterAccess::to_all(
             &machines.file,

@@ -261,3 +261,16 @@ pub(super) fn set_aside(dir: &DataDir) -> Result<(), CtlError> {
     let name = format!("{SET_ASIDE}-{}", time_stamp());
     files::rename(&work, &durable::unused_name(dir.path().join(name)))
 }
+
+pub(super) fn assign_cluster(
+    dir: &DataDir,
+    node_id: u64,
+    cluster_id: &str,
+) -> Result<(), CtlError> {
+    // systemd makes the directory of a service that has never run, and no cluster knows that one.
+    if durable::is_dir(dir.path()) {
+        let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+        crate::raft::assign_cluster(&dir.raft_log(), node_id, cluster_id)?;
+    }
+    Ok(())
+}

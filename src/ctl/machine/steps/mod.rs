@@ -108,6 +108,14 @@ pub(super) enum MachineStep {
     Reload(String),
     /// Moves the node's files into a new directory beside them.
     SetDataAside(DataDir),
+    /// Lets an empty node join only this cluster.
+    AssignCluster {
+        dir: DataDir,
+        node_id: u64,
+        cluster_id: String,
+    },
+    /// Has the cluster store the peer address of each line.
+    StoreAddresses(ClusterAccess),
     /// Makes a new cluster of one node from a backup.
     Restore {
         from: PathBuf,
@@ -271,6 +279,12 @@ impl MachineStep {
                 peer,
                 role,
             } => units::add_member(access, unit, settings, peer, *role),
+            Self::AssignCluster {
+                dir,
+                node_id,
+                cluster_id,
+            } => data::assign_cluster(dir, *node_id, cluster_id),
+            Self::StoreAddresses(access) => access.store_addresses(),
             Self::CompareData(access) => via::compare_data(access),
             Self::Remote {
                 machines,
@@ -338,6 +352,12 @@ impl fmt::Display for MachineStep {
                 "Have the cluster add node {}, and wait for its data",
                 settings.node.id
             ),
+            Self::AssignCluster { cluster_id, .. } => {
+                write!(f, "Let the node join only the cluster {cluster_id}")
+            }
+            Self::StoreAddresses(_) => {
+                f.write_str("Have the cluster store the members' peer addresses")
+            }
             Self::CompareData(_) => f.write_str("Compare the data of all members"),
             Self::ShareLegacyFiles { .. } => {
                 f.write_str("Stop all members, and give each the data of the most advanced one")
