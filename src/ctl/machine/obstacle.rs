@@ -150,6 +150,8 @@ pub(in crate::ctl) enum MachineObstacle {
         "the legacy node on this machine is node {found}, not {wanted}. Correct the cluster file"
     )]
     OtherId { wanted: u64, found: u64 },
+    #[error("this node's upgrade began with another cluster file, or with none. Finish it in the same way")]
+    OtherClusterFile,
     #[error("{why}")]
     OfMember { why: String, exit: u8 },
     #[error("the node would not start: {why}")]
@@ -224,7 +226,7 @@ impl MachineObstacle {
             | Self::FixedBackend { .. }
             | Self::ClusterFile { .. }
             | Self::NoClusterFile(_)
-            | Self::NotListed(_)
+            | Self::NotListed(_) | Self::OtherClusterFile
             | Self::OtherId { .. }
             | Self::OtherHost { .. }
             | Self::OtherPort { .. }

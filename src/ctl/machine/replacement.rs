@@ -122,6 +122,11 @@ impl Replacement {
         Path::new(DIRECTORY).join(format!("{}.json", self.legacy.unit))
     }
 
+    /// How many members its cluster file lists; 1 without one.
+    pub(super) fn listed_members(&self) -> usize {
+        self.cluster_file().map_or(1, |file| file.members.len())
+    }
+
     /// Whether it is a member that has lost writes, and has not joined again yet.
     pub(super) fn must_rejoin(&self) -> bool {
         self.member

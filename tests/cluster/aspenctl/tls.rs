@@ -89,3 +89,53 @@ fn https_to_a_node_without_tls_fails_with_the_advice_to_use_http() {
     );
     node.stop().with(0);
 }
+
+/// Regression test: on a member, `status` showed dashes for the others, and `digest` failed.
+#[test]
+fn a_member_trusts_the_others_by_its_own_certificate_or_by_the_ca_in_its_chain() {
+    for has_one_for_all in [true, false] {
+        let dir = scratch();
+        let ca_key = KeyPair::generate().unwrap();
+        let mut ca = CertificateParams::default();
+        ca.distinguished_name
+            .push(rcgen::DnType::CommonName, "The CA");
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca_pem = ca.self_signed(&ca_key).unwrap().pem();
+        let issuer = rcgen::Issuer::new(ca, ca_key);
+        write_certificate(&dir, IsCa::NoCa);
+        let peers = [reserved_address(), reserved_address()];
+        let apis = [reserved_address(), reserved_address()];
+        let config_of = |id: usize| dir.join(format!("{id}.toml"));
+        let nodes = [1, 2].map(|id: usize| {
+            let mut name = dir.join("tls").display().to_string();
+            if !has_one_for_all {
+                name += &id.to_string();
+                let key = KeyPair::generate().unwrap();
+                let params = CertificateParams::new([apis[id - 1].ip().to_string()]).unwrap();
+                let chain = params.signed_by(&key, &issuer).unwrap().pem() + &ca_pem;
+                std::fs::write(format!("{name}.crt"), chain).unwrap();
+                std::fs::write(format!("{name}.key"), key.serialize_pem()).unwrap();
+            }
+            let line = |at: usize| format!("{{ peer = '{}', http = '{}' }}", peers[at], apis[at]);
+            let text = format!(
+                "[node]\nid = {id}\ndata_dir = '{}/data-{id}'\n[http]\nlisten = '{}'\n\
+                 tls_certificate = '{name}.crt'\ntls_key = '{name}.key'\n[cluster]\npeer_listen = '{}'\n\
+                 [cluster.initial_members]\n1 = {}\n2 = {}\n",
+                dir.display(),
+                apis[id - 1],
+                peers[id - 1],
+                line(0),
+                line(1),
+            );
+            std::fs::write(config_of(id), text).unwrap();
+            bare_node().config(&config_of(id)).start()
+        });
+        let digest = || {
+            let mut command = Command::new(ctl_program());
+            command.env_clear().env("ASPEN_CONFIG", config_of(1));
+            run_with_input(command.arg("digest"), "")
+        };
+        assert!(until_printed(digest, 0, "").contains("same"));
+        drop(nodes);
+    }
+}

@@ -130,3 +130,33 @@ fn a_legacy_node_that_does_not_take_sqlite_is_stopped_again() {
     node.ctl("upgrade");
     node.assert_upgraded();
 }
+
+/// Regression test: the tokens outlived a rollback, and the settings that went with them did not.
+#[test]
+fn the_plan_names_what_clients_and_other_units_need_and_an_upgrade_keeps_earlier_settings() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let node = legacy_node::usual(&host, "kv", "young");
+    host.write(
+        &format!("{UNITS}/shop.service"),
+        "[Unit]\nRequires=kv.service\n[Service]\nExecStart=sleep infinity\n",
+    );
+    host.ok("systemctl start shop");
+    let printed = node.ctl("upgrade");
+    assert!(
+        printed.contains("shop.service") && printed.contains("legacy clients work"),
+        "{printed}"
+    );
+    host.ok("systemctl is-active shop");
+
+    host.configure("#max_connections = 2048", "max_connections = 77");
+    host.write(
+        "/etc/credstore/aspen-node.http.token",
+        "the-token-of-clients",
+    );
+    node.ctl("rollback");
+    assert!(node.ctl("upgrade").contains("legacy clients do not work"));
+    host.ok("grep -x 'max_connections = 77' /etc/aspen/config.toml");
+    node.assert_exports_rows("");
+}

@@ -166,6 +166,8 @@ impl ClusterAccess {
                     return client.ask_one(url, request);
                 }
                 Ok(_) => why.push(format!("{url} knows no leader")),
+                // It has other tokens, which no wait changes.
+                Err(error @ CtlError::Refused { status: 401, .. }) => return Err(error),
                 Err(error) => why.push(error.node_message()),
             }
         }

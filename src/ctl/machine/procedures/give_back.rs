@@ -244,12 +244,14 @@ fn plan_data(
             return Err(MachineObstacle::NoData(replacement.data_dir.clone()).into());
         }
         // A start that is migrating may rename the files at this moment. The conversion checks again.
-        if let Ok(Some(data)) = DataSummary::read(&dir) {
-            let members = data.membership.nodes.len();
-            if !is_with_others && (members > 1 || replacement.member.is_some() && members == 0) {
-                return Err(MachineObstacle::RollbackOfMember(members).into());
-            }
-            check_data(plan, &dir, &data)?;
+        let data = DataSummary::read(&dir).ok().flatten();
+        let stored_members = data.as_ref().map_or(1, |it| it.membership.nodes.len());
+        let members = stored_members.max(replacement.listed_members());
+        if members > 1 && !is_with_others {
+            return Err(MachineObstacle::RollbackOfMember(members).into());
+        }
+        if let Some(data) = &data {
+            check_data(plan, &dir, data)?;
         }
         let node_id = replacement.node_id;
         plan.steps.push(MachineStep::ConvertForLegacy {

@@ -150,6 +150,7 @@ fn plan(
         fields,
     );
     let config = plan_config(file, line, own, admission)?;
+    plan.warnings.extend(config.warning.map(str::to_owned));
     figures::add_clients(&mut plan.found, &config.settings);
 
     // A member that serves with these settings only loads its new certificate.
@@ -202,6 +203,7 @@ fn plan(
 struct MemberConfig {
     settings: Sections,
     needs_restart: bool,
+    warning: Option<&'static str>,
     steps: Vec<MachineStep>,
 }
 
@@ -260,6 +262,7 @@ fn plan_config(
     Ok(MemberConfig {
         needs_restart: present
             .is_none_or(|it| !it.changes_that_need_a_restart(&loaded.settings).is_empty()),
+        warning: setup.warning,
         settings: loaded.settings,
         steps,
     })

@@ -23,6 +23,8 @@ pub(super) struct MemberSetup {
     /// The secrets as variables, for a check of the settings before the credentials are written.
     pub(super) variables: BTreeMap<String, String>,
     pub(super) steps: Vec<MachineStep>,
+    /// What the file leaves unprotected.
+    pub(super) warning: Option<&'static str>,
 }
 
 impl MemberSetup {
@@ -82,14 +84,21 @@ impl MemberSetup {
             ));
             steps.push(issue_step(ca, names_of(file, id, listen), &dir)?);
         }
-        settings.push(NewSetting::boolean(
-            "http.insecure",
-            file.ca.is_none() || file.token.is_none(),
-        ));
+        let warning = match (&file.ca, &file.token) {
+            (_, None) => Some(
+                "The cluster file has no token: whoever reaches the API may read and write all keys.",
+            ),
+            (None, Some(_)) => {
+                Some("The cluster file has no CA: tokens and data travel unencrypted.")
+            }
+            (Some(_), Some(_)) => None,
+        };
+        settings.push(NewSetting::boolean("http.insecure", warning.is_some()));
         Ok(Self {
             settings,
             variables,
             steps,
+            warning,
         })
     }
 }

@@ -17,9 +17,6 @@ use crate::fs::names::with_suffix;
 use crate::http::ListenerAccess;
 use crate::telemetry::Chain;
 
-const OPEN_BY_FILE: &str =
-    "Other machines can reach the API without TLS, as the cluster file says.";
-
 /// The settings, and the steps that put them in place.
 pub(super) struct SettledConfig {
     pub(super) loaded: LoadedConfig,
@@ -80,9 +77,7 @@ pub(super) fn settle(
         if replacement.must_rejoin() {
             settings.push(NewSetting::boolean("cluster.join", true));
         }
-        if cluster.ca.is_none() {
-            warnings.push(OPEN_BY_FILE.to_owned());
-        }
+        warnings.extend(setup.warning.map(str::to_owned));
     } else if let Ok((_, conflicts)) = launch.load(Some((&file, &text)))
         && conflicts
             .iter()

@@ -358,7 +358,7 @@ pub(super) fn summary(replacement: &Replacement, facts: &MachineFacts) -> FactSh
     let fields = json!({"service": service, "listen": replacement.listen, "config": config});
     sheet.add("settings", &config, fields);
     let mut rollback = command_for("rollback", replacement, facts);
-    if replacement.member.is_some() {
+    if replacement.listed_members() > 1 {
         "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
     }
     sheet.add("way back", &rollback, json!({"rollback": rollback}));

@@ -129,6 +129,10 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
             plan.carry_out(consent, json, || take_over::summary(&replacement, &facts))
         }
         [Upgradable::Unfinished(replacement)] => {
+            let noted_secret = replacement.cluster_file().map(|it| it.secret);
+            if cluster.is_some_and(|file| Some(file.secret) != noted_secret) {
+                return Err(MachineObstacle::OtherClusterFile.into());
+            }
             let plan = take_over::plan(note::Noted::earlier(replacement), &facts, manner)?;
             plan.carry_out(consent, json, || take_over::summary(replacement, &facts))
         }
