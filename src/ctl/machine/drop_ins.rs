@@ -122,13 +122,15 @@ pub(super) fn on_sqlite_variables_file(unit: &str) -> PathBuf {
 }
 
 /// Puts a legacy unit on its SQLite backend. `more` are further lines of `[Service]`.
-pub(super) fn on_sqlite(more: &[String]) -> String {
+pub(super) fn on_sqlite(unit: &str, more: &[String]) -> String {
+    // The path is a pattern, in which the backslash of an escaped name would not match itself.
+    let pattern = on_sqlite_variables_file(&unit.replace('\\', "?"));
     let mut lines = vec![
         "# Written by aspenctl rollback. The data is in SQLite: on redb, this node would start empty.".to_owned(),
         "[Service]".to_owned(),
         "Environment=ASPEN_STORAGE_BACKEND=sqlite".to_owned(),
         "# Only a later file overrides the unit's own environment files.".to_owned(),
-        format!("EnvironmentFile={LOCAL_UNITS}/%n.d/{ON_SQLITE_VARIABLES}"),
+        format!("EnvironmentFile={}", pattern.display()),
     ];
     lines.extend_from_slice(more);
     lines.join("\n") + "\n"

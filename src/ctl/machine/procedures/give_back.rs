@@ -370,7 +370,7 @@ fn start_legacy_node(replacement: &Replacement) -> Vec<MachineStep> {
     }
     let variables_file = drop_ins::on_sqlite_variables_file(unit);
     let purpose = format!("Choose the backend sqlite in {}", variables_file.display());
-    let drop_in = drop_ins::on_sqlite(&lines_beside_package(replacement));
+    let drop_in = drop_ins::on_sqlite(unit, &lines_beside_package(replacement));
     let mut steps = vec![
         MachineStep::write(variables_file, variables, &purpose),
         MachineStep::write(
