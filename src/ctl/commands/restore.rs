@@ -64,10 +64,10 @@ pub(crate) struct RestoreOptions {
     #[command(flatten)]
     pub(crate) consent: ConsentOptions,
     /// The data directory; it must hold no data of a node, and is created if it is missing
-    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse), required_unless_present = "replace", conflicts_with = "dry_run")]
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse), conflicts_with = "dry_run")]
     data_dir: Option<PathBuf>,
     /// The id of this node, the first member of the new cluster
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "replace")]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: Option<u64>,
     /// The address at which the other nodes will reach this node
     #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
@@ -158,7 +158,8 @@ pub(crate) fn restore_into(
 pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
     let (Some(data_dir), Some(node_id)) = (&options.data_dir, options.node_id) else {
         return Err(CtlError::Usage(
-            "give --replace, or --data-dir and --node-id".to_owned(),
+            "give --replace to restore into the service, or else both --data-dir and --node-id"
+                .to_owned(),
         ));
     };
     let Restored {

@@ -150,8 +150,20 @@ pub(in crate::ctl) enum MachineObstacle {
         "the legacy node on this machine is node {found}, not {wanted}. Correct the cluster file"
     )]
     OtherId { wanted: u64, found: u64 },
-    #[error("this node's upgrade began with another cluster file, or with none. Finish it in the same way")]
+    #[error(
+        "this node's upgrade began with another cluster file, or with none. Finish it in the same way"
+    )]
     OtherClusterFile,
+    #[error(
+        "this machine has the data of node {found}, but the cluster file has it as node {line}. Correct \
+         the file. If the node was started here by mistake, run aspenctl join on the other machines \
+         first, and then here with --replace"
+    )]
+    OtherNode { found: u64, line: u64 },
+    #[error(
+        "the cluster knows this machine as node {0}, but its data is gone. With --replace, it joins under a new id"
+    )]
+    DataLost(u64),
     #[error("{why}")]
     OfMember { why: String, exit: u8 },
     #[error("the node would not start: {why}")]
@@ -200,7 +212,10 @@ impl MachineObstacle {
     pub(in crate::ctl) fn exit(&self) -> u8 {
         let exit = match self {
             Self::OfMember { exit, .. } => return *exit,
-            Self::NoSoundMajority(_) | Self::OtherData => Exit::Data,
+            Self::NoSoundMajority(_)
+            | Self::OtherData
+            | Self::OtherNode { .. }
+            | Self::DataLost(_) => Exit::Data,
             Self::NotRoot => Exit::Permission,
             Self::Busy | Self::NoLeader | Self::MemberMigrates => Exit::TemporaryFailure,
             Self::SeveralNodes { .. } | Self::NoSuchUnit(_) | Self::NoOwnLine(_) => Exit::Usage,
@@ -226,7 +241,8 @@ impl MachineObstacle {
             | Self::FixedBackend { .. }
             | Self::ClusterFile { .. }
             | Self::NoClusterFile(_)
-            | Self::NotListed(_) | Self::OtherClusterFile
+            | Self::NotListed(_)
+            | Self::OtherClusterFile
             | Self::OtherId { .. }
             | Self::OtherHost { .. }
             | Self::OtherPort { .. }

@@ -330,6 +330,14 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
         assert_eq!(machines[3].ok("aspenctl get greeting"), "hello");
         assert_eq!(members(first)[3], "7 10.0.0.4:7000 learner");
 
+        // Only a leader that has heard from a member knows that it has run.
+        first.ok("aspenctl leader 1; aspenctl digest");
+        machines[2]
+            .ok("systemctl stop aspen-node; mkdir /root/data; mv /var/lib/aspen/* /root/data");
+        let printed = refused(&machines[2], "aspenctl join /root/grown.toml --dry-run", 65);
+        assert!(printed.contains("its data is gone"), "{printed}");
+        machines[2].ok("mv /root/data/* /var/lib/aspen");
+
         // Without a leader, no data is set aside, and no second cluster is founded.
         for machine in &machines[..3] {
             machine.ok("systemctl stop aspen-node");
@@ -340,5 +348,34 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
             75,
         );
         machines[2].ok("test -e /var/lib/aspen/state-machine.db");
+    });
+}
+
+#[test]
+fn a_single_node_grows_into_a_cluster_with_one_that_was_started_by_mistake() {
+    on_machines(2, |machines| {
+        for (machine, key) in machines.iter().zip(["kept", "stray"]) {
+            machine.ok(&format!(
+                "systemctl enable -q --now aspen-node; aspenctl put {key} 1"
+            ));
+        }
+        let first = &machines[0];
+        run(
+            first,
+            "aspenctl cluster-file cluster.toml 1=10.0.0.1 2=10.0.0.2; scp cluster.toml 10.0.0.2:",
+        );
+        let printed = refused(
+            first,
+            &format!("aspenctl join /root/cluster.toml {VIA}"),
+            65,
+        );
+        assert!(printed.contains("started here by mistake"), "{printed}");
+        run(first, "aspenctl join cluster.toml --yes");
+        run(&machines[1], "aspenctl join cluster.toml --replace --yes");
+        assert_eq!(
+            members(first),
+            ["1 10.0.0.1:7000 voter", "2 10.0.0.2:7000 voter"]
+        );
+        assert_eq!(machines[1].ok("aspenctl list --keys-only"), "kept");
     });
 }

@@ -207,7 +207,7 @@ pub(in crate::ctl::machine) fn patiently<T>(
         if !(may_pass || is_conflict) || began.elapsed() > PATIENCE {
             return Err(error);
         }
-        if !has_told && began.elapsed() > NOTICE_DELAY {
+        if !has_told && may_pass && began.elapsed() > NOTICE_DELAY {
             output::stderr_line(&format!(
                 "Waiting for the other members. Run the command there too, if you have not. So far: {error}"
             ));

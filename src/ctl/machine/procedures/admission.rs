@@ -40,6 +40,8 @@ pub(super) struct Surroundings<'a> {
 struct OwnData {
     /// Whether it has applied an entry, or cannot be read.
     exists: bool,
+    /// Whether a node has run here, even if it has applied nothing.
+    has_files: bool,
     cluster_id: Option<String>,
     applied: Option<u64>,
     /// Whether its node runs, and is neither barred nor damaged.
@@ -173,7 +175,19 @@ impl<'a> Surroundings<'a> {
             && cluster.is_some_and(|it| self.own.cluster_id.as_ref() == Some(&it.id));
         let is_wanted = self.has_fitting_id && (!may_replace || self.own.works);
         if self.own.exists && (is_own || cluster.is_none()) && is_wanted {
+            if may_replace {
+                admission.warnings.push(
+                    "This member works, so its data is not replaced. To replace it, stop it first."
+                        .to_owned(),
+                );
+            }
             return Ok(self.keep(admission));
+        }
+        if self.own.exists && !self.has_fitting_id && (cluster.is_none() || !may_replace) {
+            return Err(MachineObstacle::OtherNode {
+                found: self.configured_id,
+                line: self.line,
+            });
         }
         let Some(cluster) = cluster else {
             if self.own.exists || self.is_joining || may_replace {
@@ -187,6 +201,13 @@ impl<'a> Surroundings<'a> {
         let members = cluster.members.as_ref().ok_or(MachineObstacle::NoLeader)?;
         if self.own.exists && !may_replace {
             return Err(MachineObstacle::OtherData);
+        }
+        let peer = &self.file.members[&self.line].peer;
+        let known = members
+            .iter()
+            .find(|it| it.address == *peer && it.last_heard_ms.is_some());
+        if let Some(known) = known.filter(|_| !may_replace && !self.own.has_files) {
+            return Err(MachineObstacle::DataLost(known.id));
         }
         let others = cluster
             .lines
@@ -277,10 +298,12 @@ impl<'a> Surroundings<'a> {
 impl OwnData {
     fn read(service: &OwnService, status: Option<&Status>) -> Self {
         let dir = service.data_dir();
+        let has_files = durable::has_node_data(dir.path());
         if let Some(status) = status {
             return Self {
                 exists: status.last_applied.is_some_and(|index| index > 0)
                     || status.barred.is_some(),
+                has_files,
                 cluster_id: status.cluster_id.clone(),
                 applied: status.last_applied,
                 works: status.barred.is_none()
@@ -292,12 +315,14 @@ impl OwnData {
         match DataSummary::read(&dir) {
             Ok(Some(data)) => Self {
                 exists: data.applied.is_some_and(|id| id.index > 0),
+                has_files,
                 cluster_id: data.cluster_id,
                 applied: data.applied.map(|id| id.index),
                 ..Self::default()
             },
             _ => Self {
-                exists: durable::has_node_data(dir.path()) || data::is_setting_aside(&dir),
+                exists: has_files || data::is_setting_aside(&dir),
+                has_files,
                 ..Self::default()
             },
         }

@@ -137,7 +137,8 @@ fn plan(
     let peer = file.members[&line].peer.clone();
     let mut plan = MachinePlan {
         found: FactSheet::new(admission.headline(&unit)),
-        after_failure: "Nothing was deleted. Remove the cause, and run the command again."
+        after_failure: "Nothing was deleted. Remove the cause, and run the command again. If \
+ the cluster has known this machine with other data, add --replace."
             .to_owned(),
         warnings: admission.warnings.clone(),
         ..MachinePlan::default()

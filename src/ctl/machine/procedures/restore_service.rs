@@ -59,7 +59,7 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     );
     if is_member {
         plan.warnings.push(format!(
-            "This begins a new cluster, so restore on one member only. The others serve their old data until \
+            "This begins a new cluster, so restore on one member only. Stop the clients: the others take writes that will be lost, until \
              you run this on each: {join}"
         ));
     }

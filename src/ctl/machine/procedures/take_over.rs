@@ -136,10 +136,13 @@ fn describe(replacement: &Replacement, facts: &MachineFacts, is_new: bool) -> Fa
     let text = format!("{program}, as the user {}", legacy.user_name());
     let fields = json!({"unit": legacy.unit, "running": is_running, "program": program, "user": legacy.user_name()});
     sheet.add("program", &text, fields);
-    let text = format!(
-        "id {}, listening on {}",
-        replacement.node_id, replacement.listen
-    );
+    let mut text = format!("id {}, listening on {}", replacement.node_id, legacy.listen);
+    if replacement.listen != legacy.listen {
+        text += &format!(
+            "; will listen on {}, for the other members",
+            replacement.listen
+        );
+    }
     let fields = json!({"node_id": replacement.node_id, "listen": replacement.listen, "port": replacement.listen.port(), "is_new": is_new, "service": replacement.service.unit()});
     sheet.add("node", &text, fields);
     sheet
