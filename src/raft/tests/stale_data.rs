@@ -287,6 +287,8 @@ async fn a_new_node_with_an_id_that_is_in_use_is_advised_to_take_another() {
 async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
+    // The write needed only the other two nodes. A read waits until this one has it too.
+    assert!(get(cluster.node(3), "key").await.is_some());
     let former = cluster.id().await;
     for id in 1..=3 {
         cluster.stop(id).await;
