@@ -22,12 +22,12 @@ cp "$package" "$work/aspen.deb"
 cat >"$work/round" <<'ROUND'
 useradd --system aspen
 install -d -m 1777 /var/log/legacy
-install /work/legacy-node /usr/local/bin/aspen-node
-cp /work/legacy.service /etc/systemd/system/aspen-node.service
-cp -r /work/data /var/lib/aspen
+install /input/legacy-node /usr/local/bin/aspen-node
+cp /input/legacy.service /etc/systemd/system/aspen-node.service
+cp -r /input/data /var/lib/aspen
 chown -R aspen: /var/lib/aspen
 systemctl start aspen-node
-dpkg -i /work/aspen.deb >/dev/null 2>&1
+dpkg -i /input/aspen.deb >/dev/null 2>&1
 aspenctl upgrade --yes >/dev/null 2>&1
 journalctl --sync
 stopped=$(journalctl -u aspen-node -o short-monotonic | sed -n 's/^\[ *\([0-9.]*\)\].*Stopping aspen-node.*/\1/p')
@@ -37,8 +37,8 @@ ROUND
 
 echo 'down (s)  own start (s)  beyond it (s)'
 for _ in $(seq $rounds); do
-  "$rig" boot node --bind-ro="$work:/work"
-  "$rig" exec node sh -eu /work/round |
+  "$rig" boot node --bind-ro="$work:/input"
+  "$rig" exec node sh -eu /input/round |
     awk '{printf "%8.2f %14.2f %14.2f\n", $3 / 1e6 - $1, ($3 - $2) / 1e6, $2 / 1e6 - $1}'
   "$rig" clean node
 done
