@@ -125,8 +125,12 @@ pub(crate) fn run(options: &ClusterFileOptions, json: bool) -> Result<bool, CtlE
         new(options)?
     };
     // A command that is repeated must not replace the secrets.
-    let is_same =
-        |old: ClusterFile| old.members == file.members && old.ca.is_some() == file.ca.is_some();
+    let is_same = |old: ClusterFile| {
+        if options.members.is_empty() {
+            return old == file;
+        }
+        old.members == file.members && old.ca.is_some() == file.ca.is_some()
+    };
     let is_there = durable::require_file(path).is_ok() && read(path).is_ok_and(is_same);
     if !is_there {
         let temporary = output_file::create(path)?;
