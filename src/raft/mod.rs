@@ -48,6 +48,7 @@ pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
 pub use self::member_count_limits::MAX_VOTERS;
 pub use self::network::transport::tcp::{Connection, Listener, Tcp, Transport};
+pub(crate) use self::network::transport::tls::PeerTls;
 pub use self::network::transport::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
 pub use self::node::{Watch, WatchError};

@@ -72,8 +72,8 @@ pub(in crate::ctl) enum MachineObstacle {
     )]
     MembersNotListed(usize),
     #[error(
-        "this node is one of {0} members of a cluster, which must all get the same data. Run \
-         aspenctl rollback --via 'ssh {{host}}', or see {BY_HAND}"
+        "this node is one of {0} members of a cluster, but it was upgraded alone. Remove the others \
+         with aspenctl members remove, or see {BY_HAND}"
     )]
     RollbackOfMember(usize),
     #[error("the cluster file {} cannot be used: {why}", path.display())]
@@ -117,8 +117,8 @@ pub(in crate::ctl) enum MachineObstacle {
     #[error("this member is in a live migration. Wait for it with aspenctl wait-migration")]
     MemberMigrates,
     #[error(
-        "the cluster has the members {present:?} now, but the legacy nodes have the ids {former:?}. \
-         See {BY_HAND}"
+        "the cluster has the members {present:?} now, but the legacy nodes are {former:?}. Each machine \
+         of the upgrade must have one member, and no other machine may. See {BY_HAND}"
     )]
     MembersChanged { present: Vec<u64>, former: Vec<u64> },
     #[error("{0} is a legacy node, or its upgrade is unfinished. Run aspenctl upgrade")]

@@ -3,6 +3,7 @@
 //! It holds only what cannot be read from the machine once that node is stopped and its unit is set
 //! aside. Root acts on it, so it does not lie in `/etc/aspen`, which the node's user may write to.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -53,6 +54,9 @@ pub(super) struct MemberNote {
     pub(super) rejoins_as: Option<Role>,
     /// Whether a rollback has given it the same files as all other members.
     pub(super) has_shared_files: bool,
+    /// If it has made these files: the members that have yet to fetch them.
+    #[serde(default)]
+    pub(super) awaited: BTreeSet<u64>,
 }
 
 /// What a legacy node needs to run again.
@@ -132,6 +136,16 @@ impl Replacement {
         self.member
             .as_ref()
             .is_some_and(|it| it.rejoins_as.is_some())
+    }
+
+    pub(super) fn has_shared_files(&self) -> bool {
+        self.member.as_ref().is_some_and(|it| it.has_shared_files)
+    }
+
+    /// See [`MemberNote::awaited`].
+    pub(super) fn awaited_members(&self) -> BTreeSet<u64> {
+        let awaited = self.member.as_ref().map(|it| it.awaited.clone());
+        awaited.unwrap_or_default()
     }
 
     pub(super) fn cluster_file(&self) -> Option<ClusterFile> {

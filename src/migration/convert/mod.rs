@@ -325,6 +325,8 @@ fn copy_and_verify(
     for key in &view.stale_ttls {
         metadata.expiries.remove(key);
     }
+    let renamed = metadata.rename_members(&view.renamed_members);
+    renamed.map_err(|error| SourceError::read(request.source)(std::io::Error::other(error)))?;
     observer.event(&MigrationEvent::Metadata(&metadata));
     observer.work(Phase::Copy, 0, rows);
     observer.event(&MigrationEvent::Creating);

@@ -1,6 +1,7 @@
 //! What a start would make of one file, for the tools that read a state machine without starting a
 //! node.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::contents::{ContentsReader, identity_in};
@@ -21,6 +22,8 @@ pub(crate) struct SourceView {
     pub(crate) stale_ttls: Vec<String>,
     /// What is wrong with the order of the log, and the log's path.
     pub(crate) disorder: Option<(Disorder, PathBuf)>,
+    /// The ids that members have in a copy, by their ids in the source.
+    pub(crate) renamed_members: BTreeMap<u64, u64>,
 }
 
 impl SourceView {

@@ -84,6 +84,27 @@ impl Metadata {
         }
     }
 
+    /// Gives members other ids. `new_ids` has them by their present ones.
+    pub(crate) fn rename_members(
+        &mut self,
+        new_ids: &BTreeMap<u64, u64>,
+    ) -> Result<(), RecordError> {
+        let Some(stored) = self.membership.as_mut().filter(|_| !new_ids.is_empty()) else {
+            return Ok(());
+        };
+        let new_id = |id: &u64| *new_ids.get(id).unwrap_or(id);
+        let members = &mut stored.membership;
+        for voters in &mut members.configs {
+            *voters = voters.iter().map(new_id).collect();
+        }
+        let nodes = members.nodes.iter();
+        members.nodes = nodes.map(|(id, node)| (new_id(id), node.clone())).collect();
+        let record = raft_metadata::encode_membership(stored)?;
+        self.records
+            .insert(raft_metadata::LAST_MEMBERSHIP.to_owned(), record);
+        Ok(())
+    }
+
     pub(crate) fn checksum(&self) -> Checksum {
         let record = self.records.get(CHECKSUM).map(Vec::as_slice);
         Checksum::of(record, self.last_applied)

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use common::rig::{Machine, Network};
 use serde_json::Value;
 
+use super::interruptions::steps_of;
 use super::legacy_node::{self, LegacyNode, UNITS, refused};
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::quick_starts::{let_root_log_in, put_package};
@@ -147,6 +148,8 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
         assert!(run(first, &upgrade).contains("legacy clients do not work"));
         run(first, &upgrade);
         assert_eq!(members(&machines[1]), voters([1, 2, 3]));
+        // The file names no ports, and the legacy nodes had their own.
+        run(first, &format!("aspenctl join cluster.toml {VIA}"));
         nodes[2].assert_exports_rows("");
         let curl = "curl -sS -o /dev/null -w %{http_code} --cacert /etc/aspen-api/ca.crt https://10.0.0.2:22002/api/kv";
         assert_eq!(first.ok(&format!("runuser -u kv -- {curl}")), "401");
@@ -167,7 +170,7 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
         });
         assert_eq!(members(first), voters([1, 2, 4]));
         nodes[2].assert_exports_rows("");
-        refused(first, &format!("aspenctl rollback {VIA}"), 78);
+        run(first, &format!("aspenctl rollback {VIA} --dry-run"));
 
         run(
             first,
@@ -182,14 +185,7 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
         under_writes(machines, &mut nodes, "rollback", || {
             run(first, &format!("aspenctl rollback {VIA}"));
         });
-        let checksum = |node: &LegacyNode<'_>| {
-            machines[usize::from(node.port) - 22001].ok(&format!("cat {}/*.db | cksum", node.dir))
-        };
-        for node in &nodes {
-            node.assert_rolled_back();
-            assert_eq!(checksum(node), checksum(&nodes[0]));
-            assert_eq!(node.starts_on_redb(), 1);
-        }
+        assert_same_legacy_data(machines, &nodes);
         run(first, &upgrade);
         assert_eq!(members(first), voters([1, 2, 3]));
         nodes[1].assert_exports_rows("");
@@ -200,7 +196,7 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
 #[test]
 fn a_member_that_has_lost_writes_is_brought_back_from_the_others() {
     on_machines(3, |machines| {
-        let nodes = legacy_cluster(machines, "cluster-one-restarted", &[1, 2, 3]);
+        let mut nodes = legacy_cluster(machines, "cluster-one-restarted", &[1, 2, 3]);
         run(
             &machines[0],
             "aspenctl cluster-file cluster.toml --insecure 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3",
@@ -216,7 +212,59 @@ fn a_member_that_has_lost_writes_is_brought_back_from_the_others() {
         });
         assert_eq!(members(&machines[0]), voters([1, 2, 3]));
         nodes.iter().for_each(LegacyNode::assert_upgraded);
+
+        // The legacy node on the third machine has the id 3, whatever id its successor has.
+        run(
+            &machines[2],
+            "systemctl stop aspen-node; rm -r /var/lib/aspen/data/node-3/*-*",
+        );
+        run(&machines[2], "aspenctl join cluster.toml --replace --yes");
+        assert_eq!(members(&machines[0]), voters([1, 2, 4]));
+        assert!(run(&machines[0], "aspenctl rollback --dry-run").contains("go back together"));
+        under_writes(machines, &mut nodes, "rollback", || {
+            std::thread::scope(|scope| {
+                scope.spawn(|| run(&machines[0], "aspenctl rollback --yes"));
+                for machine in &machines[1..] {
+                    scope.spawn(|| kill_at_each_step(machine));
+                }
+            });
+        });
+        assert_same_legacy_data(machines, &nodes);
+        let upgrade = format!("aspenctl upgrade --cluster /root/cluster.toml {VIA}");
+        run(&machines[0], &upgrade);
+        assert_eq!(members(&machines[0]), voters([1, 2, 3]));
+        nodes.iter().for_each(LegacyNode::assert_upgraded);
     });
+}
+
+/// Rolls back in many runs. They are killed before each step up to the swap of the files, and while
+/// these are made or received. The later steps are those of a single node.
+fn kill_at_each_step(machine: &Machine) {
+    let kill_at = |point: &str| {
+        let killed = format!("ASPEN_TEST_CRASH_AT='{point}' aspenctl rollback --yes || exit $?");
+        refused(machine, &format!("{{ {killed}; }}"), 137);
+    };
+    // The plan loses the steps that cannot be repeated.
+    let exchange = || {
+        let steps = steps_of(machine, "rollback");
+        let at = steps.iter().position(|it| it.starts_with("Wait until all"));
+        1 + at.unwrap()
+    };
+    for steps_left in (0..exchange()).rev() {
+        kill_at(&format!("step {}", 1.max(exchange() - steps_left)));
+    }
+    kill_at("fsync raft-log.db.aspen-tmp");
+    kill_at(&format!("step {}", exchange() + 1));
+    run(machine, "aspenctl rollback --yes");
+}
+
+fn assert_same_legacy_data(machines: &[Machine], nodes: &[LegacyNode<'_>]) {
+    let checksum = |at: usize| machines[at].ok(&format!("cat {}/*.db | cksum", nodes[at].dir));
+    for (at, node) in nodes.iter().enumerate() {
+        node.assert_rolled_back();
+        assert_eq!(checksum(at), checksum(0));
+        assert_eq!(node.starts_on_redb(), 1);
+    }
 }
 
 #[test]
@@ -312,6 +360,9 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
         run(first, &format!("{join} --yes"));
         assert_ne!(machines[1].ok(certificate), former_certificate);
         assert_eq!(machines[1].ok(process), former_process);
+
+        first.ok("sed 's/^token = .*/token = \"0123456789abcdef0123\"/' /root/cluster.toml >/root/old.toml");
+        assert!(run(first, "aspenctl join old.toml --dry-run").contains("another http.token"));
 
         run(&machines[2], "aspenctl cluster-file grown.toml");
         let grown = machines[2].ok("cat /root/grown.toml") + "\n7 = { peer = \"10.0.0.4:7000\" }\n";

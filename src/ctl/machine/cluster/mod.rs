@@ -8,7 +8,7 @@ pub(super) mod certificates;
 pub(in crate::ctl) mod file;
 pub(super) mod via;
 
-use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 /// The host of `HOST:PORT`, without the brackets of an IPv6 address.
 pub(super) fn host_of(address: &str) -> &str {
@@ -36,4 +36,17 @@ pub(super) fn is_local(address: &str) -> bool {
     resolve(address)
         .iter()
         .any(|ip| UdpSocket::bind((*ip, 0)).is_ok())
+}
+
+/// Where a member listens that others reach at `address`. A host's own name often leads to a loopback
+/// address there, so only a literal loopback address narrows it.
+pub(super) fn listen_address(address: &str) -> SocketAddr {
+    let found = resolve(address);
+    let is_only_v6 = !found.is_empty() && found.iter().all(IpAddr::is_ipv6);
+    let ip = match host_of(address).parse::<IpAddr>() {
+        Ok(ip) if ip.is_loopback() => ip,
+        _ if is_only_v6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    };
+    SocketAddr::new(ip, port_of(address).unwrap_or(0))
 }

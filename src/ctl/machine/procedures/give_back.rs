@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::figures;
 use super::take_over::command_for;
+use crate::config::cluster_file::ClusterFile;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::MachineFacts;
@@ -30,11 +31,9 @@ use crate::storage::log;
 
 const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
-/// `is_with_others` says that all members of its cluster go back together.
 pub(super) fn plan(
     replacement: &Replacement,
     facts: &MachineFacts,
-    is_with_others: bool,
 ) -> Result<MachinePlan, CtlError> {
     let legacy = &replacement.legacy;
     let service = replacement.service.unit();
@@ -83,7 +82,7 @@ pub(super) fn plan(
         ));
         plan.steps.extend(put_programs_back(legacy));
         plan.steps.extend(stop_both(replacement));
-        plan_data(&mut plan, replacement, is_with_others)?;
+        plan_data(&mut plan, replacement)?;
         plan.steps.extend(put_files_back(replacement));
         plan.steps
             .extend(backend_files.into_iter().map(MachineStep::ChooseSqlite));
@@ -231,33 +230,26 @@ pub(super) fn stop_both(replacement: &Replacement) -> Vec<MachineStep> {
 }
 
 /// Adds the steps that leave the data in files for the legacy node, what they cost, and that release's limits.
-fn plan_data(
-    plan: &mut MachinePlan,
-    replacement: &Replacement,
-    is_with_others: bool,
-) -> Result<(), CtlError> {
+fn plan_data(plan: &mut MachinePlan, replacement: &Replacement) -> Result<(), CtlError> {
     let dir = DataDir::new(&replacement.data_dir);
-    if data::is_swapping(&dir) {
-        plan.steps.push(MachineStep::SwapData(dir.clone()));
-    } else if !data::suits_legacy_node(&dir) {
-        if !durable::has_node_data(dir.path()) {
-            return Err(MachineObstacle::NoData(replacement.data_dir.clone()).into());
+    let cluster = replacement.cluster_file().filter(|it| it.members.len() > 1);
+    let is_swapping = data::is_swapping(&dir);
+    if is_swapping || !data::suits_legacy_node(&dir) {
+        if !is_swapping {
+            check_present_data(plan, &dir, replacement, cluster.as_ref())?;
         }
-        // A start that is migrating may rename the files at this moment. The conversion checks again.
-        let data = DataSummary::read(&dir).ok().flatten();
-        let stored_members = data.as_ref().map_or(1, |it| it.membership.nodes.len());
-        let members = stored_members.max(replacement.listed_members());
-        if members > 1 && !is_with_others {
-            return Err(MachineObstacle::RollbackOfMember(members).into());
+        match cluster {
+            Some(_) if replacement.has_shared_files() => {}
+            Some(file) => plan.steps.push(MachineStep::ExchangeLegacyFiles {
+                replacement: Box::new(replacement.clone()),
+                file: Box::new(file),
+            }),
+            None if is_swapping => {}
+            None => plan.steps.push(MachineStep::ConvertForLegacy {
+                dir: dir.clone(),
+                node_id: replacement.node_id,
+            }),
         }
-        if let Some(data) = &data {
-            check_data(plan, &dir, data)?;
-        }
-        let node_id = replacement.node_id;
-        plan.steps.push(MachineStep::ConvertForLegacy {
-            dir: dir.clone(),
-            node_id,
-        });
         plan.steps.push(MachineStep::SwapData(dir.clone()));
     }
     let legacy = &replacement.legacy;
@@ -268,6 +260,42 @@ fn plan_data(
         file_owner: legacy.file_owner,
     });
     Ok(())
+}
+
+fn check_present_data(
+    plan: &mut MachinePlan,
+    dir: &DataDir,
+    replacement: &Replacement,
+    cluster: Option<&ClusterFile>,
+) -> Result<(), MachineObstacle> {
+    if cluster.is_none() && !durable::has_node_data(dir.path()) {
+        return Err(MachineObstacle::NoData(replacement.data_dir.clone()));
+    }
+    if cluster.is_some() && durable::exists(&dir.live_migration_unfinished()) {
+        return Err(MachineObstacle::MemberMigrates);
+    }
+    // A start that is migrating may rename the files at this moment. The conversion checks again.
+    let Ok(Some(data)) = DataSummary::read(dir) else {
+        return Ok(());
+    };
+    let members = &data.membership;
+    match cluster {
+        Some(file) if replacement.is_complete => {
+            let mut ids: Vec<_> = data::legacy_ids(members, file).into_values().collect();
+            ids.sort_unstable();
+            if !ids.iter().eq(file.members.keys()) {
+                return Err(MachineObstacle::MembersChanged {
+                    present: members.nodes.keys().copied().collect(),
+                    former: file.members.keys().copied().collect(),
+                });
+            }
+        }
+        None if members.nodes.len() > 1 => {
+            return Err(MachineObstacle::RollbackOfMember(members.nodes.len()));
+        }
+        _ => {}
+    }
+    check_data(plan, dir, &data)
 }
 
 fn check_data(

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::admission::{Surroundings, WayIn};
-use super::member_setup::{MemberSetup, listen_address};
+use super::member_setup::MemberSetup;
 use super::note::{PACKAGED_CONFIG, settings_obstacle};
 use super::own_service::OwnService;
 use super::{figures, whole_cluster};
@@ -16,6 +16,7 @@ use crate::config::sections::Sections;
 use crate::config::{ConfigError, visible_path};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::listen_address;
 use crate::ctl::machine::cluster::via::{self, RemoteMachines};
 use crate::ctl::machine::cluster::{file, host_of, is_local, port_of};
 use crate::ctl::machine::facts::nodes::MachineFacts;
@@ -152,6 +153,10 @@ fn plan(
     );
     let config = plan_config(file, line, own, admission)?;
     plan.warnings.extend(config.warning.map(str::to_owned));
+    if let Some(present) = &own.loaded {
+        plan.warnings
+            .extend(replaced_secrets(&present.settings, &config.settings));
+    }
     figures::add_clients(&mut plan.found, &config.settings);
 
     // A member that serves with these settings only loads its new certificate.
@@ -198,6 +203,33 @@ fn plan(
         });
     }
     Ok(plan)
+}
+
+/// An old file would bring back a token that the operator has withdrawn.
+fn replaced_secrets(present: &Sections, new: &Sections) -> Vec<String> {
+    let secrets = [
+        ("http.token", &present.http.token, &new.http.token),
+        (
+            "http.admin_token",
+            &present.http.admin_token,
+            &new.http.admin_token,
+        ),
+        (
+            "cluster.secret",
+            &present.cluster.secret,
+            &new.cluster.secret,
+        ),
+    ];
+    let mut warnings = Vec::new();
+    for (key, present, new) in secrets {
+        if present.is_some() && present != new {
+            warnings.push(format!(
+                "the file has another {key} than this node, and replaces it. If the node's is the \
+                 newer one, make a new file with aspenctl cluster-file."
+            ));
+        }
+    }
+    warnings
 }
 
 /// The service's settings as a member, and the steps that write them.

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::member_setup::listen_address;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::{is_local, port_of, with_port};
+use crate::ctl::machine::cluster::{is_local, listen_address, port_of, with_port};
 use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::FactSheet;
 use crate::ctl::machine::replacement::{MemberNote, Replacement};
@@ -81,6 +80,7 @@ pub(super) fn note(
         file: file.to_text(),
         rejoins_as: has_lost_writes.then_some(role),
         has_shared_files: false,
+        awaited: BTreeSet::new(),
     });
     Ok(())
 }

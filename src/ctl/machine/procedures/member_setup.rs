@@ -1,14 +1,14 @@
 //! The settings and the files that make a service a member of the cluster in a file.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::config::cluster_file::{ApiAuthority, ClusterFile};
 use crate::config::rewrite::NewSetting;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file::http_of;
-use crate::ctl::machine::cluster::{certificates, host_of, port_of, resolve};
+use crate::ctl::machine::cluster::{certificates, host_of, listen_address, resolve};
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::steps::MachineStep;
 use crate::ctl::machine::steps::files::InstalledFile;
@@ -127,19 +127,6 @@ fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<Machi
         ],
         purpose: format!("Issue a certificate for the API in {}", dir.display()),
     })
-}
-
-/// Where a member listens that others reach at `address`. A host's own name often leads to a loopback
-/// address there, so only a literal loopback address narrows it.
-pub(super) fn listen_address(address: &str) -> SocketAddr {
-    let found = resolve(address);
-    let is_only_v6 = !found.is_empty() && found.iter().all(IpAddr::is_ipv6);
-    let ip = match host_of(address).parse::<IpAddr>() {
-        Ok(ip) if ip.is_loopback() => ip,
-        _ if is_only_v6 => Ipv6Addr::UNSPECIFIED.into(),
-        _ => Ipv4Addr::UNSPECIFIED.into(),
-    };
-    SocketAddr::new(ip, port_of(address).unwrap_or(0))
 }
 
 /// The names by which clients may reach the member.

@@ -15,6 +15,10 @@ use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
 use crate::ctl::machine::replacement::Replacement;
 use crate::ctl::machine::service::full_unit_name;
+use crate::ctl::machine::steps::MachineStep;
+
+const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
+    runs on each of the others, too. With --via 'ssh {host}', one command does that.";
 
 /// Options of `aspenctl rollback`.
 #[derive(Args, Debug)]
@@ -65,11 +69,15 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             Some(stage) => {
                 rollback_of_member::run_stage(stage, replacement, &facts, &options.consent, json)
             }
-            None => give_back::plan(replacement, &facts, false)?.carry_out(
-                &options.consent,
-                json,
-                || give_back::summary(replacement, &facts),
-            ),
+            None => {
+                let mut plan = give_back::plan(replacement, &facts)?;
+                let needs_others = |it: &_| matches!(it, MachineStep::ExchangeLegacyFiles { .. });
+                if plan.steps.iter().any(needs_others) {
+                    plan.warnings.push(NEEDS_OTHERS.to_owned());
+                }
+                let summary = || give_back::summary(replacement, &facts);
+                plan.carry_out(&options.consent, json, summary)
+            }
         },
         _ => {
             let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();

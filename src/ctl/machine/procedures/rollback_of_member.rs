@@ -1,4 +1,4 @@
-//! The rollback of a cluster. One command has each member do one stage after another, in the order of
+//! The rollback of a cluster with `--via`. One command has each member do one stage after another, in the order of
 //! `whole_cluster::rollback`.
 
 use std::path::Path;
@@ -16,11 +16,9 @@ use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::{FactSheet, MachinePlan};
 use crate::ctl::machine::replacement::Replacement;
 use crate::ctl::machine::service::PackagedService;
-use crate::ctl::machine::steps::{MachineStep, data, transfer};
-use crate::fs::durable;
+use crate::ctl::machine::steps::transfer::{self, StoppedMember};
+use crate::ctl::machine::steps::{MachineStep, data};
 use crate::fs::names::DataDir;
-use crate::migration::planner::stored_log::StoredLog;
-use crate::migration::summary::DataSummary;
 
 /// A member's part in the rollback of its cluster.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -50,6 +48,11 @@ pub(super) fn run_on_all(
             .find_map(Replacement::cluster_file)
         {
             Some(noted) => noted,
+            None if !nix::unistd::geteuid().is_root() => {
+                let why =
+                    "only root can read this member's cluster file; name a copy with --cluster";
+                return Err(CtlError::Usage(why.to_owned()));
+            }
             None => file::read(&PackagedService::default().cluster_file())?,
         },
     };
@@ -77,17 +80,30 @@ pub(super) fn run_stage(
                 "Note that the rollback has begun",
             ));
             plan.steps.extend(give_back::stop_both(replacement));
-            return plan.carry_out(consent, json, || progress_of(replacement));
+            return plan.carry_out(consent, json, || {
+                let mut sheet = FactSheet::default();
+                sheet.add_fields(json!(StoppedMember::read(replacement)));
+                sheet
+            });
         }
-        RollbackStage::Convert => plan.steps.push(MachineStep::ConvertForMembers(dir)),
-        RollbackStage::Send => return transfer::send(&dir).map(|()| true),
+        RollbackStage::Convert => {
+            let file = replacement
+                .cluster_file()
+                .ok_or(MachineObstacle::NoUpgrade)?;
+            let file = Box::new(file);
+            plan.steps
+                .push(MachineStep::ConvertForMembers { dir, file });
+        }
+        RollbackStage::Send => {
+            return transfer::send(&dir, &mut std::io::stdout().lock()).map(|()| true);
+        }
         RollbackStage::Receive => plan.steps.push(MachineStep::ReceiveLegacyFiles(dir)),
         RollbackStage::Finish => {
             let mut replacement = replacement.clone();
             if let Some(member) = &mut replacement.member {
                 member.has_shared_files = true;
             }
-            plan = give_back::plan(&replacement, facts, false)?;
+            plan = give_back::plan(&replacement, facts)?;
         }
     }
     plan.carry_out(consent, json, FactSheet::default)
@@ -95,11 +111,7 @@ pub(super) fn run_stage(
 
 fn check(replacement: &Replacement, facts: &MachineFacts) -> Result<MachinePlan, CtlError> {
     let dir = DataDir::new(&replacement.data_dir);
-    let has_files = data::is_swapping(&dir)
-        || replacement
-            .member
-            .as_ref()
-            .is_some_and(|it| it.has_shared_files);
+    let has_files = data::is_swapping(&dir) || replacement.has_shared_files();
     let mut state = if has_files {
         "has_files"
     } else {
@@ -111,36 +123,7 @@ fn check(replacement: &Replacement, facts: &MachineFacts) -> Result<MachinePlan,
     {
         state = "runs";
     }
-    if durable::exists(&dir.live_migration_unfinished()) && !has_files {
-        return Err(MachineObstacle::MemberMigrates.into());
-    }
-    if replacement.is_complete
-        && let (Some(file), Ok(Some(data))) = (replacement.cluster_file(), DataSummary::read(&dir))
-        && !data.membership.nodes.keys().eq(file.members.keys())
-    {
-        let present = data.membership.nodes.into_keys().collect();
-        let former = file.members.into_keys().collect();
-        return Err(MachineObstacle::MembersChanged { present, former }.into());
-    }
-    let mut plan = give_back::plan(replacement, facts, true)?;
+    let mut plan = give_back::plan(replacement, facts)?;
     plan.found.add_fields(json!({"state": state}));
     Ok(plan)
-}
-
-/// How far a stopped member has come, and whether its state machine has all that it has applied.
-fn progress_of(replacement: &Replacement) -> FactSheet {
-    let dir = DataDir::new(&replacement.data_dir);
-    let has_lost_writes = replacement.must_rejoin();
-    let mut sheet = FactSheet::default();
-    if has_lost_writes && data::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
-        sheet.add_fields(json!({"is_closed": true}));
-    } else if let Ok(Some(data)) = DataSummary::read(&dir) {
-        let log = StoredLog::peek(&data.log);
-        let is_legacy = log.as_ref().is_ok_and(StoredLog::is_legacy);
-        // The position of a member that has lost writes is far too high.
-        let applied = data.applied.filter(|_| !(has_lost_writes && is_legacy));
-        let is_closed = log.is_ok_and(|log| log.wal_mark().is_none());
-        sheet.add_fields(json!({"is_closed": is_closed, "applied": applied.map(|id| id.index)}));
-    }
-    sheet
 }

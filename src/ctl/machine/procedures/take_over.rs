@@ -63,6 +63,7 @@ pub(super) fn plan(
     check_start(&mut plan, &replacement, &loaded, facts)?;
     if let Some(member) = &mut replacement.member {
         member.has_shared_files = false;
+        member.awaited.clear();
     }
 
     let service = replacement.service.unit();

@@ -165,7 +165,7 @@ pub(super) fn rollback(machines: &RemoteMachines) -> Result<MachinePlan, CtlErro
     let without_files = with_state("needs_files");
     let with_files = with_state("has_files");
     if !without_files.is_empty() {
-        if without_files.len() + with_files.len() < reports.len() {
+        if with_files.is_empty() && without_files.len() < reports.len() {
             return Err(MachineObstacle::UpgradeUnfinished.into());
         }
         plan.steps.push(MachineStep::ShareLegacyFiles {

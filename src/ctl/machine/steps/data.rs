@@ -7,6 +7,7 @@
 //!    the work directory, and those of `new` take their place, again the state machine last.
 //! 3. Only the node's former files are left. The directory gets its lasting name.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use serde::de::IgnoredAny;
 
 use super::{files, units};
+use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::ctl::connection::client::{Client, HttpRequest};
@@ -25,13 +27,15 @@ use crate::ctl::machine::systemd::{self, UnitFacts};
 use crate::ctl::machine::time_stamp;
 use crate::ctl::progress::Steps;
 use crate::format::Kind;
+use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, convert};
+use crate::migration::convert::{Conversion, convert_view};
 use crate::migration::history::{RunInfo, Verified};
+use crate::migration::planner::lone_file::SourceView;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::summary::DataSummary;
@@ -114,14 +118,32 @@ fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let metadata = Source::open(source, Arc::default())?.metadata()?;
     let log = CheckedLog::beside(source, metadata.last_applied, &Control::new(&NoObserver))?;
-    write_legacy_files(dir, source, &log)
+    write_legacy_files(dir, source, &SourceView::default(), &log)
 }
 
-/// The entries that this member has not applied were never confirmed: see [`super::transfer::share`].
-pub(super) fn convert_for_members(dir: &DataDir) -> Result<(), CtlError> {
+/// The entries that this member has not applied were never confirmed: see [`super::transfer::most_advanced`].
+pub(super) fn convert_for_members(dir: &DataDir, file: &ClusterFile) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let data = DataSummary::read(dir)?.ok_or(MachineObstacle::NoData(dir.path().to_owned()))?;
-    write_legacy_files(dir, &data.state, &CheckedLog::default())
+    let view = SourceView {
+        renamed_members: legacy_ids(&data.membership, file),
+        ..SourceView::default()
+    };
+    write_legacy_files(dir, &data.state, &view, &CheckedLog::default())
+}
+
+/// For each member, the id of the legacy node on its machine. `file` is the one of the upgrade; a member
+/// that was replaced since has another id, at the same address.
+pub(in crate::ctl::machine) fn legacy_ids(
+    membership: &Membership,
+    file: &ClusterFile,
+) -> BTreeMap<u64, u64> {
+    let mut ids = BTreeMap::new();
+    for (id, node) in &membership.nodes {
+        let line = file.members.iter().find(|(_, line)| line.peer == node.addr);
+        ids.insert(*id, line.map_or(*id, |(legacy_id, _)| *legacy_id));
+    }
+    ids
 }
 
 /// Where the files for the legacy release are made.
@@ -138,7 +160,12 @@ pub(super) fn empty_staging_dir(dir: &DataDir) -> Result<DataDir, CtlError> {
     Ok(new)
 }
 
-fn write_legacy_files(dir: &DataDir, source: &Path, log: &CheckedLog) -> Result<(), CtlError> {
+fn write_legacy_files(
+    dir: &DataDir,
+    source: &Path,
+    view: &SourceView,
+    log: &CheckedLog,
+) -> Result<(), CtlError> {
     let new = empty_staging_dir(dir)?;
     let bar = Steps::new();
     let control = Control::new(&bar);
@@ -154,7 +181,7 @@ fn write_legacy_files(dir: &DataDir, source: &Path, log: &CheckedLog) -> Result<
         files_to_retire: &[],
         run_info: &RunInfo::now(PROGRAM),
     };
-    let published: Result<_, MigrationError> = convert(&request, &control)
+    let published: Result<_, MigrationError> = convert_view(&request, view, &control)
         .and_then(|converted| rollback_to_legacy::publish(converted, &target, log, &control));
     Ok(published.map(drop)?)
 }

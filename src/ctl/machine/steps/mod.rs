@@ -1,9 +1,11 @@
 //! The steps of all procedures, and their executor.
 //!
 //! A step is durable when it ends, and may be repeated. `files` changes files, `data` the data
-//! directory, and `units` starts a unit and waits for it. `transfer` carries data between members.
+//! directory, and `units` starts a unit and waits for it. `transfer` carries data between members, and
+//! `exchange` does that without `--via`.
 
 pub(super) mod data;
+mod exchange;
 pub(super) mod files;
 pub(super) mod transfer;
 mod units;
@@ -21,6 +23,7 @@ use super::cluster::via::{self, RemoteMachines};
 use super::drop_ins;
 use super::replacement::{DisplacedFile, Replacement};
 use super::systemd::systemctl;
+use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::{self, NewSetting};
 use crate::config::sections::Sections;
 use crate::ctl::commands::restore;
@@ -96,7 +99,15 @@ pub(super) enum MachineStep {
     /// Sets the node's own files aside, and puts those for the legacy release in their place.
     SwapData(DataDir),
     /// Like `ConvertForLegacy`, for the stopped member that has applied most.
-    ConvertForMembers(DataDir),
+    ConvertForMembers {
+        dir: DataDir,
+        file: Box<ClusterFile>,
+    },
+    /// Like `ConvertForLegacy`, together with the same command on the other members.
+    ExchangeLegacyFiles {
+        replacement: Box<Replacement>,
+        file: Box<ClusterFile>,
+    },
     /// Like `ConvertForLegacy`, with another member's files from standard input.
     ReceiveLegacyFiles(DataDir),
     /// Writes files that belong together. One that has other content is set aside.
@@ -256,8 +267,9 @@ impl MachineStep {
             } => data::give(dir, *dir_owner, *file_owner),
             Self::ConvertForLegacy { dir, node_id } => data::convert_for_legacy(dir, *node_id),
             Self::SwapData(dir) => data::swap(dir),
-            Self::ConvertForMembers(dir) => data::convert_for_members(dir),
-            Self::ReceiveLegacyFiles(dir) => transfer::receive(dir),
+            Self::ConvertForMembers { dir, file } => data::convert_for_members(dir, file),
+            Self::ExchangeLegacyFiles { replacement, file } => exchange::run(replacement, file),
+            Self::ReceiveLegacyFiles(dir) => transfer::receive(dir, &mut std::io::stdin().lock()),
             Self::Install { files, .. } => files.iter().try_for_each(files::install),
             Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
             Self::SetDataAside(dir) => data::set_aside(dir),
@@ -362,7 +374,10 @@ impl fmt::Display for MachineStep {
             Self::ShareLegacyFiles { .. } => {
                 f.write_str("Stop all members, and give each the data of the most advanced one")
             }
-            Self::ConvertForLegacy { .. } | Self::ConvertForMembers(_) => {
+            Self::ExchangeLegacyFiles { .. } => f.write_str(
+                "Wait until all members have stopped, and take the data of the most advanced one",
+            ),
+            Self::ConvertForLegacy { .. } | Self::ConvertForMembers { .. } => {
                 f.write_str("Copy all keys into files for the legacy release, and verify them")
             }
             Self::SwapData(_) => f.write_str(

@@ -15,6 +15,7 @@
 //!   longer trusted.
 
 use std::io;
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -23,7 +24,10 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
-use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore,
+    ServerConfig, ServerConnection, StreamOwned,
+};
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -129,6 +133,28 @@ impl PeerTls {
         let stream = acceptor.accept(stream).await?;
         let certificates = PeerCertificates::new(stream.get_ref().1.peer_certificates());
         Ok((Box::new(stream), Some(certificates)))
+    }
+
+    /// Like [`Self::connect`], without an event loop. The first write does the handshake.
+    pub(crate) fn connect_blocking(
+        &self,
+        socket: TcpStream,
+        id: u64,
+    ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+        let name = ServerName::try_from(name_of(id)).map_err(io::Error::other)?;
+        let config = Arc::clone(self.current.borrow().connector.config());
+        let connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
+        Ok(StreamOwned::new(connection, socket))
+    }
+
+    /// Like [`Self::accept`], without an event loop. The first read does the handshake.
+    pub(crate) fn accept_blocking(
+        &self,
+        socket: TcpStream,
+    ) -> io::Result<StreamOwned<ServerConnection, TcpStream>> {
+        let config = Arc::clone(self.current.borrow().acceptor.config());
+        let connection = ServerConnection::new(config).map_err(io::Error::other)?;
+        Ok(StreamOwned::new(connection, socket))
     }
 
     /// Explains a failed TLS handshake to the operator; "it" in the text is the peer. `None` if
