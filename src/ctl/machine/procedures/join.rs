@@ -51,11 +51,11 @@ pub(crate) struct JoinOptions {
 pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     if let Some(template) = options.via.clone() {
-        let machines = RemoteMachines {
+        let mut machines = RemoteMachines {
             template,
             file: file::read(&options.file)?,
         };
-        let plan = whole_cluster::join(&machines, options.replace)?;
+        let plan = whole_cluster::join(&mut machines, options.replace)?;
         return plan.carry_out(consent, json, || whole_cluster::summary(&machines.file));
     }
     let _lock = take_machine(consent)?;
@@ -152,6 +152,8 @@ fn plan(
         fields,
     );
     let config = plan_config(file, line, own, admission)?;
+    let port = config.settings.http.listen.port();
+    plan.found.add_fields(json!({"port": port}));
     plan.warnings.extend(config.warning.map(str::to_owned));
     if let Some(present) = &own.loaded {
         plan.warnings

@@ -50,15 +50,7 @@ pub(super) fn upgrade(
         arguments += " --live";
     }
     let reports = machines.dry_run(&arguments)?;
-    for (id, line) in &mut machines.file.members {
-        let port = reports[id]["found"]["port"]
-            .as_u64()
-            .and_then(|it| it.try_into().ok());
-        line.http = line
-            .http
-            .take()
-            .or(port.map(|port| with_port(&line.peer, port)));
-    }
+    take_ports(machines, &reports);
     require_fitting_members(machines, &reports)?;
     let mut plan = plan_of(machines, &reports, "upgrade");
     let what = "Replace the legacy nodes, at the same time,";
@@ -77,6 +69,19 @@ pub(super) fn upgrade(
             &machines.file,
         )));
     Ok(plan)
+}
+
+/// A legacy node keeps the port of its API, which the file need not name.
+fn take_ports(machines: &mut RemoteMachines, reports: &MemberReports) {
+    for (id, line) in &mut machines.file.members {
+        let port = reports[id]["found"]["port"]
+            .as_u64()
+            .and_then(|it| it.try_into().ok());
+        line.http = line
+            .http
+            .take()
+            .or(port.map(|port| with_port(&line.peer, port)));
+    }
 }
 
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.
@@ -117,13 +122,14 @@ fn require_fitting_members(
 
 /// Members with data and founders go first. The others are added one at a time, so that each gets an id
 /// of its own.
-pub(super) fn join(machines: &RemoteMachines, replaces: bool) -> Result<MachinePlan, CtlError> {
+pub(super) fn join(machines: &mut RemoteMachines, replaces: bool) -> Result<MachinePlan, CtlError> {
     let arguments = if replaces {
         "join - --replace"
     } else {
         "join -"
     };
     let reports = machines.dry_run(arguments)?;
+    take_ports(machines, &reports);
     let mut plan = plan_of(machines, &reports, "join");
     let with_action = |action: &str| members_with(&reports, |it| it["found"]["action"] == action);
     // A restart of all at once would interrupt the cluster.
