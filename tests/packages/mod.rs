@@ -7,7 +7,7 @@ mod artifacts;
 mod cluster;
 mod contents;
 mod environment;
-mod host;
+pub(crate) mod host;
 mod instances;
 mod legacy_installation;
 mod lifecycle;

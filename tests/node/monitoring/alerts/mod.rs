@@ -1,12 +1,14 @@
 //! The shipped alerts on the series of real nodes: each fires for its fault, no other fires with
 //! it, and none fires on a sound cluster.
 
+mod backup_service;
 #[cfg(debug_assertions)] // release builds cannot be held
 mod migration;
 mod recording;
 mod storage;
 
 use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
 
 use common::authority::Authority;
 use common::client::{Client, ask, ask_with_retry, eventually, put, wait_until_ready};
@@ -61,6 +63,31 @@ fn wait_until_all_ready(cluster: &Cluster) {
     addresses(cluster).into_iter().for_each(wait_until_led);
 }
 
+/// Runs `change` while a client for each address keeps sending all key requests. A client also goes on
+/// if its node refuses or is down.
+fn under_load(addresses: &[SocketAddr], change: impl FnOnce()) {
+    std::thread::scope(|scope| {
+        let mut clients = Vec::new();
+        for address in addresses {
+            let (request_ended, requests) = mpsc::channel();
+            scope.spawn(move || {
+                for (method, target, body) in key_requests().iter().cycle() {
+                    let mut client = Client::new(*address);
+                    let _ = client.ask_with(method, target, &header("shop"), body.as_ref());
+                    if request_ended.send(()).is_err() {
+                        return;
+                    }
+                }
+            });
+            requests.recv().unwrap();
+            clients.push(requests);
+        }
+        change();
+        // This ends the clients, as a panic does.
+        drop(clients);
+    });
+}
+
 /// Regression: `AspenRefusals` fired for `aspenctl`, and `AspenLeaderChanges` for the restarts.
 #[test]
 fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
@@ -77,7 +104,8 @@ fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
             }
         }
     };
-    let mut recording = Recording::of(&addresses(&cluster));
+    let members = addresses(&cluster);
+    let mut recording = Recording::of(&members);
     for _ in 0..2 {
         let mut waiting = cluster.ids();
         while !waiting.is_empty() {
@@ -86,11 +114,15 @@ fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
                 value_of(cluster.address(*id), "aspen_raft_is_leader") == Some(1.0)
             });
             let id = waiting.pop().unwrap();
-            cluster.stop(id);
-            wait_until_all_ready(&cluster);
+            under_load(&members, || {
+                cluster.stop(id);
+                wait_until_all_ready(&cluster);
+            });
             recording.record(1, || load(&cluster));
-            cluster.start(id);
-            wait_until_all_ready(&cluster);
+            under_load(&members, || {
+                assert!(members.contains(&cluster.start(id)));
+                wait_until_all_ready(&cluster);
+            });
             recording.record(1, || load(&cluster));
         }
     }

@@ -39,13 +39,15 @@ fn scrape(address: SocketAddr) -> Option<Samples> {
     let answer = Client::new(address).ask_with("GET", "/metrics", &header("monitor"), None);
     let answer = answer.ok()?;
     assert_eq!(answer.status, 200, "{answer:?}");
-    let lines = answer.body.lines().filter(|line| !line.starts_with('#'));
+    Some(parse(&answer.body))
+}
+
+fn parse(metrics: &str) -> Samples {
+    let lines = metrics.lines().filter(|line| !line.starts_with('#'));
     let samples = lines.map(|line| line.rsplit_once(' ').unwrap());
-    Some(
-        samples
-            .map(|(series, value)| (series.to_owned(), value.parse().unwrap()))
-            .collect(),
-    )
+    samples
+        .map(|(series, value)| (series.to_owned(), value.parse().unwrap()))
+        .collect()
 }
 
 pub(super) fn value_of(address: SocketAddr, series: &str) -> Option<f64> {
@@ -57,6 +59,7 @@ pub(super) fn wait_for(address: SocketAddr, series: &str, wanted: impl Fn(f64) -
 }
 
 pub(super) struct Recording {
+    job: &'static str,
     nodes: Vec<SocketAddr>,
     /// The time of the first minute, in seconds since 1970. For `promtool` it is 0.
     pub(super) began: f64,
@@ -69,12 +72,23 @@ impl Recording {
     pub(super) fn of(nodes: &[SocketAddr]) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let mut recording = Self {
+            job: "aspen",
             nodes: nodes.to_vec(),
             began: now.as_secs_f64(),
             minutes: Vec::new(),
         };
         recording.idle(1);
         recording
+    }
+
+    /// One minute of another exporter, which has answered `metrics` at `address`.
+    pub(super) fn of_exporter(job: &'static str, address: SocketAddr, metrics: &str) -> Self {
+        Self {
+            job,
+            nodes: vec![address],
+            began: 0.0,
+            minutes: vec![vec![Some(parse(metrics))]],
+        }
     }
 
     /// Records so many minutes. `work` is what happens in each.
@@ -96,11 +110,12 @@ impl Recording {
 
     /// The series that `rules` name, as Prometheus would store them, with a value for each minute.
     fn series(&self, rules: &str) -> BTreeMap<String, Vec<String>> {
+        let job = self.job;
         let mut all = BTreeMap::new();
         for (minute, scrapes) in self.minutes.iter().enumerate() {
             for (node, samples) in self.nodes.iter().zip(scrapes) {
                 let mut add = |name: &str, labels: &str, value: f64| {
-                    let series = format!("{name}{{job=\"aspen\",instance=\"{node}\",{labels}");
+                    let series = format!("{name}{{job=\"{job}\",instance=\"{node}\",{labels}");
                     let absent = || vec!["stale".to_owned(); self.minutes.len()];
                     all.entry(series).or_insert_with(absent)[minute] = value.to_string();
                 };

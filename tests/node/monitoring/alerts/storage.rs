@@ -105,6 +105,38 @@ fn a_follower_that_is_locked_or_lacks_entries_fires() {
 }
 
 #[test]
+fn a_reader_that_holds_an_old_state_fires_until_it_ends() {
+    const WAL: &str = "aspen_storage_wal_bytes";
+    if !has(&["promtool"]) {
+        return;
+    }
+    let cluster = Cluster::slow_to_elect(&["sqlite"]).started();
+    let address = cluster.address(1);
+    put(address, "key", "value");
+    let reader = Connection::open(cluster.data(1).join(DATABASE)).unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT count(*) FROM state_machine_kv")
+        .unwrap();
+    // SQLite does not write a page again whose content stays.
+    for letter in 'a'..='z' {
+        put(address, "key", &letter.to_string().repeat(4_000_000));
+    }
+    wait_for(address, WAL, |it| it > 100e6);
+    Recording::of(&[address])
+        .idle(16)
+        .assert_fired(&["AspenWalLarge"], "a reader");
+
+    drop(reader);
+    eventually("a small write-ahead log", || {
+        put(address, "key", "value");
+        value_of(address, WAL).unwrap() < 100e6
+    });
+    Recording::of(&[address])
+        .idle(16)
+        .assert_fired(&[], "the reader has ended");
+}
+
+#[test]
 fn slow_syncs_fire_for_current_and_legacy_writes() {
     if !is_root("a slow disk") || !has(&["promtool", "strace"]) {
         return;
