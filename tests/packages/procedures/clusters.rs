@@ -10,11 +10,11 @@ use super::legacy_node::{self, LegacyNode, UNITS, refused};
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::quick_starts::{let_root_log_in, put_package};
 
-const VIA: &str = "--via 'ssh {host}' --yes";
+pub(super) const VIA: &str = "--via 'ssh {host}' --yes";
 const TOKEN: &str = "/etc/credstore/aspen-node.http.token";
 
 /// Runs `test` on so many machines, from 10.0.0.1 on, that have the package. The first logs in on all.
-fn on_machines(count: u8, test: impl FnOnce(&[Machine]) + Send) {
+pub(super) fn on_machines(count: u8, test: impl FnOnce(&[Machine]) + Send) {
     if artifacts::package(Kind::Deb).is_none() {
         return;
     }
@@ -30,14 +30,14 @@ fn on_machines(count: u8, test: impl FnOnce(&[Machine]) + Send) {
     });
 }
 
-fn run(machine: &Machine, command: &str) -> String {
+pub(super) fn run(machine: &Machine, command: &str) -> String {
     let printed = machine.ok(&format!("cd /root; {command} 2>&1"));
     println!("$ {command}\n{printed}");
     printed
 }
 
 /// Starts the members `ids` of a recording, one on each machine, on their recorded ports.
-fn legacy_cluster<'a>(
+pub(super) fn legacy_cluster<'a>(
     machines: &'a [Machine],
     recording: &str,
     ids: &[u16],
@@ -65,7 +65,7 @@ fn legacy_cluster<'a>(
 }
 
 /// Each member as `ID ADDRESS ROLE`. All must answer, and hold the same data.
-fn members(machine: &Machine) -> Vec<String> {
+pub(super) fn members(machine: &Machine) -> Vec<String> {
     machine.wait_until("aspenctl digest");
     let listed: Value = serde_json::from_str(&machine.ok("aspenctl members --json")).unwrap();
     let line = |it: &Value| {
@@ -84,7 +84,7 @@ fn members(machine: &Machine) -> Vec<String> {
         .collect()
 }
 
-fn voters(ids: [u64; 3]) -> Vec<String> {
+pub(super) fn voters(ids: [u64; 3]) -> Vec<String> {
     let line = |(id, n)| format!("{id} 10.0.0.{n}:7000 voter");
     ids.into_iter().zip(1..).map(line).collect()
 }

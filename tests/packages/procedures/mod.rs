@@ -1,5 +1,6 @@
 //! The commands of `aspenctl` that change a machine.
 
+mod cluster_interruptions;
 mod clusters;
 mod interruptions;
 mod legacy_node;
