@@ -1,7 +1,7 @@
 //! Exports what is readable of a damaged state machine, offline.
 
 use std::io::{self, BufWriter, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
@@ -11,9 +11,9 @@ use crate::config::visible_path;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::format::checksum::RowSum;
 use crate::format::wire::api::answers::KeyValue;
 use crate::statefile::reader::StopScan;
+use crate::statefile::reader::salvage::{self, Salvaged};
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]
@@ -28,46 +28,62 @@ pub(crate) struct SalvageOptions {
 
 /// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
 pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlError> {
-    let source = verify_backup::open(&resolve_path(&options.source)?)?;
-    let expiries = source.expiries().unwrap_or_else(|_| {
-        output::stderr_line("aspenctl: the ttls cannot be read, so all keys are saved without one");
-        Default::default()
-    });
-    let (path, bar) = (&options.file, progress::keys());
-    let mut sum = RowSum::default();
-    let lost = output_file::complete(path, output_file::create(path)?, |file, temporary| {
-        let (mut out, mut written) = (BufWriter::new(file), Ok(()));
-        let lost = source.salvage(&mut |key, value| {
-            sum += RowSum::pair(key, value);
-            let ttl = expiries.get(key).map(|(_, ttl)| *ttl);
-            let (key, value) = (key.into(), value.into());
-            let line = serde_json::to_writer(&mut out, &KeyValue { key, value, ttl });
-            written = line
-                .map_err(io::Error::from)
-                .and_then(|()| out.write_all(b"\n"));
+    crate::fs::sqlite_vfs::install();
+    let source = resolve_path(&options.source)?;
+    let opened = verify_backup::open(&source);
+    let path = &options.file;
+    let bar = progress::keys();
+    let salvaged = output_file::complete(path, output_file::create(path)?, |file, temporary| {
+        let mut out = BufWriter::new(file);
+        let mut written = Ok(());
+        let salvaged = salvage::salvage(&source, opened, &mut |key, value, ttl| {
+            let pair = KeyValue {
+                key: key.into(),
+                value: value.into(),
+                ttl,
+            };
+            let line = serde_json::to_writer(&mut out, &pair).map_err(io::Error::from);
+            written = line.and_then(|()| out.write_all(b"\n"));
             bar.inc(1);
             StopScan::when(written.is_err())
-        })?;
+        });
         let flushed = written.and_then(|()| out.flush());
         flushed.map_err(CtlError::file("write to", temporary))?;
-        Ok(lost)
+        Ok(salvaged?)
     })?;
     let saved = bar.position();
     bar.finish_and_clear();
+    let lost = &salvaged.lost;
     if json {
-        output::json(&json!({ "exported": saved, "lost": lost }))?;
+        let matches = salvaged.matches_checksum;
+        output::json(&json!({ "exported": saved, "lost": lost, "matches_checksum": matches }))?;
     } else {
         output::line(&format!("{saved} keys saved in {}", path.display()))?;
-        lost.iter()
-            .try_for_each(|keys| output::line(&format!("lost: {keys}")))?;
+        for keys in lost {
+            output::line(&format!("lost: {keys}"))?;
+        }
     }
-    // With keys missing, the checksum says nothing about the others.
-    let is_wrong = lost.is_empty() && source.require_checksum(sum).is_err();
-    if is_wrong {
-        output::stderr_line(
-            "aspenctl: the rows do not match their checksum, so some of the saved data may be \
-             wrong; compare it with a backup",
-        );
+    if !salvaged.has_all_ttls {
+        output::stderr_line("aspenctl: not all ttls can be read, so keys may be saved without one");
     }
-    Ok(lost.is_empty() && !is_wrong)
+    let doubt = doubt_about(&salvaged, &source);
+    if let Some(doubt) = doubt {
+        output::stderr_line(&format!(
+            "aspenctl: {doubt}, so some of the saved data may be wrong; compare it with a backup"
+        ));
+    }
+    Ok(lost.is_empty() && doubt.is_none())
+}
+
+/// Why the saved rows may not be those that were written.
+fn doubt_about(salvaged: &Salvaged, source: &Path) -> Option<&'static str> {
+    match salvaged.matches_checksum {
+        Some(true) => None,
+        Some(false) if salvaged.lost.is_empty() => Some("the rows do not match their checksum"),
+        Some(false) => Some("the rows do not match their checksum, which lost keys also prevent"),
+        // An old backup has only a summary, and a legacy file only its structure.
+        None => verify_backup::examine(source)
+            .err()
+            .map(|_| "the file fails its check, and no checksum confirms the rows"),
+    }
 }

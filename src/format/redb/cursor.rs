@@ -156,37 +156,66 @@ impl CheckedTable {
     /// which each other page lies; `None` is an end of the table.
     pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Vec<[Option<Vec<u8>>; 2]> {
         let mut lost = Vec::new();
-        match self.read_root() {
-            Ok(None) => {}
-            Ok(Some(root)) => drop(self.salvage_page(&root, [None, None], sink, &mut lost)),
-            Err(_) => lost.push([None, None]),
+        if let Some((root, tree)) = &self.root {
+            let reference = read_u64(root, 0).zip(read_checksum(root, 8));
+            let subtree = Subtree {
+                reference: reference.unwrap_or_default(),
+                tree: *tree,
+                depth: 1,
+                bounds: [None, None],
+                has_sound_parent: true,
+            };
+            let _ = self.salvage_subtree(&subtree, sink, &mut lost);
         }
+        lost.dedup();
         lost
     }
 
-    fn salvage_page(
+    fn salvage_subtree(
         &self,
-        page: &CheckedPage,
-        [low, high]: [Option<&[u8]>; 2],
+        subtree: &Subtree<'_>,
         sink: BytesSink<'_, ()>,
         lost: &mut Vec<[Option<Vec<u8>>; 2]>,
     ) -> ControlFlow<()> {
+        let all_keys = || subtree.bounds.map(|key| key.map(<[u8]>::to_vec));
+        let sound = self.read(subtree.reference, subtree.tree, subtree.depth);
+        let is_sound = sound.is_ok();
+        let Some(page) = sound.ok().or_else(|| self.read_damaged_branch(subtree)) else {
+            lost.push(all_keys());
+            return ControlFlow::Continue(());
+        };
         for n in 0..page.slots() {
-            let before = n.checked_sub(1).and_then(|n| page.key(n).ok());
-            let own = (n + 1 < page.slots()).then(|| page.key(n).ok()).flatten();
-            let bounds = [before.or(low), own.or(high)];
-            let read = match page.is_branch() {
-                true => self
-                    .read_child(page, n)
-                    .map(|child| self.salvage_page(&child, bounds, sink, lost)),
-                false => page.key(n).and_then(|key| Ok(sink(key, page.value(n)?))),
-            };
-            match read {
-                Ok(flow) => flow?,
-                Err(_) => lost.push(bounds.map(|key| key.map(<[u8]>::to_vec))),
+            if !page.is_branch() {
+                match (page.key(n), page.value(n)) {
+                    (Ok(key), Ok(value)) => sink(key, value)?,
+                    _ => lost.push(all_keys()),
+                }
+                continue;
             }
+            let key = |n: usize| {
+                page.key(n)
+                    .ok()
+                    .filter(|_| is_sound && n + 1 < page.slots())
+            };
+            let [low, high] = subtree.bounds;
+            let child = Subtree {
+                reference: page::child(&page.bytes, n).unwrap_or_default(),
+                tree: subtree.tree,
+                depth: subtree.depth + 1,
+                bounds: [n.checked_sub(1).and_then(key).or(low), key(n).or(high)],
+                has_sound_parent: is_sound,
+            };
+            self.salvage_subtree(&child, sink, lost)?;
         }
         ControlFlow::Continue(())
+    }
+
+    /// A branch that fails its checksum still leads to each child that matches the checksum which it
+    /// has for it.
+    fn read_damaged_branch(&self, subtree: &Subtree<'_>) -> Option<CheckedPage> {
+        let page = self.read_unchecked(subtree.reference.0, subtree.tree, subtree.depth);
+        page.ok()
+            .filter(|it| subtree.has_sound_parent && it.is_branch())
     }
 
     fn read_root(&self) -> Result<Option<CheckedPage>, TreeError> {
@@ -209,6 +238,15 @@ impl CheckedTable {
         tree: Tree,
         depth: u8,
     ) -> Result<CheckedPage, TreeError> {
+        let mut page = self.read_unchecked(number, tree, depth)?;
+        let covered = page::checksummed_part(&page.bytes, tree);
+        let covered = covered.filter(|covered| xxh3_128(covered) == checksum);
+        let length = covered.ok_or(TreeError::Checksum(page.at))?.len();
+        page.bytes.truncate(length);
+        Ok(page)
+    }
+
+    fn read_unchecked(&self, number: u64, tree: Tree, depth: u8) -> Result<CheckedPage, TreeError> {
         let place = self.layout.locate(number);
         let (at, length) = place.ok_or(TreeError::OutsideFile(number))?;
         if depth > MAX_DEPTH {
@@ -217,9 +255,6 @@ impl CheckedTable {
         let mut bytes = Vec::new();
         buffer::resize(&mut bytes, length.try_into().map_err(io::Error::other)?)?;
         (self.read_page)(at, &mut bytes)?;
-        let covered = page::checksummed_part(&bytes, tree);
-        let covered = covered.filter(|covered| xxh3_128(covered) == checksum);
-        bytes.truncate(covered.ok_or(TreeError::Checksum(at))?.len());
         Ok(CheckedPage {
             at,
             bytes,
@@ -227,6 +262,17 @@ impl CheckedTable {
             depth,
         })
     }
+}
+
+/// A part of a table that is still to be salvaged.
+struct Subtree<'a> {
+    /// The number and the checksum of its root.
+    reference: (u64, u128),
+    tree: Tree,
+    depth: u8,
+    /// Its keys lie between these.
+    bounds: [Option<&'a [u8]>; 2],
+    has_sound_parent: bool,
 }
 
 /// The part of a page that has matched its checksum.

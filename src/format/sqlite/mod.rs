@@ -11,7 +11,9 @@
 
 pub mod backup;
 pub(crate) mod expiry;
+pub(crate) mod pages;
 pub mod schema;
+pub(crate) mod trees;
 pub mod wal_matches_database;
 
 use std::collections::BTreeMap;

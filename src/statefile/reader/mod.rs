@@ -13,7 +13,7 @@ mod page_by_page;
 mod peek;
 mod raft_log;
 pub(crate) mod redb;
-mod salvage;
+pub(crate) mod salvage;
 pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;

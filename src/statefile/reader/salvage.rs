@@ -1,11 +1,33 @@
-//! Reads what is left of a damaged state machine.
+//! Reads what is left of a damaged state machine. Each key is saved, or lies in a range that is named.
+
+mod sqlite;
 
 use std::fmt;
+use std::path::Path;
 
-use super::{Engine, FileRole, RowSink, Source, SourceError};
+use super::redb::RedbReader;
+use super::{Engine, FileRole, Metadata, Source, SourceError, StopScan};
+use crate::format::checksum::{Coverage, RowSum};
 use crate::format::redb::tables;
+use crate::format::sqlite::OpenError;
+use crate::format::sqlite::pages::PageFile;
+use crate::fs::{durable, names};
+use crate::os::exit::Exit;
 
-/// A range of keys that cannot be read. It lies between its bounds; `None` is no bound.
+/// Receives a key, its value and its ttl; an error ends the salvage.
+pub(crate) type SalvagedSink<'a> =
+    &'a mut dyn FnMut(&str, &str, Option<u32>) -> Result<(), StopScan>;
+
+/// What a salvage could not save, or vouch for.
+#[derive(Debug)]
+pub(crate) struct Salvaged {
+    pub(crate) lost: Vec<LostKeys>,
+    pub(crate) has_all_ttls: bool,
+    /// Whether the saved rows match the file's running checksum; `None` if it has none that can be read.
+    pub(crate) matches_checksum: Option<bool>,
+}
+
+/// A range of keys that cannot be read. It includes its bounds; `None` is no bound.
 #[derive(Debug, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct LostKeys {
     pub(crate) from: Option<String>,
@@ -24,18 +46,76 @@ impl fmt::Display for LostKeys {
     }
 }
 
-impl Source {
-    /// Hands every readable pair to `sink`, in any order, and returns what is lost.
-    pub(crate) fn salvage(&self, sink: RowSink<'_>) -> Result<Vec<LostKeys>, SourceError> {
-        let ranges = match &self.engine {
-            Engine::Sqlite(reader) => reader.salvage(sink)?,
-            Engine::Redb(reader) => {
-                self.require_role(FileRole::StateMachine)?;
-                let salvaged = reader.salvage(tables::KV, sink);
-                salvaged.map_err(|error| self.damaged(error))?
+/// Hands every readable pair of the state machine `path` to `sink`, in any order. `opened` is the result
+/// of opening it, which damage may have prevented.
+pub(crate) fn salvage(
+    path: &Path,
+    opened: Result<Source, SourceError>,
+    sink: SalvagedSink<'_>,
+) -> Result<Salvaged, SourceError> {
+    // An open source keeps its lock.
+    let (_source, failure) = match opened {
+        Ok(source) => {
+            if let Engine::Redb(reader) = &source.engine {
+                return source.salvage_redb(reader, sink);
             }
-        };
+            (Some(source), None)
+        }
+        Err(error) if is_unreadable(&error) => (None, Some(error)),
+        Err(error) => return Err(error),
+    };
+    let database = durable::open(path).map_err(SourceError::read(path))?;
+    let [wal, ..] = names::sqlite_companions(path);
+    let wal = durable::open(&wal).ok();
+    let Some(file) = PageFile::new(&database, wal.as_ref()) else {
+        return Err(failure.unwrap_or_else(|| SourceError::wrong_rows(path, "it has no tree")));
+    };
+    sqlite::salvage(&file, sink).map_err(|StopScan| SourceError::Stopped)
+}
+
+/// Whether the content of the file is the cause, and not its kind, or a file beside it.
+fn is_unreadable(error: &SourceError) -> bool {
+    match error {
+        SourceError::HotJournal { .. }
+        | SourceError::WrongContent { .. }
+        | SourceError::SqliteOpen(OpenError::MismatchedWal { .. }) => false,
+        error => [Exit::Data, Exit::Io].contains(&error.exit()),
+    }
+}
+
+/// `rows` is the sum of the pairs and of the idempotent writes.
+fn compare_with_checksum(metadata: &Metadata, rows: RowSum) -> Option<bool> {
+    let checksum = metadata.checksum();
+    let is_right = checksum.complaint(metadata.sum_with(rows)).is_none();
+    (checksum.coverage != Coverage::Changes).then_some(is_right)
+}
+
+impl Source {
+    fn salvage_redb(
+        &self,
+        reader: &RedbReader,
+        sink: SalvagedSink<'_>,
+    ) -> Result<Salvaged, SourceError> {
+        self.require_role(FileRole::StateMachine)?;
+        let expiries = self.expiries().ok();
+        let mut sum = RowSum::default();
+        let ranges = reader.salvage(tables::KV, &mut |key, value| {
+            sum += RowSum::pair(key, value);
+            let expiry = expiries.as_ref().and_then(|it| it.get(key));
+            sink(key, value, expiry.map(|(_, ttl)| *ttl))
+        });
+        let ranges = ranges.map_err(|error| self.damaged(error))?;
+        // Rows that cannot be read are missing in the sum, which the comparison then shows.
+        let _ = self.scan_idempotency(&mut |index, key, record| {
+            sum += RowSum::idempotent(index, key, record);
+            Ok(())
+        });
+        let metadata = self.metadata().ok();
         let lost = ranges.into_iter().map(|[from, to]| LostKeys { from, to });
-        Ok(lost.collect())
+        Ok(Salvaged {
+            lost: lost.collect(),
+            has_all_ttls: expiries.is_some(),
+            matches_checksum: metadata.and_then(|it| compare_with_checksum(&it, sum)),
+        })
     }
 }

@@ -13,7 +13,6 @@
 //! ([`hot_journal`]).
 
 mod check;
-mod salvage;
 mod sort;
 
 use std::cell::Cell;

@@ -8,12 +8,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::{Fixture, file, scrub, set, try_open};
 use crate::format::entry::Entry;
 use crate::os::exit::Exit;
-use crate::statefile::reader::Source;
 use crate::storage::log::Log;
 
-const PAGE_BYTES: usize = 4096;
+pub(super) const PAGE_BYTES: usize = 4096;
 
-fn entries() -> Vec<Entry> {
+pub(super) fn entries() -> Vec<Entry> {
     let entry = |n: u64| {
         set(
             n,
@@ -104,39 +103,4 @@ fn a_fault_in_the_raft_log_is_found_by_the_read_or_is_harmless() {
         }
         read.is_err()
     });
-}
-
-#[test]
-fn a_salvage_saves_every_key_but_those_of_a_zeroed_page_and_names_these() {
-    for fixture in Fixture::on_disk() {
-        fixture.store.apply(&entries()).unwrap();
-        let mut missing = super::contents(fixture.store.as_ref());
-        fixture.store.close().unwrap();
-        let path = file(fixture.engine, fixture.dir.path());
-        let mut bytes = std::fs::read(&path).unwrap();
-        let has_value = |page: &&mut [u8]| {
-            page.windows(100)
-                .any(|it| it == missing["key 0500"].as_bytes())
-        };
-        bytes
-            .chunks_mut(PAGE_BYTES)
-            .filter(has_value)
-            .for_each(|page| page.fill(0));
-        std::fs::write(&path, bytes).unwrap();
-        let source = Source::open(&path, Default::default()).unwrap();
-        let lost = source.salvage(&mut |key, value| {
-            assert_eq!(missing.remove(key).as_deref(), Some(value));
-            Ok(())
-        });
-        let lost = lost.unwrap();
-        assert!((1..=40).contains(&missing.len()), "{missing:?}");
-        assert!((1..=40).contains(&lost.len()), "{lost:?}");
-        for key in missing.keys().map(Some) {
-            let mut ranges = lost.iter();
-            assert!(
-                ranges.any(|it| it.from.as_ref() <= key && key <= it.to.as_ref()),
-                "{key:?}"
-            );
-        }
-    }
 }

@@ -9,6 +9,7 @@ mod idempotency;
 mod live;
 mod model;
 mod rollback_journals;
+mod salvage;
 mod snapshots;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,257 @@
+//! The trees of a SQLite file and their records. Any byte may be wrong: what does not fit is a gap, and
+//! the rest is still read.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::pages::{
+    HEADER_BYTES, INDEX_BRANCH, INDEX_LEAF, PageFile, PageNumber, TABLE_BRANCH, TABLE_LEAF,
+    number_at,
+};
+
+/// SQLite's own limit.
+const MAX_DEPTH: usize = 20;
+/// The least that a disk loses.
+const SECTOR_BYTES: usize = 512;
+
+/// A column of a record.
+#[derive(Debug)]
+pub(crate) enum Column {
+    Null,
+    Integer(i64),
+    Text(String),
+    Blob(Vec<u8>),
+}
+
+/// A row of a table, or an entry of an index.
+#[derive(Debug)]
+pub(crate) struct TreeRow {
+    /// 0 in an index, whose last column is the row id.
+    pub(crate) id: i64,
+    pub(crate) columns: Vec<Column>,
+}
+
+/// The leaves of a table that its root leads to.
+#[derive(Default)]
+pub(crate) struct TableLeaves {
+    pub(crate) pages: BTreeSet<PageNumber>,
+    pub(crate) has_gap: bool,
+}
+
+/// Receives the entries of an index in their order; `None` is a gap.
+pub(crate) type IndexSink<'a> = &'a mut dyn FnMut(Option<TreeRow>);
+
+struct TreePage {
+    bytes: Vec<u8>,
+    kind: u8,
+    /// The offsets of its cells.
+    cells: Vec<usize>,
+    last_child: PageNumber,
+}
+
+impl TreePage {
+    fn read(file: &PageFile<'_>, number: PageNumber) -> Option<Self> {
+        let bytes = file.read(number)?;
+        let header = &bytes[if number == 1 { HEADER_BYTES } else { 0 }..];
+        let kind = header[0];
+        let header_bytes = match kind {
+            TABLE_LEAF | INDEX_LEAF => 8,
+            TABLE_BRANCH | INDEX_BRANCH => 12,
+            _ => return None,
+        };
+        let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
+        let offsets = header[header_bytes..].as_chunks().0.iter().take(count);
+        Some(Self {
+            cells: offsets.map(|it| u16::from_be_bytes(*it).into()).collect(),
+            last_child: number_at(header, 8)?,
+            kind,
+            bytes,
+        })
+    }
+
+    /// The row of each cell; `None` for one that is damaged.
+    fn rows(&self, file: &PageFile<'_>) -> Vec<Option<TreeRow>> {
+        let cells: Vec<_> = self.cells.iter().map(|at| self.cell(file, *at)).collect();
+        let is_damaged = cells.iter().any(Option::is_none);
+        // A value may hold zeros, so these count against it only beside other damage.
+        let has_zeroed_sector = |place: &Range<usize>| {
+            let sectors = self.bytes.chunks(SECTOR_BYTES);
+            let sectors = sectors.take(place.end.div_ceil(SECTOR_BYTES));
+            sectors.skip(place.start / SECTOR_BYTES).any(is_zeroed)
+        };
+        let row_of = |cell: Option<(TreeRow, Range<usize>)>| {
+            let (row, place) = cell?;
+            if is_damaged && has_zeroed_sector(&place) {
+                return None;
+            }
+            Some(row)
+        };
+        cells.into_iter().map(row_of).collect()
+    }
+
+    /// The row of the cell at `start`, and the bytes of this page that it takes.
+    fn cell(&self, file: &PageFile<'_>, start: usize) -> Option<(TreeRow, Range<usize>)> {
+        let child_bytes = if self.kind == INDEX_BRANCH { 4 } else { 0 };
+        let mut rest = self.bytes.get(start + child_bytes..)?;
+        let length = usize::try_from(take_varint(&mut rest)?).ok()?;
+        let mut id = 0;
+        if self.kind == TABLE_LEAF {
+            id = take_varint(&mut rest)?.cast_signed();
+        }
+        let local = self.local_bytes(length);
+        let mut record = rest.split_off(..local)?.to_vec();
+        if local < length {
+            read_overflow(file, number_at(rest, 0)?, length, &mut record)?;
+        }
+        let columns = decode(&record)?;
+        Some((
+            TreeRow { id, columns },
+            start..self.bytes.len() - rest.len(),
+        ))
+    }
+
+    /// How much of a record of this `length` is in its cell.
+    fn local_bytes(&self, length: usize) -> usize {
+        let page = self.bytes.len();
+        let least = (page - 12) * 32 / 255 - 23;
+        let most = if self.kind == TABLE_LEAF {
+            page - 35
+        } else {
+            (page - 12) * 64 / 255 - 23
+        };
+        if length <= most {
+            return length;
+        }
+        let filling = least + (length - least) % (page - 4);
+        if filling <= most { filling } else { least }
+    }
+}
+
+fn is_zeroed(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+/// Extends `record` to `length` bytes from a chain of pages.
+fn read_overflow(
+    file: &PageFile<'_>,
+    mut next: PageNumber,
+    length: usize,
+    record: &mut Vec<u8>,
+) -> Option<()> {
+    let mut visited = BTreeSet::new();
+    while record.len() < length {
+        let page = file.read(next).filter(|_| visited.insert(next))?;
+        let part = &page[4..page.len().min(4 + length - record.len())];
+        // A lost last page looks like a value that ends with zeros.
+        if part.len() > 1 && is_zeroed(&page) && record.last() != Some(&0) {
+            return None;
+        }
+        record.extend(part);
+        next = number_at(&page, 0)?;
+    }
+    (next == 0).then_some(())
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for _ in 0..8 {
+        let byte = *bytes.split_off_first()?;
+        number = number << 7 | u64::from(byte & 0x7f);
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    Some(number << 8 | u64::from(*bytes.split_off_first()?))
+}
+
+/// `None` unless the columns fill `record` exactly, and all text is UTF-8.
+fn decode(record: &[u8]) -> Option<Vec<Column>> {
+    let mut rest = record;
+    let header_bytes = usize::try_from(take_varint(&mut rest)?).ok()?;
+    let mut types = record.get(record.len() - rest.len()..header_bytes)?;
+    let mut body = record.get(header_bytes..)?;
+    let mut columns = Vec::new();
+    while !types.is_empty() {
+        let kind = usize::try_from(take_varint(&mut types)?).ok()?;
+        columns.push(match kind {
+            0 => Column::Null,
+            1..=6 => {
+                let bytes = body.split_off(..[1, 2, 3, 4, 6, 8][kind - 1])?;
+                let sign = -i64::from(bytes[0] >> 7);
+                Column::Integer(bytes.iter().fold(sign, |sum, it| sum << 8 | i64::from(*it)))
+            }
+            8 => Column::Integer(0),
+            9 => Column::Integer(1),
+            // No table of a state machine has a floating-point number.
+            7 | 10 | 11 => return None,
+            _ => {
+                let bytes = body.split_off(..(kind - 12) / 2)?.to_vec();
+                if kind % 2 == 0 {
+                    Column::Blob(bytes)
+                } else {
+                    Column::Text(String::from_utf8(bytes).ok()?)
+                }
+            }
+        });
+    }
+    body.is_empty().then_some(columns)
+}
+
+impl PageFile<'_> {
+    pub(crate) fn leaves_of_table(&self, root: PageNumber) -> TableLeaves {
+        let mut leaves = TableLeaves::default();
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![root];
+        while let Some(number) = pending.pop() {
+            match TreePage::read(self, number).filter(|_| visited.insert(number)) {
+                Some(page) if page.kind == TABLE_LEAF => drop(leaves.pages.insert(number)),
+                Some(page) if page.kind == TABLE_BRANCH => {
+                    let child = |at: &usize| number_at(&page.bytes, *at).unwrap_or(0);
+                    pending.extend(page.cells.iter().map(child));
+                    pending.push(page.last_child);
+                }
+                _ => leaves.has_gap = true,
+            }
+        }
+        leaves
+    }
+
+    /// The rows of a table's leaf; `None` for one that is damaged. Any other page has no rows.
+    pub(crate) fn rows_of_leaf(&self, number: PageNumber) -> Vec<Option<TreeRow>> {
+        let page = TreePage::read(self, number).filter(|page| page.kind == TABLE_LEAF);
+        page.map(|page| page.rows(self)).unwrap_or_default()
+    }
+
+    /// The readable rows of a small table.
+    pub(crate) fn rows_of_table(&self, root: PageNumber) -> impl Iterator<Item = TreeRow> {
+        let leaves = self.leaves_of_table(root).pages.into_iter();
+        leaves.flat_map(|leaf| self.rows_of_leaf(leaf)).flatten()
+    }
+
+    /// Reads an index, or a table without row ids.
+    pub(crate) fn scan_index(&self, root: PageNumber, sink: IndexSink<'_>) {
+        self.scan_subtree(root, 1, &mut BTreeSet::new(), sink);
+    }
+
+    fn scan_subtree(
+        &self,
+        number: PageNumber,
+        depth: usize,
+        visited: &mut BTreeSet<PageNumber>,
+        sink: IndexSink<'_>,
+    ) {
+        let page = TreePage::read(self, number);
+        match page.filter(|_| depth <= MAX_DEPTH && visited.insert(number)) {
+            Some(page) if page.kind == INDEX_LEAF => page.rows(self).into_iter().for_each(sink),
+            Some(page) if page.kind == INDEX_BRANCH => {
+                for (at, entry) in page.cells.iter().zip(page.rows(self)) {
+                    let child = number_at(&page.bytes, *at).unwrap_or(0);
+                    self.scan_subtree(child, depth + 1, visited, sink);
+                    sink(entry);
+                }
+                self.scan_subtree(page.last_child, depth + 1, visited, sink);
+            }
+            _ => sink(None),
+        }
+    }
+}

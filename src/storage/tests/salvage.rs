@@ -1,0 +1,124 @@
+//! A salvage saves or names every key, whichever page is damaged, and admits a wrong value.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::faults::{PAGE_BYTES, entries};
+use super::{Fixture, contents, file, set};
+use crate::format::entry::{Entry, Payload, Request};
+use crate::statefile::reader::Source;
+use crate::statefile::reader::salvage::salvage;
+
+type Rows = BTreeMap<String, String>;
+
+/// A page has up to 37 of these rows.
+const ROWS_OF_A_PAGE: usize = 40;
+
+/// Leaves large values, and free pages that hold deleted keys and former values.
+fn fill(fixture: &Fixture) -> Rows {
+    let mut entries = entries();
+    entries.push(set(1200, "large", &"é".repeat(6000)));
+    entries.push(set(1201, &"long key".repeat(400), "v"));
+    let deleted = (0..1000).filter(|n| n % 4 != 0 && *n < 500);
+    let delete = deleted.map(|n| format!("key {n:04}")).collect();
+    entries.push(Entry {
+        payload: Payload::Normal(Request::Batch {
+            set: Vec::new(),
+            delete,
+        }),
+        ..set(1202, "", "")
+    });
+    entries.extend((0..50).map(|n| set(1203 + n, &format!("key {:04}", n * 4), "changed")));
+    for batch in entries.chunks(300) {
+        fixture.store.apply(batch).unwrap();
+    }
+    contents(fixture.store.as_ref())
+}
+
+/// Returns how many keys are lost; `None` if the file cannot be read at all.
+fn check(path: &Path, rows: &Rows, fault: &str) -> Option<usize> {
+    let mut saved = Rows::new();
+    let opened = Source::open(path, Default::default());
+    let salvaged = salvage(path, opened, &mut |key, value, _| {
+        assert_eq!(saved.insert(key.into(), value.into()), None, "{fault}");
+        Ok(())
+    });
+    let salvaged = salvaged.ok()?;
+    let missing: Vec<_> = rows.keys().filter(|it| !saved.contains_key(*it)).collect();
+    for key in &missing {
+        let mut ranges = salvaged.lost.iter();
+        let is_named = ranges
+            .any(|it| it.from.as_ref() <= Some(*key) && it.to.as_ref().is_none_or(|to| *key <= to));
+        assert!(is_named, "{fault}: {key:?} is not in {:?}", salvaged.lost);
+    }
+    let wrong = saved.iter().filter(|(key, it)| rows.get(*key) != Some(*it));
+    assert!(wrong.count() <= 1, "{fault}");
+    assert!(
+        saved == *rows || salvaged.matches_checksum != Some(true),
+        "{fault}"
+    );
+    Some(missing.len())
+}
+
+#[test]
+fn a_fault_in_any_page_costs_at_most_the_keys_of_that_page_and_these_are_named() {
+    let rounds = std::env::var_os("ASPEN_TEST_EXHAUSTIVE").map_or(1, |_| 30);
+    let seed = std::env::var("ASPEN_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let mut rng = StdRng::seed_from_u64(seed);
+    for fixture in Fixture::on_disk() {
+        let rows = fill(&fixture);
+        fixture.store.close().unwrap();
+        let path = file(fixture.engine, fixture.dir.path());
+        let is_sqlite = path.ends_with("state-machine.db");
+        let sound = std::fs::read(&path).unwrap();
+        assert_eq!(check(&path, &rows, "none"), Some(0));
+        let is_used = |at: &usize| sound[*at..][..PAGE_BYTES].iter().any(|byte| *byte != 0);
+        let pages: Vec<_> = (0..sound.len())
+            .step_by(PAGE_BYTES)
+            .filter(is_used)
+            .collect();
+        for page in pages.iter().cycle().take(rounds * pages.len()) {
+            for kind in ["page", "sector", "bit", "end"] {
+                let mut bytes = sound.clone();
+                let at = page + rng.random_range(0..PAGE_BYTES);
+                match kind {
+                    "page" => bytes[*page..][..PAGE_BYTES].fill(0),
+                    "sector" => bytes[at / 512 * 512..][..512].fill(0),
+                    "bit" => bytes[at] ^= 1 << rng.random_range(0..8),
+                    _ => bytes.truncate(page + PAGE_BYTES),
+                }
+                std::fs::write(&path, bytes).unwrap();
+                let fault = format!("seed {seed}, {kind} at {at} of {path:?}");
+                let lost = check(&path, &rows, &fault);
+                // Only its parent tells a leaf of redb from its former versions.
+                if is_sqlite && kind != "end" {
+                    assert!(
+                        lost.is_some_and(|it| it <= ROWS_OF_A_PAGE),
+                        "{fault}: {lost:?}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_commits_in_the_write_ahead_log_are_saved_even_if_the_header_is_lost() {
+    let fixture = Fixture::on_disk().into_iter().next().unwrap();
+    let mut rows = fill(&fixture);
+    fixture.store.checkpoint().unwrap();
+    fixture.store.apply(&[set(1253, "late", "kept")]).unwrap();
+    rows.insert("late".into(), "kept".into());
+    let copy = tempfile::tempdir().unwrap();
+    for name in ["state-machine.db", "state-machine.db-wal"] {
+        std::fs::copy(fixture.dir.path().join(name), copy.path().join(name)).unwrap();
+    }
+    let path = copy.path().join("state-machine.db");
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[..PAGE_BYTES].fill(0);
+    std::fs::write(&path, bytes).unwrap();
+    assert_eq!(check(&path, &rows, "the header"), Some(0));
+}
