@@ -25,6 +25,10 @@ pub const CLUSTER: &str = "aspen_cluster";
 /// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
 pub const FEATURE_LEVEL: &str = "aspen_feature_level";
 
+/// Key of the last applied index at which an operator has accepted rows: 8 bytes, little-endian. It
+/// travels with every copy, and tells each member that the entries up to it lead to other rows.
+pub(crate) const ACCEPTED_AT: &str = "aspen_accepted";
+
 /// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about
 /// a hundred bytes for each member.
 const MAX_METADATA_BYTES: usize = 4 << 20;

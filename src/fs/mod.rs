@@ -5,6 +5,7 @@
 //!   SQLite accesses them through `sqlite_vfs`.
 //! - `temporary_file`: a file that gets its name only when it is complete.
 //! - `other_writers`: whether another program has a file open for writing.
+//! - `page_cache`: whether the disk still holds what the kernel has cached of a file.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
 //! - `shell_quote`: paths, quoted for the commands that messages print.
@@ -15,6 +16,7 @@ pub mod durable;
 pub mod lock;
 pub mod names;
 pub mod other_writers;
+pub(crate) mod page_cache;
 pub mod same_file;
 pub mod shell_quote;
 pub mod sqlite_vfs;

@@ -8,10 +8,12 @@
 //!   disk. So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite
 //!   cannot create or resize a file, its error never shows a lack of space, so [`Exhausted`]
 //!   records that.
+//! - SQLite calls a file corrupt if the disk fails a read. [`take_failed_read`] tells the two apart.
 
 mod large_reads;
 mod large_writes;
 
+use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
 use std::os::fd::IntoRawFd as _;
@@ -36,6 +38,15 @@ const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
 /// Room for the longest suffix that SQLite appends to a database's path, and for the terminating
 /// NUL.
 const SUFFIX_BYTES: usize = "-journal".len() + 1;
+
+thread_local! {
+    static HAS_FAILED_READ: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a read of SQLite has failed on this thread since the last call.
+pub(crate) fn take_failed_read() -> bool {
+    HAS_FAILED_READ.take()
+}
 
 /// Installs the replacements, once per process. [`LockedDir::take`](super::lock::LockedDir::take)
 /// calls this function. A program that opens a database without the lock must call it first.
@@ -195,11 +206,15 @@ unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: o
     }
     // SAFETY: SQLite passes a buffer of `length` bytes, which nothing else uses meanwhile.
     let buffer = unsafe { std::slice::from_raw_parts_mut(out.cast(), length) };
-    match large_reads::read(file, buffer, at) {
-        true => length.cast_signed(),
-        // SAFETY: the caller's arguments, unchanged.
-        false => unsafe { libc::pread(file, out, length, at) },
+    if large_reads::read(file, buffer, at) {
+        return length.cast_signed();
     }
+    // SAFETY: the caller's arguments, unchanged.
+    let read = unsafe { libc::pread(file, out, length, at) };
+    if read < 0 && Errno::last() == Errno::EIO {
+        HAS_FAILED_READ.set(true);
+    }
+    read
 }
 
 /// `write(2)`, but reports every lack of space as ENOSPC.

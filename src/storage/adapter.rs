@@ -9,6 +9,7 @@ use super::compaction::ReadLog;
 use super::digest::{Digesting, Scrub};
 use super::disk_reserve::{PageGauge, Pages};
 use super::engine::{EngineFile, EngineWal, StorageEngine, WholeView};
+use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
     StorageError,
@@ -36,6 +37,28 @@ fn read_whole(
     let mut digesting = Digesting::new(step);
     view.scan(&mut digesting)?;
     Ok(digesting.finish(metadata))
+}
+
+/// Compares `rows` with the checksum, unless the operator accepts them. Then makes the checksum whole.
+fn settle_checksum(
+    file: &dyn EngineFile,
+    metadata: &Metadata,
+    rows: RowSum,
+    is_accepted: bool,
+) -> Result<(), StorageError> {
+    if !is_accepted {
+        metadata.require_checksum(file.path(), rows)?;
+    }
+    let stored = metadata.checksum();
+    let found = metadata.sum_with(rows);
+    if stored.coverage != Coverage::Whole || stored.sum != found {
+        file.correct_checksum(Correction {
+            lacking: found - stored.sum,
+            is_accepted,
+        })?;
+        file.persist()?;
+    }
+    Ok(())
 }
 
 impl<E: StorageEngine> StateMachine for E {
@@ -103,46 +126,61 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn has_checksum(&self) -> Result<bool, StorageError> {
-        let checksum = self.file().map(EngineFile::checksum).transpose()?;
-        Ok(checksum.is_none_or(|it| it.coverage == Coverage::Whole))
+        let metadata = self.file().map(EngineFile::metadata).transpose()?;
+        Ok(metadata.is_none_or(|it| it.checksum().coverage == Coverage::Whole))
+    }
+
+    fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
+        let metadata = self.file().map(EngineFile::metadata).transpose()?;
+        Ok(metadata.and_then(|it| it.accepted_at()))
     }
 
     fn scrub(&self, scrub: Scrub<'_>) -> Result<StateDigests, StorageError> {
-        let (stop, [done, total]) = (scrub.stop, scrub.steps);
-        let stopped = || stop.load(Ordering::Relaxed) || self.closing().load(Ordering::Relaxed);
-        let step = || {
+        let [done, total] = scrub.steps;
+        let stopped =
+            || scrub.stop.load(Ordering::Relaxed) || self.closing().load(Ordering::Relaxed);
+        let rest = || {
             // A long write-ahead log slows writes until the view ends, so rests would not help them.
-            if done
-                .fetch_add(1, Ordering::Relaxed)
-                .is_multiple_of(STEPS_PER_REST)
-                && StateMachine::pause(self).is_zero()
-            {
+            if StateMachine::pause(self).is_zero() {
                 throttle::rest();
             }
             stopped()
         };
-        self.with_view(|view| {
-            (scrub.on_view_taken)();
+        let step = || {
+            let steps = done.fetch_add(1, Ordering::Relaxed);
+            if steps.is_multiple_of(STEPS_PER_REST) {
+                return rest();
+            }
+            stopped()
+        };
+        let check = |view: &dyn WholeView| {
             let metadata = view.metadata()?;
             let read = view.steps().and_then(|steps| {
                 total.store(steps, Ordering::Relaxed);
                 view.check_structure(&step)?;
                 read_whole(view, &metadata, &step)
             });
-            let (digests, rows) = (!stopped()).then_some(read).ok_or(StorageError::Closed)??;
-            let Some(file) = self.file() else {
-                return Ok(digests);
-            };
-            if !scrub.accept {
-                metadata.require_checksum(file.path(), rows)?;
+            // An interrupted read proves nothing.
+            if stopped() {
+                return Err(StorageError::Closed);
             }
-            let (stored, found) = (metadata.checksum(), metadata.sum_with(rows));
-            if (stored.coverage, stored.sum) != (Coverage::Whole, found) {
-                file.correct_checksum(found - stored.sum)?;
-                file.persist()?;
+            let (digests, rows) = read?;
+            if let Some(file) = self.file() {
+                settle_checksum(file, &metadata, rows, scrub.accept)?;
             }
             Ok(digests)
-        })
+        };
+        let mut was_stale = false;
+        let digests = self.with_view(|view| {
+            (scrub.on_view_taken)();
+            was_stale = view.drop_stale_cache(&rest);
+            check(view)
+        })?;
+        if was_stale {
+            // That view had read its first pages from the stale cache.
+            self.with_view(check)?;
+        }
+        Ok(digests)
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {

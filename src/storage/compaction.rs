@@ -1,4 +1,5 @@
-//! The part of a compaction that the engines share. A live migration catches up in the same way.
+//! The part of a compaction that the engines share. A live migration and a repair catch up in the
+//! same way.
 //!
 //! 1. The engine copies its live data into a new file, while it serves.
 //! 2. The copy catches up: it gets the entries that were applied meanwhile, from the Raft log.
@@ -23,18 +24,18 @@ const SHORT_ROUND_BYTES: usize = 256 << 10;
 const MAX_ROUNDS: usize = 8;
 
 /// The metadata records that change with a batch of entries.
-pub(super) type ChangedRecords = [(&'static str, Vec<u8>)];
+pub(crate) type ChangedRecords = [(&'static str, Vec<u8>)];
 
 /// Reads the entries in a range from the Raft log, up to about so many bytes; or says why not.
 pub type ReadLog<'a> = &'a dyn Fn(Range<u64>, u64) -> Result<Vec<Entry>, String>;
 
 /// A copy of the state machine that follows the Raft log.
-pub(super) struct Follower<'a> {
+pub(crate) struct Follower<'a> {
     /// What the copy has applied.
-    pub(super) applied: Applied,
+    pub(crate) applied: Applied,
     /// The caller keeps it from being purged.
-    pub(super) log: ReadLog<'a>,
-    pub(super) stop: &'a AtomicBool,
+    pub(crate) log: ReadLog<'a>,
+    pub(crate) stop: &'a AtomicBool,
 }
 
 impl Follower<'_> {
@@ -52,7 +53,7 @@ impl Follower<'_> {
     }
 
     /// Passes the entries up to `last` to `apply`. Returns the bytes of their keys and values.
-    pub(super) fn catch_up(
+    pub(crate) fn catch_up(
         &mut self,
         last: Option<LogId>,
         mut apply: impl FnMut(&[Entry], &ChangedRecords) -> Result<(), StorageError>,

@@ -6,7 +6,7 @@ use super::StateDigests;
 use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowBatch};
 use crate::format::{expiry, idempotency};
-use crate::statefile::reader::{Metadata, StopScan};
+use crate::statefile::reader::{Metadata, Source, SourceError, StopScan};
 
 /// How a node runs a [scrub](super::StateMachine::scrub).
 #[non_exhaustive]
@@ -70,4 +70,22 @@ impl<'a> Digesting<'a> {
         };
         (digests, self.sum)
     }
+}
+
+/// The digests of a file that no node has open, and whether it has a running checksum. Fails if its rows
+/// do not match that. Calls `on_pair` for each pair.
+pub(crate) fn digest_file(
+    source: &Source,
+    metadata: &Metadata,
+    on_pair: &dyn Fn(),
+) -> Result<(StateDigests, bool), SourceError> {
+    let mut digesting = Digesting::new(&|| false);
+    source.scan(&mut |key, value| {
+        on_pair();
+        digesting.pair(key, value)
+    })?;
+    let pairs = digesting.sum;
+    source.scan_idempotency(&mut |index, key, record| digesting.idempotent(index, key, record))?;
+    let has_checksum = source.require_checksum(pairs)?;
+    Ok((digesting.finish(metadata).0, has_checksum))
 }

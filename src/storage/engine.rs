@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::compaction::ReadLog;
 use super::digest::Digesting;
 use super::disk_reserve::PageGauge;
+use super::running_checksum::Correction;
 use super::{Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError};
-use crate::format::checksum::{Checksum, RowSum};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::LogId;
@@ -41,9 +41,10 @@ pub(super) trait StorageEngine: Send + Sync {
 pub(super) trait EngineFile {
     fn path(&self) -> &Path;
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
-    fn checksum(&self) -> Result<Checksum, StorageError>;
+    /// Without the ttls.
+    fn metadata(&self) -> Result<Metadata, StorageError>;
     /// See [`correct`](super::running_checksum::correct).
-    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError>;
+    fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError>;
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError>;
     fn sizes(&self) -> Sizes;
     fn reclaimable(&self) -> Option<u64>;
@@ -64,6 +65,8 @@ pub(super) trait EngineWal {
 pub(super) trait WholeView {
     /// With the ttls.
     fn metadata(&self) -> Result<Metadata, StorageError>;
+    /// See [`drop_stale`](crate::fs::page_cache::drop_stale).
+    fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool;
     /// How often [`check_structure`](Self::check_structure) and [`scan`](Self::scan) together pass
     /// a pair.
     fn steps(&self) -> Result<u64, StorageError>;

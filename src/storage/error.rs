@@ -3,14 +3,16 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rusqlite::{ErrorCode, ffi};
+
 use super::redb::check_and_open;
 use crate::format::raft_metadata::RecordError;
-use crate::format::sqlite::{self, OpenError};
-use crate::fs::durable::{self, DurableError};
+use crate::format::sqlite::OpenError;
+use crate::fs::durable::DurableError;
+use crate::fs::sqlite_vfs;
 use crate::os::exit::Exit;
 use crate::os::system_resources::Exhausted;
 use crate::statefile::reader::SourceError;
-use crate::statefile::reader::sqlite::SqliteError;
 use crate::statefile::writer::TargetError;
 
 /// Why the state machine cannot be opened, read or written.
@@ -173,7 +175,7 @@ impl StorageError {
         Self::Sqlite {
             operation,
             path: path.to_owned(),
-            source,
+            source: with_true_cause(source),
         }
     }
 
@@ -187,7 +189,7 @@ impl StorageError {
 
     /// The operating system's error behind this one, if it is known. It is `None` for SQLite's
     /// errors and for every `SourceError`.
-    fn io(&self) -> Option<&io::Error> {
+    pub(super) fn io(&self) -> Option<&io::Error> {
         match self {
             Self::OpenRedb { source, .. }
             | Self::Redb { source, .. }
@@ -208,18 +210,6 @@ impl StorageError {
         of_io.unwrap_or_else(Exhausted::last_sqlite_shortage)
     }
 
-    /// Whether the only cause is a lack of space: the same operation may succeed later.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        match self {
-            Self::Open(OpenError::Sqlite { source, .. })
-            | Self::Sqlite { source, .. }
-            | Self::Copy(TargetError::Sqlite { source, .. }) => sqlite::is_full(source),
-            Self::NoRoom { .. } => true,
-            _ => self.io().is_some_and(durable::is_full),
-        }
-    }
-
     /// The database's path, if the only cause is a lock on it: the same operation may succeed
     /// later.
     #[must_use]
@@ -230,40 +220,11 @@ impl StorageError {
         }
     }
 
-    /// What is wrong with the content of the file, if that is the cause. A full disk, a lock and a
-    /// stop are no damage. Nor is this about the source of a live migration, which has its own cure.
-    pub(crate) fn damage(&self) -> Option<String> {
-        match self {
-            Self::Sqlite { source, .. }
-            | Self::Open(OpenError::Sqlite { source, .. })
-            | Self::Source(SourceError::Sqlite(SqliteError::Read { source, .. })) => {
-                is_damage(source).then(|| source.to_string())
-            }
-            Self::Redb { source, .. } => {
-                let is_wrong =
-                    matches!(**source, ::redb::Error::Corrupted(_) | ::redb::Error::Io(_));
-                (is_wrong && check_and_open::exit(source) == Exit::Data).then(|| source.to_string())
-            }
-            Self::Source(SourceError::SqliteDamaged { complaint, .. }) => {
-                Some(complaint.replace('\n', " "))
-            }
-            Self::Source(SourceError::Sqlite(SqliteError::Row {
-                row, column, found, ..
-            })) => Some(format!("the {column} in row {row} is {found}")),
-            Self::Record(error @ RecordError::Damaged { .. })
-            | Self::Source(SourceError::Record {
-                source: error @ RecordError::Damaged { .. },
-                ..
-            }) => Some(error.to_string()),
-            _ => None,
-        }
-    }
-
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
-            _ if self.damage().is_some() => Exit::Data,
+            _ if self.has_wrong_content() => Exit::Data,
             Self::Open(error) => error.exit(),
             Self::OpenRedb { source, .. } | Self::Redb { source, .. } => {
                 check_and_open::exit(source)
@@ -289,20 +250,16 @@ impl StorageError {
     }
 }
 
-/// Whether SQLite has met something that no node writes.
-fn is_damage(error: &rusqlite::Error) -> bool {
-    use rusqlite::Error::{
-        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
-    };
-    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, TooBig};
-    matches!(
-        error,
-        FromSqlConversionFailure(..)
-            | IntegralValueOutOfRange(..)
-            | InvalidColumnType(..)
-            | Utf8Error(..)
-    ) || matches!(
-        error.sqlite_error_code(),
-        Some(DatabaseCorrupt | NotADatabase | TooBig)
-    )
+/// SQLite reports a read that the disk has failed as a corrupt file. Call this on the thread that got
+/// the `error`.
+fn with_true_cause(error: rusqlite::Error) -> rusqlite::Error {
+    let has_failed_read = sqlite_vfs::take_failed_read();
+    if has_failed_read && error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) {
+        let message = "the disk cannot read a page".to_owned();
+        return rusqlite::Error::SqliteFailure(
+            ffi::Error::new(ffi::SQLITE_IOERR_READ),
+            Some(message),
+        );
+    }
+    error
 }

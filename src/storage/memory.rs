@@ -212,6 +212,10 @@ impl WholeView for MemoryState {
         })
     }
 
+    fn drop_stale_cache(&self, _: &dyn Fn() -> bool) -> bool {
+        false
+    }
+
     fn steps(&self) -> Result<u64, StorageError> {
         Ok(self.data.pairs.len() as u64)
     }

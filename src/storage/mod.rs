@@ -26,6 +26,7 @@ mod digest;
 mod engine;
 pub(crate) mod enospc_retry;
 mod error;
+mod fault;
 mod live;
 mod memory;
 mod pagination;
@@ -43,10 +44,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::apply::Effect;
+pub(crate) use self::compaction::Follower;
 pub use self::compaction::ReadLog;
 pub use self::digest::Scrub;
+pub(crate) use self::digest::digest_file;
 use self::disk_reserve::{PageGauge, Pages};
 pub use self::error::StorageError;
+pub(crate) use self::fault::Fault;
 pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
@@ -285,7 +289,16 @@ pub trait StateMachine: Send + Sync {
         Ok(true)
     }
 
-    /// Like [`digest`](Self::digest), but also checks the structure of the file, and gives it a
+    /// The index of the last applied entry when an operator last accepted the rows, here or on the
+    /// node whose copy this is. The entries up to it may lead to other rows.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
+        Ok(None)
+    }
+
+    /// Like [`digest`](Self::digest), but reads the disk, also checks the structure of the file, and gives it a
     /// checksum if it has none. Only one thread at a time may call it.
     ///
     /// # Errors

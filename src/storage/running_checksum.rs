@@ -9,7 +9,7 @@ use crate::format::checksum::{CHECKSUM, Checksum, Coverage, RowSum};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiry;
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::raft_metadata::{self, LAST_APPLIED, RecordError};
+use crate::format::raft_metadata::{self, ACCEPTED_AT, LAST_APPLIED, RecordError};
 
 /// The rest of what a file has in its open transaction.
 pub(super) trait StoredRows: Rows {
@@ -41,11 +41,22 @@ pub(super) fn commit<R: StoredRows>(
     Ok(effects)
 }
 
-/// Adds what the checksum lacked in some earlier view of this file, which makes it whole.
-pub(super) fn correct<R: StoredRows>(rows: &mut R, lacking: RowSum) -> Result<(), R::Error> {
+/// What makes a checksum whole.
+#[derive(Clone, Copy)]
+pub(super) struct Correction {
+    /// What it lacked in some earlier view of the file.
+    pub(super) lacking: RowSum,
+    /// Whether an operator has accepted rows that the Raft log may not lead to.
+    pub(super) is_accepted: bool,
+}
+
+pub(super) fn correct<R: StoredRows>(rows: &mut R, correction: Correction) -> Result<(), R::Error> {
     let mut checksum = stored(rows)?;
-    checksum.sum += lacking;
+    checksum.sum += correction.lacking;
     checksum.coverage = Coverage::Whole;
+    if let Some(position) = checksum.position.filter(|_| correction.is_accepted) {
+        rows.set_metadata(ACCEPTED_AT, &position.index.to_le_bytes())?;
+    }
     rows.set_metadata(CHECKSUM, &checksum.encode())
 }
 

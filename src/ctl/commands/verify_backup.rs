@@ -10,16 +10,15 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
-use crate::format::checksum::RowSum;
-use crate::format::digest::{Digester, RowsDigest};
+use crate::format::Kind;
 use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
-use crate::format::{Kind, idempotency};
 use crate::fs::{durable, names, shell_quote};
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::wording::{damage, report};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
+use crate::storage;
 
 /// A state machine that was read from end to end.
 #[derive(Serialize)]
@@ -122,16 +121,16 @@ fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
-    let (pairs, sum) = digest_of_pairs(&source).or_else(|error| {
+    let bar = progress::keys();
+    let digest = |source: &Source| storage::digest_file(source, &metadata, &|| bar.inc(1));
+    let (digests, has_checksum) = digest(&source).or_else(|error| {
         source.fall_back_to_engine(error)?;
-        digest_of_pairs(&source)
+        bar.reset();
+        digest(&source)
     })?;
-    let mut idempotency_digest = Digester::default();
-    source.scan_idempotency(&mut |index, key, record| {
-        idempotency::digest(&mut idempotency_digest, index, key, record);
-        Ok(())
-    })?;
-    let idempotency_digest = idempotency_digest.finish();
+    bar.finish_and_clear();
+    let pairs = digests.pairs;
+    let idempotency_digest = digests.idempotency;
     let rows = source.rows()?;
     if rows != pairs.rows {
         let (path, found) = (path.display(), pairs.rows);
@@ -139,7 +138,6 @@ fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
             "{path} is damaged: it reports {rows} keys, but {found} were read"
         )));
     }
-    let has_checksum = source.require_checksum(sum)?;
     let contents = metadata.contents(pairs, idempotency_digest);
     metadata.require_intact_backup(path, &contents)?;
     let identity = source.identity();
@@ -171,19 +169,6 @@ fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
             Some(format!("{program} at {at}"))
         }),
     })
-}
-
-fn digest_of_pairs(source: &Source) -> Result<(RowsDigest, RowSum), SourceError> {
-    let mut sum = RowSum::default();
-    let (mut pairs, bar) = (Digester::default(), progress::keys());
-    source.scan(&mut |key, value| {
-        pairs.row(key.as_bytes(), value.as_bytes());
-        sum += RowSum::pair(key, value);
-        bar.inc(1);
-        Ok(())
-    })?;
-    bar.finish_and_clear();
-    Ok((pairs.finish(), sum))
 }
 
 /// Examines `path` and prints the result. Never returns false: a damaged file is an error.

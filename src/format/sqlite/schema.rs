@@ -186,6 +186,19 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     foreign(found, removal_advice(&unknown, path))
 }
 
+/// The first of Aspen's own objects whose definition has changed. What an operator has added is no
+/// damage.
+pub(crate) fn damaged_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let mut unknown = unknown_objects(connection)?.into_iter();
+    let damaged = unknown.find(|object| !object.is_removable());
+    Ok(damaged.map(|it| {
+        format!(
+            "the definition of the {} {:?} has changed",
+            it.kind, it.name
+        )
+    }))
+}
+
 /// Drops the objects that no release wrote, where that is possible. Call this only on a copy that
 /// this process has made: the data in those objects is lost.
 ///

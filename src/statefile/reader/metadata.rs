@@ -10,8 +10,8 @@ use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
 use crate::format::digest::{Digester, RowsDigest};
 use crate::format::expiry::{self, Expiries};
 use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
-use crate::format::rfc3339;
 use crate::format::sqlite::backup::{self, Contents};
+use crate::format::{log_records, rfc3339};
 
 /// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,6 +103,12 @@ impl Metadata {
         self.records
             .insert(raft_metadata::LAST_MEMBERSHIP.to_owned(), record);
         Ok(())
+    }
+
+    /// See [`raft_metadata::ACCEPTED_AT`].
+    pub(crate) fn accepted_at(&self) -> Option<u64> {
+        let record = self.records.get(raft_metadata::ACCEPTED_AT);
+        log_records::accepted_index(record.map(Vec::as_slice))
     }
 
     pub(crate) fn checksum(&self) -> Checksum {

@@ -36,10 +36,10 @@ use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, Demand, PageGauge, Pages};
 use super::pagination::{self, Collector};
+use super::running_checksum::Correction;
 use super::{
     Applied, Effect, Query, QueryResult, Range, Sizes, StorageError, engine, snapshot_file,
 };
-use crate::format::checksum::{Checksum, RowSum};
 use crate::format::entry::{Entry, Payload};
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{self, LogId};
@@ -421,15 +421,15 @@ impl engine::EngineFile for RedbEngine {
         Ok(self.last_applied())
     }
 
-    fn checksum(&self) -> Result<Checksum, StorageError> {
+    fn metadata(&self) -> Result<Metadata, StorageError> {
         let records = self.with("read", |it| metadata_records(&it.begin_read()?))?;
-        Ok(Metadata::new(records)?.checksum())
+        Ok(Metadata::new(records)?)
     }
 
-    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError> {
+    fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
         // As in `require_space`: a few pages are written anew.
         disk_reserve::require_room(&self.path, 64 << 10)?;
-        self.write(|write| correct_checksum(write, lacking))
+        self.write(|write| correct_checksum(write, correction))
     }
 
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {

@@ -11,6 +11,7 @@ use super::check_and_open::contained;
 use super::pinned::PinnedCommit;
 use super::scan::{Row, each_row, metadata_records};
 use super::{KV, RedbEngine};
+use crate::fs::{durable, page_cache};
 use crate::statefile::copy_rows::RowSender;
 use crate::statefile::reader::Metadata;
 use crate::statefile::redb_expiry;
@@ -78,6 +79,14 @@ impl WholeView for RedbView<'_> {
         let mut metadata = Metadata::new(self.read(|| metadata_records(&self.commit.read))?)?;
         metadata.expiries = self.read(|| redb_expiry::read_all(&self.commit.read))?;
         Ok(metadata)
+    }
+
+    fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool {
+        let path = &self.engine.path;
+        match (durable::open(path), page_cache::open_direct(path)) {
+            (Ok(cached), Some(direct)) => page_cache::drop_stale(&cached, &direct, stopped),
+            _ => false,
+        }
     }
 
     fn steps(&self) -> Result<u64, StorageError> {

@@ -24,9 +24,9 @@ pub(super) fn apply_rows(
 
 pub(super) fn correct_checksum(
     write: &WriteTransaction,
-    lacking: RowSum,
+    correction: running_checksum::Correction,
 ) -> Result<(), redb::Error> {
-    running_checksum::correct(&mut RedbRows::of(write)?, lacking)
+    running_checksum::correct(&mut RedbRows::of(write)?, correction)
 }
 
 /// The tables of one transaction.

@@ -36,6 +36,7 @@ impl SharedDatabase {
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }
+        self.connect_and_check_schema()?;
         let pages = self.wal_monitor.pages();
         disk_reserve::require_room(to, pages.all.saturating_sub(pages.unused))?;
         let copied = (|| {

@@ -43,10 +43,10 @@ use self::write::{SqliteWriter, Statements, apply_rows};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
+use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError, engine, running_checksum,
 };
-use crate::format::checksum::{Checksum, RowSum};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::{LogId, RecordError};
@@ -238,6 +238,7 @@ impl SharedDatabase {
         let Some(SqliteWriter {
             connection,
             database,
+            direct,
             expected,
             ..
         }) = writer.take()
@@ -257,7 +258,7 @@ impl SharedDatabase {
         let closed = connection
             .close()
             .map_err(|(_, source)| self.failed("close", source));
-        drop((database, expected));
+        drop((database, direct, expected));
         file_check.and(closed)
     }
 }
@@ -338,13 +339,13 @@ impl engine::EngineFile for SqliteEngine {
         Ok(last)
     }
 
-    fn checksum(&self) -> Result<Checksum, StorageError> {
-        Ok(Metadata::new(self.database.pool.read(sqlite::metadata)?)?.checksum())
+    fn metadata(&self) -> Result<Metadata, StorageError> {
+        Ok(Metadata::new(self.database.pool.read(sqlite::metadata)?)?)
     }
 
-    fn correct_checksum(&self, lacking: RowSum) -> Result<(), StorageError> {
+    fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
         let correct =
-            |it: &Connection| running_checksum::correct(&mut Statements::prepare(it)?, lacking);
+            |it: &Connection| running_checksum::correct(&mut Statements::prepare(it)?, correction);
         self.database.write(correct, |_| ())
     }
 

@@ -12,7 +12,8 @@
 //!
 //! A crash is safe at any point: the write-ahead log is empty before it is removed, and the new
 //! database is complete without one. A process that has the old database open continues with the
-//! old file only: SQLite notices that its file has moved, and deletes no write-ahead log.
+//! old file only: SQLite notices that its file has moved, and deletes no write-ahead log. Only a
+//! damaged database can lose its write-ahead log in step 3; the Raft log has those entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -160,8 +161,12 @@ impl SharedDatabase {
         let blocked = old
             .connection
             .query_row(TRUNCATE, [], |row| row.get::<_, bool>(0));
-        if blocked.map_err(|source| self.checkpoint_failed(source))? {
-            return Err(self.pinned_error());
+        match blocked.map_err(|source| self.checkpoint_failed(source)) {
+            Ok(false) => {}
+            Ok(true) => return Err(self.pinned_error()),
+            // A file that has lost its end takes no checkpoint, and the new one is its cure.
+            Err(error) if error.damage().is_some() => {}
+            Err(error) => return Err(error),
         }
         *checkpointer = None;
         *writer = None;

@@ -2,13 +2,15 @@
 //!
 //! While that transaction is open, the write-ahead log cannot be reset, and grows.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use rusqlite::Connection;
+
 use super::SharedDatabase;
 use super::copy::Copying;
-use crate::format::sqlite::{self, Access};
+use crate::format::sqlite::{self, Access, schema};
+use crate::fs::page_cache;
 use crate::os::throttle;
 use crate::statefile::reader::sqlite::SqliteReader;
 use crate::statefile::reader::{Metadata, SourceError};
@@ -32,7 +34,7 @@ impl SharedDatabase {
             return Err(StorageError::Closed);
         }
         let _copying = Copying::begin(&self.copying);
-        let mut connection = sqlite::open(&self.path, Access::Read)?;
+        let mut connection = self.connect_and_check_schema()?;
         let failed = |source| self.failed("read", source);
         let (stop, wal) = (Arc::clone(&self.stop), Arc::clone(&self.wal_monitor));
         let long = self.threshold.saturating_mul(super::THROTTLE_FACTOR);
@@ -48,14 +50,26 @@ impl SharedDatabase {
         // The first read fixes the view: from here on, all reads see the same commit.
         sqlite::metadata(&connection).map_err(failed)?;
         let reader = SqliteReader::from_transaction(connection, &self.path);
-        let path = &self.path;
-        work(&SqliteView { reader, path })
+        work(&SqliteView {
+            reader,
+            database: self,
+        })
+    }
+
+    /// The node's other connections have read the schema long ago, and do not notice its damage.
+    pub(super) fn connect_and_check_schema(&self) -> Result<Connection, StorageError> {
+        let connection = sqlite::open(&self.path, Access::Read)?;
+        match schema::damaged_object(&connection) {
+            Ok(None) => Ok(connection),
+            Ok(Some(complaint)) => Err(SourceError::wrong_rows(&self.path, complaint).into()),
+            Err(source) => Err(self.failed("read", source)),
+        }
     }
 }
 
 struct SqliteView<'a> {
     reader: SqliteReader,
-    path: &'a Path,
+    database: &'a SharedDatabase,
 }
 
 impl WholeView for SqliteView<'_> {
@@ -63,6 +77,17 @@ impl WholeView for SqliteView<'_> {
         let mut metadata = Metadata::new(self.reader.meta().map_err(SourceError::from)?)?;
         metadata.expiries = self.reader.expiries().map_err(SourceError::from)?;
         Ok(metadata)
+    }
+
+    fn drop_stale_cache(&self, stopped: &dyn Fn() -> bool) -> bool {
+        let writer = self.database.writer.lock();
+        let Some(open) = writer.as_ref() else {
+            return false;
+        };
+        let cached = Arc::clone(&open.database);
+        let direct = open.direct.clone();
+        drop(writer);
+        direct.is_some_and(|direct| page_cache::drop_stale(&cached, &direct, stopped))
     }
 
     /// The table, the index, and both together.
@@ -73,7 +98,7 @@ impl WholeView for SqliteView<'_> {
     fn check_structure(&self, step: &dyn Fn() -> bool) -> Result<(), StorageError> {
         match self.reader.check_in_use(step).map_err(SourceError::from)? {
             Ok(_) => Ok(()),
-            Err(complaint) => Err(SourceError::wrong_rows(self.path, complaint).into()),
+            Err(complaint) => Err(SourceError::wrong_rows(&self.database.path, complaint).into()),
         }
     }
 

@@ -24,7 +24,7 @@ use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite::expiry::ExpiryTable;
 use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
-use crate::fs::{durable, lock, names};
+use crate::fs::{durable, lock, names, page_cache};
 use crate::storage::StorageError;
 use crate::storage::apply::{Effect, Rows};
 use crate::storage::compaction::ChangedRecords;
@@ -45,6 +45,8 @@ pub(super) struct SqliteWriter {
     /// Closed after every connection of this process: closing any descriptor of
     /// the file drops the locks that they hold on it.
     pub(super) database: Arc<File>,
+    /// Reads past the page cache, where the file system can. It is closed like `database`.
+    pub(super) direct: Option<Arc<File>>,
     /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
     wal_monitor: Arc<WalMonitor>,
@@ -87,6 +89,7 @@ impl SqliteWriter {
             expected: Arc::new(ExpectedContents::new(path, &database, &connection)),
             connection,
             database,
+            direct: page_cache::open_direct(path).map(Arc::new),
             wal_monitor: Arc::clone(wal_monitor),
         };
         let listener = Arc::clone(wal_monitor);

@@ -1,0 +1,89 @@
+//! Lets a check of a file see the disk, and not only what the kernel has cached of it.
+//!
+//! Dropping the whole cache would do that, but a node that serves would then wait for the disk. So the
+//! cached pages are compared with the disk, and only a piece in which they differ is dropped. A race
+//! with a writer drops a piece needlessly, which does no harm.
+
+use std::fs::File;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use nix::fcntl::OFlag;
+use nix::libc;
+
+use super::directory_handle::DirectoryEntry;
+use super::durable;
+
+/// A multiple of the largest page that the kernel caches, which it drops only as a whole.
+const PIECE_BYTES: usize = 2 << 20;
+/// Direct I/O needs a buffer that begins at such a boundary. No processor has smaller pages.
+const ALIGNMENT: usize = 4096;
+
+/// Opens `path` for reads that bypass the page cache; `None` if its file system has none.
+pub(crate) fn open_direct(path: &Path) -> Option<File> {
+    let entry = DirectoryEntry::of(path).ok()?;
+    entry.open(OFlag::O_RDONLY | OFlag::O_DIRECT).ok()
+}
+
+/// Drops from the cache what the disk does not hold, or cannot read. Returns whether there was any.
+/// `cached` and `direct` are the same file. `stopped` is asked before each piece.
+pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> bool) -> bool {
+    let mut buffer = vec![0; PIECE_BYTES + ALIGNMENT];
+    let start = buffer.as_ptr().align_offset(ALIGNMENT);
+    let on_disk = &mut buffer[start..start + PIECE_BYTES];
+    let mut in_cache = vec![0; PIECE_BYTES];
+    let length = cached.metadata().map_or(0, |it| it.len());
+    let mut was_stale = false;
+    for at in (0..length).step_by(PIECE_BYTES) {
+        if stopped() {
+            break;
+        }
+        // The check reads all other pages from the disk anyway.
+        if !has_cached_page(cached, at) {
+            continue;
+        }
+        let is_same = match (
+            direct.read_at(on_disk, at),
+            cached.read_at(&mut in_cache, at),
+        ) {
+            (Ok(read), Ok(other)) => {
+                let common = read.min(other);
+                on_disk[..common] == in_cache[..common]
+            }
+            // The file system takes the flag, but has no direct I/O.
+            (Err(error), _) if error.kind() == std::io::ErrorKind::InvalidInput => return false,
+            _ => false,
+        };
+        if !is_same {
+            durable::drop_cached_range(cached, at, PIECE_BYTES as u64);
+            was_stale = true;
+        }
+    }
+    was_stale
+}
+
+/// Whether the cache has a page of the piece at `at`, or the kernel does not tell.
+fn has_cached_page(file: &File, at: u64) -> bool {
+    let mut pages = [0_u8; PIECE_BYTES / ALIGNMENT];
+    // SAFETY: the mapping is never accessed, and is removed here. `pages` has a byte for each of its
+    // pages.
+    unsafe {
+        let (nowhere, file) = (std::ptr::null_mut(), file.as_raw_fd());
+        let at = at.cast_signed();
+        let map = libc::mmap(
+            nowhere,
+            PIECE_BYTES,
+            libc::PROT_NONE,
+            libc::MAP_SHARED,
+            file,
+            at,
+        );
+        if map == libc::MAP_FAILED {
+            return true;
+        }
+        let has_failed = libc::mincore(map, PIECE_BYTES, pages.as_mut_ptr()) != 0;
+        libc::munmap(map, PIECE_BYTES);
+        has_failed || pages.iter().any(|page| page & 1 == 1)
+    }
+}

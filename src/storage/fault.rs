@@ -1,0 +1,132 @@
+//! What an error of an engine means for the node. SQLite and redb get the same answers.
+
+use nix::libc;
+use rusqlite::{ErrorCode, ffi};
+
+use super::StorageError;
+use crate::format::raft_metadata::RecordError;
+use crate::format::sqlite::{self, OpenError};
+use crate::fs::durable;
+use crate::os::exit::Exit;
+use crate::statefile::reader::SourceError;
+use crate::statefile::reader::sqlite::SqliteError;
+use crate::statefile::writer::TargetError;
+use crate::storage::redb::check_and_open;
+
+/// The node's statements never change, so with one of these complaints the file's schema has.
+const COMPLAINTS_ABOUT_SCHEMA: [&str; 6] = [
+    "no such table",
+    "no such column",
+    "no such index",
+    "has no column",
+    "ON CONFLICT clause",
+    "unsupported file format",
+];
+
+/// The meaning of an error, with its cause.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// The file does not hold what the node has written.
+    Damage(String),
+    /// The disk has failed an access, and the next one may succeed.
+    MayPass(String),
+    /// The same operation succeeds once there is space.
+    Full,
+}
+
+impl StorageError {
+    /// Whether the only cause is a lack of space: the same operation may succeed later.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.fault() == Some(Fault::Full)
+    }
+
+    /// What is wrong with the file, if its content is wrong or the disk cannot read it.
+    pub(crate) fn damage(&self) -> Option<String> {
+        match self.fault()? {
+            Fault::Damage(cause) | Fault::MayPass(cause) => Some(cause),
+            Fault::Full => None,
+        }
+    }
+
+    pub(super) fn has_wrong_content(&self) -> bool {
+        matches!(self.fault(), Some(Fault::Damage(_)))
+    }
+
+    /// `None` for what is no fault of the file or its disk, such as a lock or a stop. The source of a
+    /// live migration has its own cure, and is left out, too.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        if self.io().is_some_and(durable::is_full) {
+            return Some(Fault::Full);
+        }
+        let cause = match self {
+            Self::NoRoom { .. } => return Some(Fault::Full),
+            Self::Copy(TargetError::Sqlite { source, .. }) => {
+                return sqlite::is_full(source).then_some(Fault::Full);
+            }
+            Self::Sqlite { source, .. } | Self::Open(OpenError::Sqlite { source, .. }) => {
+                return of_sqlite(source);
+            }
+            Self::Source(SourceError::Sqlite(SqliteError::Read { source, .. })) => {
+                return of_sqlite(source).filter(|fault| *fault != Fault::Full);
+            }
+            Self::Redb { source, .. } | Self::OpenRedb { source, .. } => return of_redb(source),
+            Self::Open(OpenError::NoTable { table, .. }) | Self::NoTable { table, .. } => {
+                format!("it has no table {table}")
+            }
+            Self::Source(SourceError::SqliteDamaged { complaint, .. }) => {
+                complaint.replace('\n', " ")
+            }
+            Self::Source(SourceError::Sqlite(SqliteError::Row {
+                row, column, found, ..
+            })) => format!("the {column} in row {row} is {found}"),
+            Self::Record(error @ RecordError::Damaged { .. })
+            | Self::Source(SourceError::Record {
+                source: error @ RecordError::Damaged { .. },
+                ..
+            }) => error.to_string(),
+            _ => return None,
+        };
+        Some(Fault::Damage(cause))
+    }
+}
+
+fn of_sqlite(error: &rusqlite::Error) -> Option<Fault> {
+    use ErrorCode::{DatabaseCorrupt, NotADatabase, TooBig};
+    use rusqlite::Error::{
+        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
+    };
+    if sqlite::is_full(error) {
+        return Some(Fault::Full);
+    }
+    let cause = error.to_string();
+    if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_READ) {
+        return Some(Fault::MayPass(cause));
+    }
+    let has_wrong_value = matches!(
+        error,
+        FromSqlConversionFailure(..)
+            | IntegralValueOutOfRange(..)
+            | InvalidColumnType(..)
+            | Utf8Error(..)
+    );
+    let has_wrong_page = matches!(
+        error.sqlite_error_code(),
+        Some(DatabaseCorrupt | NotADatabase | TooBig)
+    );
+    let has_wrong_schema = COMPLAINTS_ABOUT_SCHEMA.iter().any(|it| cause.contains(it));
+    (has_wrong_value || has_wrong_page || has_wrong_schema).then_some(Fault::Damage(cause))
+}
+
+fn of_redb(error: &redb::Error) -> Option<Fault> {
+    let cause = error.to_string();
+    match error {
+        redb::Error::Io(io) if io.raw_os_error() == Some(libc::EIO) => Some(Fault::MayPass(cause)),
+        // Another thread has met the error itself. The engine opens the file again.
+        redb::Error::PreviousIo => Some(Fault::MayPass(cause)),
+        redb::Error::Corrupted(_) | redb::Error::Io(_) => {
+            (check_and_open::exit(error) == Exit::Data).then_some(Fault::Damage(cause))
+        }
+        _ => None,
+    }
+}
