@@ -88,6 +88,7 @@ tests:
       - {series: 'aspen_raft_member_reachable{job="aspen", instance="a:8080", member="2"}', values: '0x500'}
       - {series: 'aspen_members_differ{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_storage_damaged{job="aspen", instance="a:8080"}', values: '1x500'}
+      - {series: 'aspen_storage_repairs_total{job="aspen", instance="a:8080"}', values: '0x10 1x490'}
       - {series: 'aspen_last_scrub_timestamp_seconds{job="aspen", instance="a:8080"}', values: '-300000x500'}
       - {series: 'aspen_storage_locked{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_disk_stalled{job="aspen", instance="a:8080"}', values: '1x500'}
@@ -126,6 +127,7 @@ tests:
           - {labels: '{alertname="AspenApplyBehind"}', value: 1}
           - {labels: '{alertname="AspenMembersDiffer"}', value: 1}
           - {labels: '{alertname="AspenStorageDamaged"}', value: 1}
+          - {labels: '{alertname="AspenStorageWasDamaged"}', value: 1}
           - {labels: '{alertname="AspenScrubOld"}', value: 1}
           - {labels: '{alertname="AspenStorageLocked"}', value: 1}
           - {labels: '{alertname="AspenDiskStalled"}', value: 1}

@@ -126,13 +126,28 @@ groups:
           summary: "The data of Aspen on {{ $labels.instance }} is damaged"
           description: "A member repairs itself; /health says whether it can. Check the disk. docs/damage.md has the ways out for a node without a sound member."
 
+      # A repair may be over between two scrapes.
+      - alert: AspenStorageWasDamaged
+        expr: >
+          increase(aspen_storage_repairs_total{job="aspen"}[1d]) > 0
+          or increase(aspen_storage_disk_errors_total{job="aspen"}[1d]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The data of Aspen on {{ $labels.instance }} was damaged or unreadable within the last day"
+          description: "It is sound again. Unless somebody has edited it, check the disk (journalctl -k, smartctl) and the memory."
+
       - alert: AspenScrubOld
-        expr: time() - aspen_last_scrub_timestamp_seconds{job="aspen"} > 3 * 86400
+        expr: >
+          time() - aspen_last_scrub_timestamp_seconds{job="aspen"} > 3 * 86400
+          or (time() - min_over_time(process_start_time_seconds{job="aspen"}[3d]) > 3 * 86400
+              and aspen_storage_damaged{job="aspen"}
+              unless aspen_last_scrub_timestamp_seconds{job="aspen"})
         for: 2h
         labels:
           severity: warning
         annotations:
-          summary: "The data of Aspen on {{ $labels.instance }} was last checked {{ $value | humanizeDuration }} ago"
+          summary: "The data of Aspen on {{ $labels.instance }} was not checked for {{ $value | humanizeDuration }}"
           description: "Damage could go unnoticed. Run aspenctl scrub, and check raft.scrub_seconds and raft.compare_seconds."
 
       - alert: AspenStorageLocked

@@ -154,12 +154,7 @@ enum CtlCommand {
     /// Each node copies its live data into a new file, and needs free space for that copy.
     Compact,
     /// Check all data of every endpoint while the nodes serve; exit 65 if one is damaged
-    Scrub {
-        /// Accept the node's rows as correct, even if a value is wrong; use it only if no member
-        /// has an undamaged copy
-        #[arg(long)]
-        accept: bool,
-    },
+    Scrub(maintenance::ScrubOptions),
     /// Make a Raft snapshot now, on every endpoint
     Snapshot,
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
@@ -373,7 +368,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Leader { id } => cluster::leader(&client()?, *id, json),
         CtlCommand::Checkpoint => maintenance::run(&client()?, "/admin/checkpoint", json),
         CtlCommand::Compact => maintenance::compact(&client()?, json),
-        CtlCommand::Scrub { accept } => maintenance::scrub(&client()?, *accept, json),
+        CtlCommand::Scrub(options) => maintenance::scrub(&client()?, options, json),
         CtlCommand::Salvage(options) => commands::salvage::salvage(options, json),
         CtlCommand::Snapshot => maintenance::run(&client()?, "/admin/snapshot", json),
         CtlCommand::Digest => compare_members::digest(&client()?, json),

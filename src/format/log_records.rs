@@ -19,7 +19,8 @@ pub(crate) const DAMAGE: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
 pub(crate) const ACCEPTED: &str = "accepted";
 
-pub(crate) fn accepted_index(record: Option<&[u8]>) -> Option<u64> {
+/// Decodes an index of 8 bytes, little-endian.
+pub(crate) fn stored_index(record: Option<&[u8]>) -> Option<u64> {
     record?.try_into().ok().map(u64::from_le_bytes)
 }
 

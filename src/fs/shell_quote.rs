@@ -60,6 +60,12 @@ pub fn word(text: &str) -> String {
     shlex::try_quote(text).map_or_else(|_| text.to_owned(), Into::into)
 }
 
+/// The command that repairs the node whose data is in `dir`.
+pub(crate) fn repair(dir: &Path) -> String {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    format!("aspenctl repair --data-dir {}", path(&dir))
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

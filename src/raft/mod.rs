@@ -3,9 +3,9 @@
 //! A part imports only those before it (`tests/project/dependencies.rs` checks that):
 //!
 //! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
-//! 2. `disk`, `identity`, `store`, `network`.
+//! 2. `damage`, `disk`, `identity`, `store`, `network`.
 //! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `server`, `start`, `node`, `released`.
+//! 4. `leader`, `client`, `tasks`, `damage::actions`, `server`, `start`, `node`, `released`.
 //!
 //! Invariants:
 //!
@@ -18,10 +18,11 @@
 //! - The log is purged only up to what the state machine has made durable.
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
 //!   full disk is an exception: the node waits for space. So is a damaged state machine: see
-//!   `disk::damage`.
+//!   `damage`.
 
 mod client;
 mod context;
+mod damage;
 mod disk;
 mod error;
 mod identity;

@@ -149,7 +149,10 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     if let Some(signs) = app_state.signs_of_data() {
         notes.push(format!("Empty, although there are signs of data: {signs}"));
     }
-    let serves = format!("{} on {url}{migration}", status.backend);
+    let mut serves = format!("{} on {url}{migration}", status.backend);
+    if let Some(repaired) = status.integrity.history.recent_repair() {
+        serves += &format!("; it {repaired}");
+    }
     if notes.is_empty() {
         return format!("Ready: {serves}");
     }

@@ -292,6 +292,13 @@ fn a_part_of_raft_imports_only_parts_that_its_header_lists_before_it() {
         .flat_map(|line| line.split('`').skip(1).step_by(2))
         .collect();
     let place = |module: &[String]| match module {
+        [top, part, within, ..]
+            if top == "raft" && order.contains(&&*format!("{part}::{within}")) =>
+        {
+            order
+                .iter()
+                .position(|name| *name == format!("{part}::{within}"))
+        }
         [top, part, ..] if top == "raft" => {
             Some(order.iter().position(|name| name == part).expect(part))
         }

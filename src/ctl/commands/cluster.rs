@@ -76,12 +76,14 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         );
         rows.push(row(id, member_list.leader, member, node));
     }
+    let notes: Vec<_> = survey.nodes.values().flat_map(notes_on_damage).collect();
     if json {
         output::json(&json!({
             "leader": member_list.leader,
             "members": rows,
             "problems": problems,
             "unasked": unasked,
+            "notes": notes,
         }))?;
     } else {
         let cells: Vec<_> = rows.into_iter().map(MemberRow::cells).collect();
@@ -97,11 +99,29 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
                 output::line(&format!("(node {id} is {running})"))?;
             }
         }
-        for node in &unasked {
-            output::line(&format!("({node})"))?;
+        for note in notes.iter().chain(&unasked) {
+            output::line(&format!("({note})"))?;
         }
     }
     Ok(problems.is_empty())
+}
+
+/// What is no problem now, but may become one.
+fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
+    let id = node.status.node_id;
+    let integrity = &node.status.integrity;
+    let mut notes = Vec::new();
+    if let Some(repaired) = integrity.history.recent_repair() {
+        notes.push(format!("node {id} {repaired}; check its disk"));
+    }
+    // A member has the others.
+    if integrity.log_meets_backup == Some(false) && node.status.members.len() == 1 {
+        notes.push(format!(
+            "node {id} could not be repaired: its Raft log does not reach back to a backup of it. \
+             Back it up more often, or raise raft.log_keep"
+        ));
+    }
+    notes
 }
 
 /// What is wrong with the cluster as a whole.

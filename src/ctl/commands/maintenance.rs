@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::ctl::connection::client::{Client, HttpRequest};
-use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::{Compacted, Status};
@@ -78,21 +79,44 @@ fn compact_with_progress(client: &Client, endpoint: &str) -> Result<Compacted, C
     )
 }
 
-/// Scrubs every endpoint. Fails if one of them is damaged.
-pub(crate) fn scrub(client: &Client, accept: bool, json: bool) -> Result<bool, CtlError> {
+/// Options of `aspenctl scrub`.
+#[derive(Args, Debug)]
+pub(crate) struct ScrubOptions {
+    /// Accept the node's rows as correct, even if a value is wrong; all members then take them. Use it
+    /// only if no member has an undamaged copy
+    #[arg(long)]
+    accept: bool,
+    /// Check all members of the cluster, one after another
+    #[arg(long, conflicts_with = "accept")]
+    all: bool,
+}
+
+/// Scrubs every endpoint, and names the members that this leaves out. Fails if one is damaged.
+pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Result<bool, CtlError> {
+    let accept = options.accept;
     if accept && client.endpoints().len() > 1 {
         let why =
             "--accept is for one node, whose rows the others then take; name it with --endpoint";
         return Err(CtlError::Usage(why.to_owned()));
     }
+    let endpoints = if options.all {
+        (Survey::of(client)?.all_members(client)?, Vec::new())
+    } else {
+        client.answering()?
+    };
     let target = if accept {
         "/admin/scrub?accept"
     } else {
         "/admin/scrub"
     };
     let mut damaged = Vec::new();
-    on_every_endpoint(client.answering()?, json, |endpoint| {
-        let id = status_of(client, endpoint)?.node_id;
+    let mut members = BTreeSet::new();
+    let mut asked = BTreeSet::new();
+    on_every_endpoint(endpoints, json, |endpoint| {
+        let status = status_of(client, endpoint)?;
+        let id = status.node_id;
+        members.extend(status.members.iter().map(|member| member.id));
+        asked.insert(id);
         let bar = progress::percent().with_message(format!("node {id}"));
         let show = |bar: &ProgressBar, status: Status| {
             let percent = status.integrity.scrub_percent.map_or(0, u64::from);
@@ -113,11 +137,16 @@ pub(crate) fn scrub(client: &Client, accept: bool, json: bool) -> Result<bool, C
         }
         Ok(done)
     })?;
+    let left = Vec::from_iter(&members - &asked);
+    if !json && !accept && !left.is_empty() {
+        let left = output::nodes(&left);
+        output::line(&format!(
+            "Not checked: {left}. With --all, every member is."
+        ))?;
+    }
     let why = match accept {
         _ if damaged.is_empty() => return Ok(true),
-        true => {
-            "only rows can be accepted, not damaged pages; restore a backup, or see `aspenctl salvage`"
-        }
+        true => "only rows can be accepted, not damaged pages; run `aspenctl repair`",
         false => "check its disk. `aspenctl status` says what to do, unless it has repaired itself",
     };
     Err(CtlError::Data(format!(
@@ -149,7 +178,12 @@ fn post_with_progress<T: DeserializeOwned>(
         client.ask_long(endpoint, HttpRequest::post(target, None))
     });
     bar.finish_and_clear();
-    done
+    done.map_err(|error| match error {
+        CtlError::Refused { status: 404, .. } => CtlError::Precondition(format!(
+            "{endpoint} runs an earlier release, which has no {target}; upgrade it"
+        )),
+        error => error,
+    })
 }
 
 /// Does `work` on each endpoint, and fails at the end unless it was done on all. With `json`,

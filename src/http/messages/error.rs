@@ -14,7 +14,9 @@ use utoipa::ToSchema;
 use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
 use crate::format::wire::api::damage::DAMAGED;
+use crate::os::exit::Exit;
 use crate::raft::{CommandError, RequestError, WatchError};
+use crate::storage::StorageError;
 use crate::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
@@ -215,6 +217,14 @@ impl From<RequestError> for ApiError {
             RequestError::Storage(ref why) => match why.damage() {
                 Some(cause) => {
                     let message = format!("{DAMAGED} ({cause}); `aspenctl status` says what to do");
+                    return Self::new(Code::Storage, message);
+                }
+                // Only the source of a live migration is read through a `Source`.
+                None if matches!(&**why, StorageError::Source(it) if it.exit() == Exit::Data) => {
+                    let message = format!(
+                        "{DAMAGED} (the source of its live migration); see \"If the source is \
+                         damaged\" in live-migration.md"
+                    );
                     return Self::new(Code::Storage, message);
                 }
                 None => Code::Storage,

@@ -218,7 +218,7 @@ impl ContentsReader {
         };
         let differing = last_writes::first_differing(
             &facts.with_state,
-            log_records::accepted_index(record(ACCEPTED)),
+            log_records::stored_index(record(ACCEPTED)).max(contents.state.accepted_at()),
             &|index| self.entry(index),
             &differs,
         )?;

@@ -7,23 +7,28 @@
 //! [`LOCK_TIME`].
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::damage::DamageState;
 use super::health::{HealthChannel, LOCK_TIME, Lock};
 use super::work_counter::WorkCounter;
+use crate::raft::damage::state::DamageState;
 use crate::raft::run_state::RunState;
-use crate::storage::StorageError;
 use crate::storage::enospc_retry::EnospcRetry;
+use crate::storage::{Fault, StorageError};
+
+/// After a fault that may pass, work is tried again after each of these pauses. Then it counts as damage.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
 /// State that the state machine shares with the node directly, bypassing openraft.
 pub(crate) struct ApplyCondition {
     /// Retries an operation until the disk has space for it.
     space: EnospcRetry,
     pub(crate) health: HealthChannel,
-    pub(crate) damage: DamageState,
+    pub(crate) damage: Arc<DamageState>,
     /// Counts the batches of entries that are applied.
     pub(crate) applying: WorkCounter,
     /// Counts the read transactions that `read_batcher` runs.
@@ -36,7 +41,7 @@ impl ApplyCondition {
         Self {
             space: EnospcRetry::default(),
             health,
-            damage: DamageState::default(),
+            damage: Arc::default(),
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
             run: RunState::default(),
@@ -133,15 +138,47 @@ impl ApplyCondition {
     }
 
     /// Like [`retry_while_blocked`](Self::retry_while_blocked), for work on the node's own state
-    /// machine. Damage does not end the node: it is noted, and the result is `None`.
+    /// machine. Damage does not end the node: it is noted, and the inner error is its cause.
     pub(crate) fn unless_damaged<T>(
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,
-    ) -> io::Result<Option<T>> {
-        self.retry_while_blocked(|| match work() {
-            Err(error) if self.damage.note(&error) => Ok(None),
-            done => done.map(Some),
+    ) -> io::Result<Result<T, String>> {
+        self.retry_while_blocked(|| {
+            let error = match self.retry_if_it_may_pass(&mut work) {
+                Ok(done) => return Ok(Ok(done)),
+                Err(error) => error,
+            };
+            let cause = error.damage().ok_or(error)?;
+            self.damage.found(cause.clone());
+            Ok(Err(cause))
         })
+    }
+
+    fn retry_if_it_may_pass<T>(
+        &self,
+        work: &mut impl FnMut() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let mut result = work();
+        for pause in RETRY_PAUSES {
+            let Some(Fault::MayPass(cause)) = result.as_ref().err().and_then(StorageError::fault)
+            else {
+                break;
+            };
+            std::thread::sleep(pause);
+            result = match work() {
+                Ok(done) => {
+                    self.damage.note_passed(&cause);
+                    Ok(done)
+                }
+                // The fault was a failed sync, after which an engine refuses all work.
+                Err(StorageError::Closed) => Err(StorageError::File {
+                    path: "the state machine".into(),
+                    source: io::Error::other(format!("a sync has failed: {cause}")),
+                }),
+                Err(error) => Err(error),
+            };
+        }
+        result
     }
 
     /// Ends all retries, because the node stops.
@@ -153,8 +190,6 @@ impl ApplyCondition {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::FutureExt as _;
 
     use super::*;

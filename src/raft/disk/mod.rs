@@ -1,8 +1,7 @@
 //! The state of this node's disk, and what follows from it: which writes may enter the log, and
-//! when applying waits. It uses no other room.
+//! when applying waits.
 
 pub(crate) mod apply_blocked;
-pub(super) mod damage;
 pub(crate) mod health;
 pub(crate) mod usage;
 pub(crate) mod vote_durability;

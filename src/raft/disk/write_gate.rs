@@ -9,7 +9,6 @@ use tokio::time::{Instant, sleep};
 
 use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
-use crate::format::wire::api::damage::Repair;
 use crate::format::wire::write_result::WriteResult;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
@@ -100,13 +99,8 @@ impl WriteGate {
 
     /// Why no write at all may enter the log now, if so.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
-        match self.condition.damage.now() {
-            // It is about to hand over, and must not decide a condition by its rows.
-            Some(it) if it.repair != Repair::NoSoundMember => return Some(WriteResult::NotLeader),
-            Some(it) if it.blocks_writes => {
-                return Some(WriteResult::Stalled(self.with_node_id(it)));
-            }
-            _ => {}
+        if let Some(refusal) = self.condition.damage.refusal_of_write(self.id) {
+            return Some(refusal);
         }
         let health = self.health();
         if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {

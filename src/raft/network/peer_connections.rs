@@ -71,7 +71,7 @@ impl Link {
 
     /// Sends a stream of messages, and returns the stream of answers. `time_limit` applies only
     /// until the peer accepts the stream.
-    pub(super) async fn stream<S>(
+    pub(crate) async fn stream<S>(
         &self,
         path: &'static str,
         messages: S,
@@ -287,7 +287,7 @@ impl Peers {
 
     /// A separate connection for a snapshot. On the shared connection, a snapshot would delay all
     /// other requests.
-    pub(super) async fn dedicated_link(
+    pub(crate) async fn dedicated_link(
         &self,
         id: u64,
         fallback_address: &str,

@@ -21,7 +21,6 @@
 //! - A snapshot that was not received completely and correctly is never installed.
 
 mod send;
-pub(crate) mod sound_copy;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -38,7 +37,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-pub(super) use self::send::read_chunk;
+pub(crate) use self::send::read_chunk;
 pub(crate) use self::send::send;
 #[cfg(test)]
 pub(crate) use self::send::send_as;
@@ -146,7 +145,7 @@ impl Receiver {
     }
 }
 
-pub(super) fn internal_error(error: impl std::error::Error + 'static) -> Status {
+pub(crate) fn internal_error(error: impl std::error::Error + 'static) -> Status {
     Status::internal(Chain(&error).to_string())
 }
 
@@ -217,7 +216,7 @@ async fn receive_and_install(
     send_answer(answers, SnapshotAnswer::Done(installed?)).await
 }
 
-pub(super) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
+pub(crate) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
     let message = timeout(STALL_TIME, messages.message()).await;
     let message =
         message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;

@@ -123,6 +123,7 @@ impl Node {
     /// since 1970. The record survives a restart.
     pub async fn note_backup(&self, at: u64) {
         counters::LAST_BACKUP.set(at);
+        self.0.backup_reach.note_kept(&self.0.context.log);
         let (sender, recorded) = oneshot::channel();
         let done = Box::new(move |_: std::io::Result<()>| {
             // The receiver is gone after the timeout.

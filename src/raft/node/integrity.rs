@@ -1,52 +1,69 @@
-//! What a node serves while it is damaged, and an operator's scrub.
+//! The node's handle for what `damage` decides and does.
 
 use std::sync::Arc;
 
 use super::{Node, blocking_step, request_error};
-use crate::format::wire::api::damage::{Repair, Scrubbed};
+use crate::format::wire::api::damage::{Damage, Integrity, Scrubbed};
+use crate::fs::names::DataDir;
+use crate::raft::damage::actions::accept;
+use crate::raft::damage::backup_reach::BackupReach;
+use crate::raft::damage::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
-use crate::raft::store::scrubber::Scrubber;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::{CommandError, Consistency, RequestError};
 use crate::storage::log::LogError;
 use crate::storage::{StateMachine, StorageError};
 
-/// Reads what earlier starts have recorded about damage and scrubs.
+/// Reads what earlier starts have recorded about damage, scrubs and backups.
 pub(super) async fn load(
+    dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
-    condition: &Arc<ApplyCondition>,
+    condition: &ApplyCondition,
     opened: &OpenedLog,
-) -> Result<ComparisonState, StartError> {
-    let (state_machine, condition) = (Arc::clone(state_machine), Arc::clone(condition));
-    let (log, is_alone, found) = (opened.log.clone(), opened.alone, opened.damage.clone());
+) -> Result<(ComparisonState, BackupReach), StartError> {
+    let dir = dir.clone();
+    let state_machine = Arc::clone(state_machine);
+    let damage = Arc::clone(&condition.damage);
+    let log = opened.log.clone();
+    let is_alone = opened.alone;
+    let found = opened.damage.clone();
     blocking_step(move || {
-        condition.damage.load(&log, is_alone)?;
+        damage.load(&log, dir.path(), is_alone)?;
         if let Some(cause) = found {
-            condition.damage.found(cause);
+            damage.found(cause);
         }
-        let scrubber = Scrubber::load(&state_machine, &condition, &log)?;
-        Ok(ComparisonState::new(Digests::new(scrubber)))
+        let scrubber = Scrubber::load(&state_machine, &damage, &log)?;
+        let comparison = ComparisonState::new(Digests::new(scrubber));
+        Ok((comparison, BackupReach::load(&log)?))
     })
     .await
 }
 
 impl Node {
+    pub(super) fn integrity(&self) -> Integrity {
+        let scrubber = &self.0.service.comparison.digests().scrubber;
+        Integrity {
+            damage: scrubber.damage.now(),
+            last_scrub: scrubber.last(),
+            scrub_percent: scrubber.percent(),
+            history: scrubber.damage.history(),
+            log_meets_backup: Some(self.0.backup_reach.meets(&self.0.context.log)),
+        }
+    }
+
     /// Fails if this node must not answer from its own copy.
     pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
-        let (gate, condition) = (&self.0.context.gate, &self.0.context.condition);
-        let Some(damage) = condition.damage.now() else {
-            return Ok(());
-        };
-        // Another member may have confirmed the writes that this one has skipped.
-        let is_current = !damage.blocks_writes || condition.damage.is_alone();
-        let suffices = is_current || matches!(consistency, Consistency::Stale);
-        match damage.repair == Repair::NoSoundMember && suffices {
-            true => Ok(()),
-            false => Err(RequestError::NoMember(gate.with_node_id(damage))),
+        match self.0.context.condition.damage.refusal_of_read(consistency) {
+            Some(damage) => Err(self.refusal_for(&damage)),
+            None => Ok(()),
         }
+    }
+
+    pub(super) fn refusal_for(&self, damage: &Damage) -> RequestError {
+        RequestError::NoMember(self.0.context.gate.with_node_id(damage))
     }
 
     /// Runs a `read` of keys. It may find the damage itself, so the node is asked afterwards, too.
@@ -71,25 +88,34 @@ impl Node {
     }
 
     /// Scrubs the state machine now. Damage is a result, not an error. With `accept`, the rows get
-    /// a new checksum as they are.
+    /// a new checksum as they are, and become those of all members.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
-        let damage = &self.0.context.condition.damage;
-        let has_no_cure = damage
-            .now()
-            .is_some_and(|it| it.repair == Repair::NoSoundMember);
-        if accept && !has_no_cure && !damage.is_alone() {
-            let why = "rows can be accepted only if all members have found damage, and that is not \
-                       so. A damaged member takes the rows of a sound one by itself";
-            return Err(CommandError::Refused(why.to_owned()));
+        let context = &self.0.context;
+        let damage = &context.condition.damage;
+        let refused = |why: &str| CommandError::Refused(format!("no row was accepted: {why}"));
+        if !accept || damage.now().is_none() {
+            let scrubbed = self.scrub_once(false).await?;
+            if !accept || scrubbed.damage.is_none() && damage.is_alone() {
+                return Ok(scrubbed);
+            }
+            if scrubbed.damage.is_none() {
+                return Err(refused("this node has no damage"));
+            }
         }
+        let checked = accept::require_no_sound_member(context).await;
+        checked.map_err(|why| refused(&why))?;
+        let scrubbed = self.scrub_once(true).await?;
+        if scrubbed.damage.is_none() {
+            accept::wait_for_members(context).await;
+        }
+        Ok(scrubbed)
+    }
+
+    async fn scrub_once(&self, accept: bool) -> Result<Scrubbed, RequestError> {
         let digests = self.0.service.comparison.digests();
         match digests.scrub(accept).await {
-            Err(error) if error.damage().is_none() => Err(request_error(error).into()),
-            _ => Ok(digests
-                .scrubber
-                .status()
-                .last_scrub
-                .ok_or(RequestError::Stopping)?),
+            Err(error) if error.damage().is_none() => Err(request_error(error)),
+            _ => digests.scrubber.last().ok_or(RequestError::Stopping),
         }
     }
 }

@@ -24,6 +24,8 @@ pub use self::watcher::{Watch, WatchError};
 use super::client::read_batcher::Reads;
 use super::client::{Confirmation, LeaderClient};
 use super::context::Context;
+use super::damage::actions::{repair, scrub};
+use super::damage::backup_reach::BackupReach;
 use super::disk::apply_blocked::ApplyCondition;
 use super::disk::health::HealthChannel;
 use super::disk::usage::DiskUsageReader;
@@ -49,8 +51,7 @@ use super::tasks::disk_stall::{self, StallMonitor};
 use super::tasks::own_lag::OwnLag;
 use super::tasks::periodic_comparison::{self, ComparisonState};
 use super::tasks::{
-    accidental_cluster, expire_keys, log_compaction, membership_watcher, repair,
-    report_cluster_changes, scrub,
+    accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
 };
 use super::types::to_log_id;
 use super::{BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
@@ -81,6 +82,7 @@ struct RunningNode {
     /// The tasks that a stop ends first, while peers are still served.
     maintenance_tasks: [AbortHandle; 8],
     lag: OwnLag,
+    backup_reach: BackupReach,
     service: Arc<Service>,
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
@@ -122,7 +124,8 @@ impl Node {
         let gate = WriteGate::new(options.id, &log, &state_machine, &condition, &space);
         let store = LogStore::new(log.clone(), options.id);
         let (votes, floor) = (store.votes(), store.floor.clone());
-        let comparison = integrity::load(&state_machine, &condition, &opened).await?;
+        let (comparison, backup_reach) =
+            integrity::load(dir, &state_machine, &condition, &opened).await?;
         let adapter = raft_adapter(dir, &store, &state_machine, &condition, &comparison).await?;
         let (history, timers) = (Arc::clone(&adapter.history), Arc::clone(&adapter.timers));
         let offered = Arc::clone(&adapter.offered);
@@ -182,6 +185,7 @@ impl Node {
             snapshot_files: files,
             recovery,
             lag,
+            backup_reach,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
             stall_monitor,
@@ -233,6 +237,8 @@ impl Node {
         self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
         let copy = copy.map_err(request_error)?;
+        let index = copy.applied.last_applied.map(|id| id.index);
+        self.0.backup_reach.note_made(index);
         Ok(BackupFile {
             file: copy.file,
             length: copy.length,

@@ -202,7 +202,7 @@ impl Node {
             stalled: health.unresponsive().map(|why| gate.with_node_id(why)),
             peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
-            integrity: node.service.comparison.digests().scrubber.status(),
+            integrity: self.integrity(),
             behind: node.lag.behind(),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),

@@ -75,13 +75,19 @@ impl Watch {
     /// Dropping the future loses nothing.
     ///
     /// # Errors
-    /// [`WatchError::Gone`].
+    /// [`WatchError::Gone`]; or [`WatchError::Request`] if damage keeps the node from answering.
     pub async fn next(
         &mut self,
         give_up: impl Future<Output = ()>,
     ) -> Result<ChangeBatch, WatchError> {
-        let next = self.cursor.next(give_up).await;
-        next.map_err(|HistoryFloor(floor)| WatchError::Gone(floor))
+        let damage = &self.node.0.context.condition.damage;
+        tokio::select! {
+            biased;
+            damage = damage.until_reads_are_refused() => Err(self.node.refusal_for(&damage).into()),
+            next = self.cursor.next(give_up) => {
+                next.map_err(|HistoryFloor(floor)| WatchError::Gone(floor))
+            }
+        }
     }
 
     /// Fails if this node is cut off or removed: to a watcher, that looks like keys that never change.

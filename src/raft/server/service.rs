@@ -26,6 +26,7 @@ use crate::format::wire::peer::{
 };
 use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
+use crate::raft::damage::actions::sound_copy;
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
@@ -33,7 +34,6 @@ use crate::raft::network::grpc::{
     APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SETTINGS, SNAPSHOT,
 };
 use crate::raft::network::message_checks::implausible;
-use crate::raft::network::snapshot::sound_copy;
 use crate::raft::network::snapshot::{self, Receiver};
 use crate::raft::network::{LocalNode, Peers, append};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;

@@ -16,7 +16,7 @@ use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::replay_and_jump;
 use super::only_voter::lead_if_only_voter;
 use crate::format::entry::{Entry, Payload};
-use crate::format::log_records::{ACCEPTED, accepted_index};
+use crate::format::log_records::{ACCEPTED, stored_index};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::migration::planner::fit::LogAndState;
@@ -117,12 +117,12 @@ pub(crate) fn open_log(
         identity: recorded.clone(),
         differing_entry: None,
     };
-    compared.differing_entry = last_writes::first_differing(
-        &compared,
-        accepted_index(log.meta(ACCEPTED)?.as_deref()),
-        &entry,
-        &|key, value| Ok(differs(machine, key, value, &damage)?),
-    )?;
+    let accepted = stored_index(log.meta(ACCEPTED)?.as_deref());
+    let accepted = accepted.max(machine.accepted_at().ok().flatten());
+    compared.differing_entry =
+        last_writes::first_differing(&compared, accepted, &entry, &|key, value| {
+            Ok(differs(machine, key, value, &damage)?)
+        })?;
     checks::check_together(&compared, &files, options)?;
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::scrubber::Scrubber;
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::OPERATORS;
+use crate::raft::damage::scrubber::Scrubber;
 use crate::storage::{StateDigests, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
@@ -184,7 +184,7 @@ impl Digests {
                     accept,
                 } => scrubber.run(&stop, on_view_taken, accept),
             };
-            let digests = digests.inspect_err(|error| _ = scrubber.condition.damage.note(error));
+            let digests = digests.inspect_err(|error| _ = scrubber.damage.note(error));
             Ok((digests?, began.elapsed()))
         });
         computing.await.unwrap_or(Err(StorageError::Closed))

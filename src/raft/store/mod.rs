@@ -10,6 +10,5 @@ pub(crate) mod log_storage;
 pub(crate) mod outgoing_snapshots;
 pub(crate) mod purge_floor;
 mod read_ahead;
-pub(super) mod scrubber;
 pub(crate) mod state_machine;
 pub(crate) mod watch_history;

@@ -259,9 +259,13 @@ impl RaftAdapter {
             move || machine_to_finish.finish_apply(),
         );
         let (effects, entries) = applying.await.map_err(io::Error::other)?;
-        let Some(effects) = effects? else {
-            self.condition.damage.set_behind(true);
-            return Ok(None);
+        let effects = match effects? {
+            Ok(effects) => effects,
+            Err(cause) => {
+                let applied = self.state_machine.applied().last_applied;
+                self.condition.damage.stop_applying(applied, cause);
+                return Ok(None);
+            }
         };
         self.publish(entries, &effects);
         Ok(Some(

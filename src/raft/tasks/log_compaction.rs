@@ -131,11 +131,20 @@ pub(crate) async fn purge_old_cluster_entries(
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }
-    let covered = raise_floor(raft, floor, founded).await;
-    covered.map_err(StartError::raft)?;
-    let asked = raft.trigger().purge_log(founded).await;
-    asked.map_err(StartError::raft)?;
-    let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(founded);
+    let purged = purge_up_to(raft, floor, founded).await;
+    purged.map_err(StartError::raft)
+}
+
+/// Returns once the entries up to `index`, which must be applied, are purged.
+pub(crate) async fn purge_up_to(
+    raft: &Raft,
+    floor: &PurgeFloor,
+    index: u64,
+) -> Result<(), RequestError> {
+    raise_floor(raft, floor, index).await?;
+    let asked = raft.trigger().purge_log(index).await;
+    asked.map_err(|_| RequestError::Stopping)?;
+    let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(index);
     let purged = raft.wait(None).metrics(is_purged, "a purge").await;
-    purged.map(drop).map_err(StartError::raft)
+    purged.map(drop).map_err(|_| RequestError::Stopping)
 }

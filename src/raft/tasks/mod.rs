@@ -11,6 +11,4 @@ pub(crate) mod log_compaction;
 pub(crate) mod membership_watcher;
 pub(crate) mod own_lag;
 pub(crate) mod periodic_comparison;
-pub(super) mod repair;
 pub(crate) mod report_cluster_changes;
-pub(super) mod scrub;

@@ -108,7 +108,7 @@ impl Metadata {
     /// See [`raft_metadata::ACCEPTED_AT`].
     pub(crate) fn accepted_at(&self) -> Option<u64> {
         let record = self.records.get(raft_metadata::ACCEPTED_AT);
-        log_records::accepted_index(record.map(Vec::as_slice))
+        log_records::stored_index(record.map(Vec::as_slice))
     }
 
     pub(crate) fn checksum(&self) -> Checksum {

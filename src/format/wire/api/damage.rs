@@ -3,7 +3,10 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
 use utoipa::ToSchema;
+
+use crate::format::rfc3339;
 
 /// How the message of a `storage_failed` error begins if damage is its cause.
 pub(crate) const DAMAGED: &str = "the state machine is damaged";
@@ -31,34 +34,92 @@ pub(crate) struct Damage {
     pub(crate) obstacle: Option<String>,
     /// Whether an entry could not be applied. No later one is applied until the repair.
     pub(crate) blocks_writes: bool,
+    /// Whether confirmed writes may be among those entries. The node then serves only stale reads.
+    #[serde(default)]
+    pub(crate) lacks_writes: bool,
+    /// The command that rebuilds the state machine from the node's own Raft log.
+    #[serde(default)]
+    pub(crate) repair_command: Option<String>,
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{DAMAGED} ({}). ", self.cause)?;
-        match self.repair {
-            Repair::Repairing => {
-                f.write_str("This node serves no keys until it has the data of a sound member")?;
-                self.obstacle
-                    .iter()
-                    .try_for_each(|why| write!(f, "; so far: {why}"))
+        let command = self.repair_command.as_deref().unwrap_or("aspenctl repair");
+        match (self.repair, &self.obstacle) {
+            (Repair::Repairing, None) => {
+                f.write_str("This node serves no keys until it has the data of a sound member")
             }
-            Repair::NoSoundMember => write!(
+            (Repair::Repairing, Some(why)) => write!(
                 f,
-                "No member has a sound copy, so this node serves what it can read{}. Restore a \
-                 backup (aspenctl restore), save all that is readable (aspenctl salvage), or, if all \
-                 rows can be read, accept them as they are (aspenctl scrub --accept)",
-                if self.blocks_writes {
-                    ", and takes no writes"
-                } else {
-                    ""
-                }
+                "This node serves no keys until it has the data of a sound member; so far: {why}. \
+                 If no member can give it, run `{command}`"
             ),
-            Repair::GaveUp => f.write_str(
+            (Repair::NoSoundMember, obstacle) => {
+                let limits = match (self.blocks_writes, self.lacks_writes) {
+                    (false, _) => "what it can read",
+                    (true, false) => "what it can read, and takes no writes",
+                    (true, true) => "only stale reads, and takes no writes",
+                };
+                f.write_str("No member has a sound copy")?;
+                if let Some(why) = obstacle {
+                    write!(f, " ({why})")?;
+                }
+                write!(
+                    f,
+                    ", so this node serves {limits}. Run `{command}`, which loses no write. If that \
+                     finds no source, restore a backup (aspenctl restore), or save all that is \
+                     readable (aspenctl salvage). If you have edited the rows on purpose, accept \
+                     them (aspenctl scrub --accept)"
+                )
+            }
+            (Repair::GaveUp, _) => f.write_str(
                 "The damage came back after each repair, so this node has given up and serves no \
                  keys. Check its disk and memory; a restart tries again",
             ),
         }
+    }
+}
+
+/// Damage that has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Repaired {
+    /// When it ended, in seconds since 1970.
+    pub(crate) ended_at: u64,
+    /// What was found.
+    pub(crate) cause: String,
+    /// What has ended it.
+    pub(crate) how: String,
+}
+
+impl fmt::Display for Repaired {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = OffsetDateTime::from_unix_timestamp(self.ended_at.cast_signed());
+        let at = rfc3339(at.unwrap_or(OffsetDateTime::UNIX_EPOCH));
+        write!(f, "was damaged until {at}, when {}", self.how)
+    }
+}
+
+/// The damage that a node's data has ever had. It is kept across restarts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DamageHistory {
+    /// How often damage was found.
+    pub(crate) findings: u64,
+    /// How often it has ended.
+    pub(crate) repairs: u64,
+    /// How often the disk has failed an access, and the next attempt has succeeded.
+    pub(crate) disk_errors: u64,
+    /// Null before the first repair.
+    #[schema(required)]
+    pub(crate) last_repair: Option<Repaired>,
+}
+
+impl DamageHistory {
+    /// The last repair, for as long as a line of status mentions it: a week.
+    pub(crate) fn recent_repair(&self) -> Option<&Repaired> {
+        let since = OffsetDateTime::now_utc() - time::Duration::WEEK;
+        let is_recent = |it: &&Repaired| it.ended_at.cast_signed() > since.unix_timestamp();
+        self.last_repair.as_ref().filter(is_recent)
     }
 }
 
@@ -88,4 +149,10 @@ pub(crate) struct Integrity {
     /// The progress of a running scrub, 0 to 100; else null.
     #[schema(required)]
     pub(crate) scrub_percent: Option<u8>,
+    #[serde(default)]
+    pub(crate) history: DamageHistory,
+    /// Whether the Raft log has all entries, or reaches back to the node's last backup. If so,
+    /// `aspenctl repair` has a source.
+    #[serde(default)]
+    pub(crate) log_meets_backup: Option<bool>,
 }

@@ -283,6 +283,29 @@ fn integrity(aspen: &mut Registry, integrity: &Integrity) {
         "Whether the state machine is known to be damaged",
         damaged,
     );
+    let history = &integrity.history;
+    let help = "How often damage was found in this node's data";
+    aspen.register(
+        "storage_damage_found",
+        help,
+        ConstCounter::new(history.findings),
+    );
+    let help = "How often that damage has ended";
+    aspen.register("storage_repairs", help, ConstCounter::new(history.repairs));
+    let help = "Accesses that the disk has failed, and whose next attempt has succeeded";
+    aspen.register(
+        "storage_disk_errors",
+        help,
+        ConstCounter::new(history.disk_errors),
+    );
+    if let Some(last) = &history.last_repair {
+        let help = "When damage last ended, in seconds since 1970";
+        let ended = ConstGauge::new(last.ended_at);
+        aspen.register_with_unit("last_repair_timestamp", help, Unit::Seconds, ended);
+    }
+    let meets = ConstGauge::new(u64::from(integrity.log_meets_backup == Some(true)));
+    let help = "Whether the Raft log has all entries, or reaches back to the last backup";
+    aspen.register("raft_log_meets_backup", help, meets);
     if let Some(last) = &integrity.last_scrub {
         let help = "When the last scrub ended, in seconds since 1970";
         let ended = ConstGauge::new(last.ended_at);

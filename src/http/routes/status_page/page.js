@@ -105,6 +105,8 @@ function node(status, samples) {
   $("name").textContent = "node " + status.node_id;
   document.title = "Aspen node " + status.node_id + ": " + status.role;
   const { seconds, total, failed } = status.requests;
+  const scrub = status.integrity.last_scrub;
+  const repair = status.integrity.history.last_repair;
   facts($("node"), [
     ["Version", status.version],
     ["Uptime", time(status.uptime_seconds)],
@@ -112,6 +114,8 @@ function node(status, samples) {
     ["Cluster ID", element("dd", status.cluster_id || "none yet", "id")],
     ["Address", location.host],
     ["Last backup", lastBackup(status, samples)],
+    ["Last scrub", scrub ? time(Math.max(0, nodeSeconds - scrub.ended_at)) + " ago" : "none yet"],
+    ...(repair ? [["Last repair of damage", time(Math.max(0, nodeSeconds - repair.ended_at)) + " ago: " + repair.how]] : []),
     ["Connections", count(value(samples, "aspen_http_connections")) + " of " + count(value(samples, "aspen_http_connections_limit"))],
     ["Error rate, last " + time(seconds), total ? share(failed, total) + " of " + count(total) : "no reads or writes"],
     ...(samples.get("aspen_tls_certificate_expiry_timestamp_seconds") || []).map((end) => {

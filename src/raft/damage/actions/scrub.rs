@@ -1,5 +1,6 @@
 //! Decides when a node scrubs unasked: once for each interval, and at once if its file has no
-//! checksum or was damaged when the node stopped.
+//! checksum or was damaged when the node stopped. Damage that no member repairs is looked at again and
+//! again, because a disk that failed may work again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use super::periodic_comparison::FIRST_DELAY;
+use crate::format::wire::api::damage::Repair;
 use crate::os::blocking_pool::OPERATORS;
 use crate::raft::error::report_storage_failure;
 use crate::raft::store::digest_at_index::Digests;
+use crate::raft::tasks::periodic_comparison::FIRST_DELAY;
 
 /// How often the node looks whether a scrub is due. A snapshot from an older release, for example,
 /// leaves a file without a checksum.
@@ -21,15 +23,47 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 /// A member waits `1 / SLACK` of the interval longer, so that the comparison comes first.
 const SLACK: u32 = 8;
+/// The pause before another look at damage doubles from the first of these to the second.
+const FIRST_RECHECK_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_RECHECK_PAUSE: Duration = Duration::from_secs(60 * 60);
 
 /// An `interval` of zero is never.
 pub(crate) fn start(digests: &Digests, interval: Duration) -> AbortHandle {
-    tokio::spawn(run(digests.clone(), interval)).abort_handle()
+    let digests = digests.clone();
+    let task = tokio::spawn(async move {
+        tokio::join!(run(&digests, interval), recheck(&digests));
+    });
+    task.abort_handle()
 }
 
-async fn run(digests: Digests, interval: Duration) {
+async fn recheck(digests: &Digests) {
+    let scrubber = &digests.scrubber;
+    let mut changes = scrubber.damage.subscribe();
+    let mut pause = FIRST_RECHECK_PAUSE;
+    loop {
+        if changes.borrow_and_update().is_none() {
+            pause = FIRST_RECHECK_PAUSE;
+            // The scrubber holds the sender.
+            let _ = changes.changed().await;
+            continue;
+        }
+        sleep(FIRST_RECHECK_PAUSE).await;
+        let damage = scrubber.damage.now();
+        let is_stuck =
+            damage.is_some_and(|it| it.repair == Repair::NoSoundMember || it.obstacle.is_some());
+        let last = scrubber.age_and_duration();
+        let is_due = last.is_none_or(|(age, took)| age >= pause.max(PAUSE_FACTOR * took));
+        if is_stuck && is_due && !scrubber.machine.is_migrating() {
+            // Whatever fails, the node stays damaged, and says so.
+            let _ = digests.scrub(false).await;
+            pause = LONGEST_RECHECK_PAUSE.min(2 * pause);
+        }
+    }
+}
+
+async fn run(digests: &Digests, interval: Duration) {
     let (scrubber, started) = (&digests.scrubber, Instant::now());
-    let damage = &scrubber.condition.damage;
+    let damage = &scrubber.damage;
     // An operator may have replaced the file.
     let mut was_damaged = damage.now().is_some();
     let poll = Some(interval)

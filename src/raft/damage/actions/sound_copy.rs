@@ -5,6 +5,7 @@
 //! checksum, so the transfer needs no digest. A member that is damaged itself answers `DATA_LOSS`,
 //! and one of an older release `UNIMPLEMENTED`.
 
+use std::fmt;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,11 +16,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use tonic::{Code, Status, Streaming};
 
-use super::{internal_error, next_message, read_chunk};
 use crate::fs::durable;
 use crate::os::blocking_pool::blocking;
-use crate::raft::disk::damage::DamageState;
-use crate::raft::network::{PeerError, Peers, grpc};
+use crate::raft::damage::state::DamageState;
+use crate::raft::network::snapshot::{internal_error, next_message, read_chunk};
+use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::storage::StateMachine;
 use crate::storage::{self, StorageError, disk_reserve};
@@ -28,11 +29,26 @@ use crate::telemetry::Chain;
 /// How long a member may take to make and check its copy. Pings detect one that is gone.
 const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
 
+/// Members of 0.4.0 answer with these words, too.
+const HAS_APPLIED_LESS: &str = "it has applied less than this node";
+
 /// Why a member has given no copy.
 pub(crate) enum NoCopy {
     /// It is damaged, too.
     Damaged,
+    /// It has not applied the entry that was asked for.
+    Behind,
     Failed(String),
+}
+
+impl fmt::Display for NoCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Damaged => "it is damaged, too",
+            Self::Behind => HAS_APPLIED_LESS,
+            Self::Failed(why) => why,
+        })
+    }
 }
 
 impl From<String> for NoCopy {
@@ -45,6 +61,9 @@ impl From<Status> for NoCopy {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::DataLoss => Self::Damaged,
+            Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
+            // It lacks the entry that has made this node a member.
+            Code::FailedPrecondition => Self::Behind,
             Code::Unimplemented => Self::Failed("it runs a release before 0.4.0".to_owned()),
             _ => Self::Failed(status.message().to_owned()),
         }
@@ -89,7 +108,7 @@ pub(crate) async fn answer(
         .last_applied
         .is_none_or(|last| last.index < at_least)
     {
-        return Err(Status::unavailable("it has applied less than this node"));
+        return Err(Status::unavailable(HAS_APPLIED_LESS));
     }
     let has_checksum = blocking(move || machine.has_checksum()).await;
     if !has_checksum.map_err(internal_error)?.map_err(refused)? {
@@ -111,18 +130,33 @@ pub(crate) async fn answer(
         .boxed())
 }
 
-/// The receiving end: makes the file `to` of the data of node `id`. The caller removes it.
-pub(crate) async fn fetch(
+/// A copy that a member has made and checked, and is ready to send.
+pub(super) struct OfferedCopy {
+    pub(super) length: u64,
+    answers: Streaming<Bytes>,
+    _link: Link,
+}
+
+/// Asks node `id` for a copy that has applied the entry `at_least`.
+pub(super) async fn ask(
     peers: &Peers,
     id: u64,
     address: &str,
     at_least: u64,
-    to: &Path,
-) -> Result<(), NoCopy> {
+) -> Result<OfferedCopy, NoCopy> {
     let link = peers.dedicated_link(id, address).await?;
     let request = stream::iter([message(at_least)]);
     let mut answers = link.stream(grpc::COPY, request, COPY_TIME).await?;
-    let length = number(&next_message(&mut answers).await?)?;
+    Ok(OfferedCopy {
+        length: number(&next_message(&mut answers).await?)?,
+        answers,
+        _link: link,
+    })
+}
+
+/// Makes the file `to` of `copy`. The caller removes it.
+pub(super) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), NoCopy> {
+    let length = copy.length;
     let (to, path) = (to.to_owned(), to.to_owned());
     let created = blocking(move || {
         storage::discard_snapshot(&to)?;
@@ -137,7 +171,7 @@ pub(crate) async fn fetch(
     );
     let mut at = 0;
     while at < length {
-        let (chunk, file) = (next_message(&mut answers).await?, Arc::clone(&file));
+        let (chunk, file) = (next_message(&mut copy.answers).await?, Arc::clone(&file));
         let offset = at;
         at += chunk.len() as u64;
         let written = blocking(move || file.write_all_at(&chunk, offset)).await;

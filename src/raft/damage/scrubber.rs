@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::format::log_records::ACCEPTED;
-use crate::format::wire::api::damage::{Integrity, Scrubbed};
+use super::seconds_since_1970;
+use super::state::DamageState;
+use crate::format::wire::api::damage::Scrubbed;
 use crate::os::throttle::Throttle;
-use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::storage::log::{Log, LogError};
 use crate::storage::{Scrub, StateDigests, StateMachine, StorageError};
 use crate::telemetry::{events, milliseconds};
@@ -23,7 +23,7 @@ const PERCENT: u8 = 50;
 
 pub(crate) struct Scrubber {
     pub(crate) machine: Arc<dyn StateMachine>,
-    pub(crate) condition: Arc<ApplyCondition>,
+    pub(crate) damage: Arc<DamageState>,
     log: Log,
     /// Held during a scrub.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
@@ -35,17 +35,11 @@ pub(crate) struct Scrubber {
     ended: Mutex<Option<Instant>>,
 }
 
-fn seconds_since_1970() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |it| it.as_secs())
-}
-
 impl Scrubber {
     /// Reads the last result from `log`. It waits for the disk.
     pub(crate) fn load(
         machine: &Arc<dyn StateMachine>,
-        condition: &Arc<ApplyCondition>,
+        damage: &Arc<DamageState>,
         log: &Log,
     ) -> Result<Self, LogError> {
         let last = log.meta(LAST_SCRUB)?;
@@ -58,7 +52,7 @@ impl Scrubber {
             started: Instant::now(),
             age_at_start: Duration::from_secs(age),
             machine: Arc::clone(machine),
-            condition: Arc::clone(condition),
+            damage: Arc::clone(damage),
             log: log.clone(),
             ended: Mutex::default(),
             turn: Arc::default(),
@@ -67,14 +61,15 @@ impl Scrubber {
         })
     }
 
-    pub(crate) fn status(&self) -> Integrity {
+    pub(crate) fn last(&self) -> Option<Scrubbed> {
+        self.last.lock().clone()
+    }
+
+    /// The progress of a running scrub.
+    pub(crate) fn percent(&self) -> Option<u8> {
         let [done, total] = self.steps.each_ref().map(|it| it.load(Ordering::Relaxed));
-        let percent = done.saturating_mul(100).checked_div(total);
-        Integrity {
-            damage: self.condition.damage.now(),
-            last_scrub: self.last.lock().clone(),
-            scrub_percent: percent.map(|it| u8::try_from(it.min(99)).unwrap_or(99)),
-        }
+        let percent = done.saturating_mul(100).checked_div(total)?;
+        Some(u8::try_from(percent.min(99)).unwrap_or(99))
     }
 
     /// How long ago the last scrub ended, and how long it took.
@@ -94,7 +89,7 @@ impl Scrubber {
         on_view_taken: &mut dyn FnMut(),
         accept: bool,
     ) -> Result<StateDigests, StorageError> {
-        let (began, damage, steps) = (Instant::now(), &self.condition.damage, &self.steps);
+        let (began, damage, steps) = (Instant::now(), &self.damage, &self.steps);
         let known = damage.now();
         let has_checksum = self.machine.has_checksum();
         let result = has_checksum.and_then(|has_checksum| {
@@ -120,11 +115,7 @@ impl Scrubber {
         match &result {
             Err(error) if !damage.note(error) => return result,
             Err(_) => {}
-            Ok(digests) => {
-                if let Some(last) = digests.last_applied.filter(|_| accept) {
-                    self.log
-                        .save_meta(ACCEPTED, &last.index.to_le_bytes(), Box::new(drop));
-                }
+            Ok(_) => {
                 tracing::info!(
                     target: "aspen::raft::damage",
                     MESSAGE_ID = events::SCRUBBED,

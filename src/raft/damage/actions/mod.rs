@@ -1,0 +1,17 @@
+//! What finds and ends damage.
+//!
+//! | the rows come from | module | who starts it |
+//! |---|---|---|
+//! | the file itself, if a scrub passes | `scrub` | the node |
+//! | a sound member, through `sound_copy` | `repair` | the node |
+//! | nothing, or a backup | `rebuild` | `aspenctl repair` |
+//! | the file as it is | `accept` | `aspenctl scrub --accept` |
+//!
+//! Each time, the node's own Raft log supplies the entries that those rows lack.
+
+pub(crate) mod accept;
+mod members;
+pub(crate) mod rebuild;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+pub(crate) mod sound_copy;

@@ -1,0 +1,20 @@
+//! Damage of the state machine, from its finding to its end.
+//!
+//! - `state` knows whether the node is damaged. [`Fault`](crate::storage::Fault) decides which errors
+//!   of an engine make it so, and `scrubber` looks for damage that no request has met.
+//! - `answers` decides what a damaged node may answer.
+//! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
+//! - `actions` has what ends damage. It needs the running node, whose other parts use the rest.
+
+pub(super) mod actions;
+mod answers;
+pub(super) mod backup_reach;
+mod history;
+pub(super) mod scrubber;
+pub(super) mod state;
+
+/// The wall clock, for what is kept across a restart.
+fn seconds_since_1970() -> u64 {
+    let elapsed = std::time::SystemTime::UNIX_EPOCH.elapsed();
+    elapsed.map_or(0, |it| it.as_secs())
+}

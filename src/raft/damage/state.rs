@@ -1,0 +1,280 @@
+//! The one owner of the state "damaged". Whoever uses the state machine [notes](DamageState::note)
+//! its errors here, and health, status, the gates for reads and writes and the repair derive from it.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | sound | an error that is damage, or the record of an earlier start | repairing; no sound member if the node is alone |
+//! | damaged | an attempt at a repair fails | repairing, no sound member, or gave up |
+//! | damaged | a copy replaces the file, or a scrub passes | sound, once it has applied what it had skipped |
+//!
+//! The cause is recorded in the Raft log, because the damaged file may take no write.
+
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::history;
+use crate::format::log_records::{DAMAGE, stored_index};
+use crate::format::raft_metadata::LogId;
+use crate::format::wire::api::damage::{Damage, DamageHistory, Repair};
+use crate::fs::shell_quote;
+use crate::statefile::reader::SourceError;
+use crate::storage::StorageError;
+use crate::storage::log::{Log, LogError};
+use crate::telemetry::events;
+
+/// Key of the last applied index of a single node that could not apply the next entry, in the log's
+/// metadata table: 8 bytes, little-endian. It has confirmed no later write.
+const STOPPED_AT: &str = "stopped_at";
+
+#[derive(Default)]
+pub(crate) struct DamageState {
+    now: watch::Sender<Option<Damage>>,
+    start: OnceLock<AtStart>,
+    /// Whether the cluster has no other member.
+    is_alone: AtomicBool,
+    history: Mutex<DamageHistory>,
+    /// What has made the file sound, while it still lacks the entries that were skipped.
+    cure: Mutex<Option<String>>,
+}
+
+/// What the start has found.
+struct AtStart {
+    log: Log,
+    repair_command: String,
+    /// No later entry was confirmed before this start.
+    last_index: Option<u64>,
+    /// See [`STOPPED_AT`].
+    stopped_at: Option<u64>,
+}
+
+impl DamageState {
+    /// Continues with what an earlier start has recorded in `log`. It waits for the disk.
+    pub(crate) fn load(&self, log: &Log, dir: &Path, is_alone: bool) -> Result<(), LogError> {
+        self.set_alone(is_alone);
+        *self.history.lock() = history::load(log)?;
+        let stopped_at = stored_index(log.meta(STOPPED_AT)?.as_deref());
+        self.start.get_or_init(|| AtStart {
+            log: log.clone(),
+            repair_command: shell_quote::repair(dir),
+            last_index: log.bounds().last.map(|last| last.index),
+            stopped_at,
+        });
+        if let Some(cause) = recorded_cause(log)? {
+            self.now.send_replace(Some(self.begin(cause)));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn now(&self) -> Option<Damage> {
+        self.now.borrow().clone()
+    }
+
+    pub(crate) fn history(&self) -> DamageHistory {
+        self.history.lock().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Damage>> {
+        self.now.subscribe()
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_alone.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_alone(&self, is_alone: bool) {
+        self.is_alone.store(is_alone, Ordering::Relaxed);
+    }
+
+    /// Returns whether `error` is damage.
+    pub(crate) fn note(&self, error: &StorageError) -> bool {
+        let Some(cause) = error.damage() else {
+            return false;
+        };
+        self.found(cause);
+        true
+    }
+
+    /// The disk has failed an access, and the next attempt has succeeded.
+    pub(crate) fn note_passed(&self, cause: &str) {
+        self.change_history(|history| history.disk_errors += 1);
+        tracing::warn!(
+            target: "aspen::raft::damage",
+            MESSAGE_ID = events::STORAGE_FAILED,
+            "The disk has failed an access to the state machine ({cause}), and works again. Check \
+             it (journalctl -k)"
+        );
+    }
+
+    pub(crate) fn found(&self, cause: String) {
+        *self.cure.lock() = None;
+        self.now.send_if_modified(|now| {
+            if now.is_some() {
+                return false;
+            }
+            self.record(DAMAGE, cause.as_bytes());
+            self.change_history(|history| history.findings += 1);
+            *now = Some(self.begin(cause));
+            true
+        });
+    }
+
+    fn begin(&self, cause: String) -> Damage {
+        let repair = if self.is_alone() {
+            Repair::NoSoundMember
+        } else {
+            Repair::Repairing
+        };
+        let damage = Damage {
+            cause,
+            repair,
+            obstacle: None,
+            blocks_writes: false,
+            lacks_writes: false,
+            repair_command: self.start.get().map(|it| it.repair_command.clone()),
+        };
+        log_damage(&damage);
+        damage
+    }
+
+    /// Fails on a damaged node, whose data must not be copied.
+    pub(crate) fn require_sound(&self) -> Result<(), StorageError> {
+        let error = |it: Damage| SourceError::wrong_rows("the state machine".as_ref(), it.cause);
+        self.now().map_or(Ok(()), |it| Err(error(it).into()))
+    }
+
+    /// Whether the state machine lacks entries that openraft counts as applied.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.now
+            .borrow()
+            .as_ref()
+            .is_some_and(|it| it.blocks_writes)
+    }
+
+    pub(crate) async fn until_behind(&self) {
+        let is_behind = |now: &Option<Damage>| now.as_ref().is_some_and(|it| it.blocks_writes);
+        // The sender is `self.now`, so the channel stays open.
+        let _ = self.subscribe().wait_for(is_behind).await;
+    }
+
+    /// The entries after `applied` are skipped from now on, because of `cause`.
+    pub(crate) fn stop_applying(&self, applied: Option<LogId>, cause: String) {
+        let index = applied.map(|id| id.index);
+        let has_all_confirmed = |start: &AtStart| {
+            index >= start.last_index || index.is_some() && index == start.stopped_at
+        };
+        let lacks_writes = !self.is_alone() || !self.start.get().is_some_and(has_all_confirmed);
+        if let Some(index) = index.filter(|_| !lacks_writes) {
+            self.record(STOPPED_AT, &index.to_le_bytes());
+        }
+        // A scrub may end the damage between the two calls.
+        while !self.is_behind() {
+            self.found(cause.clone());
+            self.change(|damage| {
+                damage.blocks_writes = true;
+                damage.lacks_writes = lacks_writes;
+            });
+        }
+    }
+
+    /// For whoever replaces the state machine, or lets it catch up.
+    pub(crate) fn set_behind(&self, is_behind: bool) {
+        self.change(|damage| {
+            damage.blocks_writes = is_behind;
+            damage.lacks_writes = is_behind;
+        });
+    }
+
+    pub(crate) fn set_repair(&self, repair: Repair, obstacle: Option<String>) {
+        self.change(|damage| {
+            damage.repair = repair;
+            damage.obstacle = obstacle;
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Damage)) {
+        self.now.send_if_modified(|now| {
+            let Some(damage) = now else {
+                return false;
+            };
+            let before = damage.clone();
+            change(damage);
+            let is_news = |a: &Damage, b: &Damage| {
+                a.repair != b.repair || (a.obstacle.is_none() && b.obstacle.is_some())
+            };
+            if is_news(&before, damage) {
+                log_damage(damage);
+            }
+            *damage != before
+        });
+    }
+
+    /// The file is sound. That ends the damage, unless it is behind: see [`Self::cure`]. `how`
+    /// completes "because".
+    pub(crate) fn clear(&self, how: &str) {
+        self.now.send_if_modified(|now| {
+            let Some(damage) = now.take_if(|it| !it.blocks_writes) else {
+                *self.cure.lock() = now.as_ref().map(|_| how.to_owned());
+                return false;
+            };
+            *self.cure.lock() = None;
+            self.record(DAMAGE, b"");
+            self.record(STOPPED_AT, b"");
+            self.change_history(|history| history::add_repair(history, damage.cause, how));
+            tracing::info!(
+                target: "aspen::raft::damage",
+                MESSAGE_ID = events::DAMAGE_REPAIRED,
+                "The state machine is sound again, because {how}"
+            );
+            true
+        });
+    }
+
+    /// What has made the file sound, if it only has to catch up now.
+    pub(crate) fn cure(&self) -> Option<String> {
+        self.cure.lock().clone()
+    }
+
+    fn change_history(&self, change: impl FnOnce(&mut DamageHistory)) {
+        let mut history = self.history.lock();
+        change(&mut history);
+        if let Some(start) = self.start.get() {
+            history::save(&start.log, &history);
+        }
+    }
+
+    /// Does not wait for the disk. If a crash loses the record, the next scrub finds the damage.
+    fn record(&self, name: &str, value: &[u8]) {
+        if let Some(start) = self.start.get() {
+            start.log.save_meta(name, value, Box::new(drop));
+        }
+    }
+}
+
+fn recorded_cause(log: &Log) -> Result<Option<String>, LogError> {
+    let cause = log.meta(DAMAGE)?.filter(|cause| !cause.is_empty());
+    Ok(cause.map(|cause| String::from_utf8_lossy(&cause).into_owned()))
+}
+
+/// Ends the damage in the `log` of a stopped node, whose state machine was replaced. `cause` counts if
+/// the node has not noticed the damage itself.
+pub(super) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), LogError> {
+    let mut history = history::load(log)?;
+    let recorded = recorded_cause(log)?;
+    history.findings += u64::from(recorded.is_none());
+    history::add_repair(&mut history, recorded.unwrap_or(cause.to_owned()), how);
+    history::save(log, &history);
+    log.set_meta(STOPPED_AT, b"")?;
+    log.set_meta(DAMAGE, b"")
+}
+
+fn log_damage(damage: &Damage) {
+    tracing::error!(
+        target: "aspen::raft::damage",
+        MESSAGE_ID = events::DATA_DAMAGED,
+        "On this node, {damage}"
+    );
+}
