@@ -13,7 +13,7 @@ use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
 use crate::net::certificate::TlsError;
 use crate::os::exit::Exit;
-use crate::raft::NewClusterError;
+use crate::raft::{NewClusterError, RebuildError};
 use crate::statefile::reader::SourceError;
 
 /// `EX_UNAVAILABLE`: no node can be asked, or the state of the cluster does not allow the command.
@@ -68,6 +68,9 @@ pub(super) enum CtlError {
         /// The reason.
         source: serde_json::Error,
     },
+    /// A repair cannot be made.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
     /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
@@ -292,6 +295,7 @@ impl CtlError {
             Self::Source(error) => error.exit(),
             Self::Migration(error) => error.exit(),
             Self::NewCluster(error) => error.exit(),
+            Self::Rebuild(error) => error.exit(),
         }
         .code()
     }

@@ -31,7 +31,7 @@ use self::commands::{
 use self::connection::client::Client;
 use self::error::CtlError;
 use self::machine::cluster::file as cluster_file;
-use self::machine::procedures::{join, restore_service, rollback, upgrade};
+use self::machine::procedures::{join, repair, restore_service, rollback, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::os::system_resources;
@@ -209,6 +209,14 @@ enum CtlCommand {
     /// On a terminal, it shows the progress. It has no time limit by default. With --timeout, it
     /// exits 75 after that time in total, and the migration continues.
     WaitMigration(wait_migration::WaitOptions),
+    /// Rebuild this machine's damaged state machine from its Raft log; no write is lost
+    ///
+    /// If the log does not have every entry, aspenctl begins with a backup that the log continues. It
+    /// looks for one in the data directory and in /var/backups/aspen. If none fits, it changes nothing.
+    /// The damaged file is kept.
+    ///
+    /// Run it as root. It prints a plan, asks once, and stops and starts the service.
+    Repair(repair::RepairOptions),
     /// Export the readable keys of a damaged state machine, offline; exit 1 if data is lost
     Salvage(commands::salvage::SalvageOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
@@ -322,6 +330,7 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         CtlCommand::Upgrade(_)
         | CtlCommand::Rollback(_)
         | CtlCommand::Join(_)
+        | CtlCommand::Repair(_)
         | CtlCommand::ClusterFile(_) => "works on this machine",
         _ => return Ok(()),
     };
@@ -382,6 +391,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Rollback(options) => rollback::run(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
         CtlCommand::Join(options) => join::run(options, json),
+        CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) if options.replace => restore_service::run(options, json),
         CtlCommand::Restore(options) => restore::restore(options, json),

@@ -44,6 +44,7 @@ mod tests;
 mod timing;
 mod types;
 
+pub(crate) use self::damage::actions::rebuild::{Rebuild, RebuildError, RepairLog};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;

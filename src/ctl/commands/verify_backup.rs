@@ -51,6 +51,13 @@ pub(crate) struct VerifiedBackup {
     pub(super) has_checksum: bool,
 }
 
+impl VerifiedBackup {
+    /// Whether it has neither a key nor an entry.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys == 0 && self.last_applied.is_none()
+    }
+}
+
 /// Resolves the symbolic links of a path from the command line. Fails if the file is compressed, or
 /// is a backup and has companions beside it: see [`require_no_companions`].
 pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
@@ -116,7 +123,8 @@ pub(super) fn warn_of(path: &Path, view: &SourceView) {
     }
 }
 
-fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
+/// Like [`examine`], without advice in its errors.
+pub(crate) fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
     let mut source = open(path)?;
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;

@@ -42,6 +42,13 @@ pub(in crate::service) fn for_ended_node(
         NodeError::Raft(StartError::Log(error)) => {
             preflight::explain_log_error(error, &dir.raft_log())
         }
+        NodeError::Storage(storage) if storage.damage().is_some() => {
+            let state = match settings.cluster.storage_backend {
+                Backend::Redb => dir.redb(),
+                _ => dir.sqlite(),
+            };
+            damage::with_way_out(Chain(error).to_string(), &state, damage::RESTORE)
+        }
         error => Chain(error).to_string(),
     };
     let is_live = settings.cluster.storage_backend == Backend::Sqlite

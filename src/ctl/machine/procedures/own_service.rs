@@ -1,4 +1,4 @@
-//! The service of this release on which `join` and `restore` work, and the steps that they share.
+//! The service of this release on which `join`, `restore` and `repair` work, and the steps that they share.
 
 use std::path::PathBuf;
 
@@ -69,6 +69,24 @@ impl OwnService {
             launch,
             loaded,
         })
+    }
+
+    /// The service `unit`, or else the only one. `command` is for the advice if there are several.
+    pub(super) fn choose(
+        facts: &MachineFacts,
+        unit: Option<String>,
+        command: &'static str,
+    ) -> Result<Self, MachineObstacle> {
+        if let Some(unit) = unit {
+            let service = PackagedService::named(&unit).ok_or(MachineObstacle::NoSuchUnit(unit))?;
+            return Self::of(service, facts);
+        }
+        let mut services = Self::in_use(facts);
+        if services.len() > 1 {
+            let units = services.iter().map(PackagedService::unit).collect();
+            return Err(MachineObstacle::SeveralNodes { command, units });
+        }
+        Self::of(services.pop().unwrap_or_default(), facts)
     }
 
     /// The packaged services that have run, or that are being set up.

@@ -16,7 +16,7 @@ use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::read_text;
 use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
-use crate::ctl::machine::service::{PackagedService, full_unit_name};
+use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::steps::files::text_with_sqlite;
 use crate::ctl::machine::steps::{MachineStep, data};
 use crate::fs::names::{self, DataDir};
@@ -30,7 +30,7 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let _lock = take_machine(consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let facts = MachineFacts::read(unit.as_ref())?;
-    let own = OwnService::of(choose_service(&facts, unit)?, &facts)?;
+    let own = OwnService::choose(&facts, unit, "restore --from BACKUP --replace")?;
     let unit = own.service.unit();
     let settings = &own
         .loaded
@@ -108,24 +108,6 @@ fn backup_path(named: &Path, dir: &DataDir) -> Result<PathBuf, CtlError> {
         return Err(CtlError::Usage(why));
     }
     Ok(path)
-}
-
-fn choose_service(
-    facts: &MachineFacts,
-    unit: Option<String>,
-) -> Result<PackagedService, MachineObstacle> {
-    if let Some(unit) = unit {
-        return PackagedService::named(&unit).ok_or(MachineObstacle::NoSuchUnit(unit));
-    }
-    let mut services = OwnService::in_use(facts);
-    if services.len() > 1 {
-        let units = services.iter().map(PackagedService::unit).collect();
-        return Err(MachineObstacle::SeveralNodes {
-            command: "restore --from BACKUP --replace",
-            units,
-        });
-    }
-    Ok(services.pop().unwrap_or_default())
 }
 
 /// Where the other members reach this node: as it is configured, else as it is stored.

@@ -29,10 +29,13 @@ use crate::config::sections::Sections;
 use crate::ctl::commands::restore;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::ctl::progress::Steps;
 use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::DataDir;
+use crate::migration::progress::Control;
+use crate::raft::Rebuild;
 use crate::telemetry::Chain;
 
 /// One change of the machine, or a wait for its effect.
@@ -134,6 +137,8 @@ pub(super) enum MachineStep {
         node_id: u64,
         peer: String,
     },
+    /// Replaces a damaged state machine with one that the Raft log continues.
+    Rebuild(Rebuild),
     /// Waits until the cluster has a leader, and has it remove the member `id`, if there is one.
     RemoveMember {
         access: ClusterAccess,
@@ -273,6 +278,7 @@ impl MachineStep {
             Self::Install { files, .. } => files.iter().try_for_each(files::install),
             Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
             Self::SetDataAside(dir) => data::set_aside(dir),
+            Self::Rebuild(rebuild) => Ok(rebuild.run(&Control::new(&Steps::new()))?),
             Self::Restore {
                 from,
                 dir,
@@ -349,6 +355,12 @@ impl fmt::Display for MachineStep {
             }
             Self::Reload(unit) => write!(f, "Reload {unit}"),
             Self::SetDataAside(dir) => write!(f, "Set the data aside in {}", dir.path().display()),
+            Self::Rebuild(Rebuild { backup: None, .. }) => {
+                f.write_str("Check the Raft log, and set the damaged state machine aside")
+            }
+            Self::Rebuild(_) => f.write_str(
+                "Check the Raft log, and put a verified copy of the backup in the damaged file's place",
+            ),
             Self::Restore { .. } => f.write_str("Restore the backup, and verify it"),
             Self::RemoveMember { id: Some(id), .. } => {
                 write!(f, "Have the other members remove node {id}")
@@ -391,8 +403,10 @@ impl fmt::Display for MachineStep {
 pub(super) fn execute(steps: &[MachineStep], after_failure: &str) -> Result<(), CtlError> {
     // A lost connection must not leave the node down. Without the handler, it only may.
     let _ = signal_hook::flag::register(SIGHUP, Arc::default());
-    // A run that was killed may have changed a unit. A command with `--via` changes none here.
-    let mut needs_reload = !steps.iter().any(MachineStep::is_remote);
+    // A run that was killed may have changed a unit. A command with `--via` changes none here, and
+    // a repair needs no systemd.
+    let is_repair = |step: &_| matches!(step, MachineStep::Rebuild(_));
+    let mut needs_reload = !steps.iter().any(|step| step.is_remote() || is_repair(step));
     for (number, step) in (1..).zip(steps) {
         system_files::step_point(number);
         output::stderr_line(&format!("[{number}/{}] {step}", steps.len()));

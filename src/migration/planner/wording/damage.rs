@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use super::commands::{set_files_aside, set_node_aside};
-use super::missing_state::put_back;
 use crate::format::log_records::PEER_INCARNATIONS;
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::OpenError;
@@ -17,7 +16,7 @@ use crate::migration::error::step::REMEDY;
 use crate::migration::planner::contents::identity_in;
 use crate::migration::planner::data_files::log_of;
 use crate::migration::planner::decide::inspect::InspectError;
-use crate::migration::planner::signs_of_data::{Signs, is_legacy_node};
+use crate::migration::planner::signs_of_data::is_legacy_node;
 use crate::migration::planner::stored_log::StoredLog;
 use crate::os::exit::Exit;
 use crate::statefile::reader::sqlite::SqliteError;
@@ -25,7 +24,7 @@ use crate::statefile::reader::{CommitChoice, FileRole, Source, SourceError, lega
 use crate::telemetry::Chain;
 
 /// The advice of the readers.
-const RESTORE: &str = "restore it from a backup";
+pub(crate) const RESTORE: &str = "restore it from a backup";
 
 /// The message of `error`, with the best way out if that is damage in a node's file.
 pub(crate) fn explain(error: &MigrationError) -> String {
@@ -57,7 +56,11 @@ pub(crate) fn with_way_out(text: String, path: &Path, general_advice: &str) -> S
     let Some(way) = way else {
         return text;
     };
-    let mut finding = text;
+    let mut finding = text.replace(
+        ", or remove it: a start then names the data that is left",
+        "",
+    );
+    finding = finding.replace("; if it is damaged, restore", "; restore");
     for advice in [RESTORE, general_advice] {
         for separator in [". What to do if it is damaged: ", "; ", ": "] {
             finding = finding.replace(&format!("{separator}{advice}"), "");
@@ -81,24 +84,34 @@ fn damaged_file(error: &MigrationError) -> Option<&Path> {
     }
     match error {
         MigrationError::RaftLog(error) => return Some(error.path()),
-        MigrationError::Inspect(InspectError::Open(OpenError::Sqlite { path, .. }))
-        | MigrationError::Inspect(InspectError::Sqlite(SqliteError::Read { path, .. })) => {
+        MigrationError::Inspect(InspectError::Sqlite(SqliteError::Read { path, .. })) => {
             return Some(path);
         }
+        MigrationError::Inspect(InspectError::Open(error)) => return damaged_database(error),
         _ => {}
     }
     match error.source_error()? {
+        SourceError::SqliteOpen(error) => damaged_database(error),
         SourceError::NotADatabase { path, .. }
         | SourceError::Header { path, .. }
         | SourceError::Damaged { path, .. }
         | SourceError::LastCommitDamaged { path, .. }
         | SourceError::SqliteDamaged { path, .. }
-        | SourceError::SqliteOpen(OpenError::Sqlite { path, .. })
         | SourceError::Sqlite(SqliteError::Read { path, .. })
         | SourceError::Record {
             path,
             source: RecordError::Damaged { .. },
         } => Some(path),
+        _ => None,
+    }
+}
+
+fn damaged_database(error: &OpenError) -> Option<&Path> {
+    match error {
+        OpenError::Sqlite { path, .. }
+        | OpenError::NoTable { path, .. }
+        | OpenError::Empty(path) => Some(path),
+        OpenError::Foreign { path, cure, .. } if cure == RESTORE => Some(path),
         _ => None,
     }
 }
@@ -109,48 +122,63 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
         return None;
     }
     let log = StoredLog::peek(&log_of(dir, state)).ok()?;
-    let mut commands = vec![set_files_aside(dir.path(), &names::with_companions(state))];
-    let begins_at_zero = log.purged.is_none() && log.first.is_some_and(|it| it.index == 0);
-    // A torn legacy log is taken only beside the state machine that shows it to be harmless.
-    let stands_alone = !log.is_legacy() || log.commit() == CommitChoice::Last;
-    let has_usual_name = log.path() == dir.raft_log();
-    if begins_at_zero && stands_alone && (has_usual_name || !durable::exists(&dir.raft_log())) {
-        if !has_usual_name {
-            let [from, to] = [log.path(), &dir.raft_log()].map(shell_quote::path);
-            commands.push(format!("mv -T {from} {to}"));
-        }
-        if log.is_legacy() && is_legacy_node(dir.path()) {
-            commands.push(format!("touch {}", shell_quote::path(&dir.start_empty())));
-        }
+    if log.is_legacy() {
+        return without_legacy_state(dir, state, &log);
+    }
+    let repair = format!("{} --yes", shell_quote::repair(dir.path()));
+    let Some(purged) = log.purged else {
         return Some(format!(
-            "The Raft log has every write, so a start can make the state machine again, and loses \
-             nothing. Stop the node, run this, and start it: {}",
-            commands.join(" && ")
+            "The Raft log has every write, so a repair loses nothing. Run this, and start the node: \
+             {repair}"
+        ));
+    };
+    let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
+    if has_other_members(&log, id) {
+        return Some(format!(
+            "If you have a backup that has entry {}, or if no other member is sound, run `{repair}`. {}",
+            purged.index,
+            replace_member(dir, id)
         ));
     }
-    let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
-    let id = id.or_else(|| legacy_id(dir));
+    Some(format!(
+        "With a backup that has entry {}, a repair loses nothing. It looks for one, and names the \
+         other ways if there is none. Run this, and start the node: {repair}",
+        purged.index
+    ))
+}
+
+/// The same for the files of a legacy node, which `aspenctl repair` does not take.
+fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<String> {
+    let begins_at_zero = log.purged.is_none() && log.first.is_some_and(|it| it.index == 0);
+    // A torn legacy log is taken only beside the state machine that shows it to be harmless.
+    let stands_alone = log.commit() == CommitChoice::Last;
+    let has_usual_name = log.path() == dir.raft_log();
+    if !begins_at_zero || !stands_alone || !has_usual_name && durable::exists(&dir.raft_log()) {
+        let id = legacy_id(dir);
+        return has_other_members(log, id).then(|| replace_member(dir, id));
+    }
+    let mut commands = vec![set_files_aside(dir.path(), &names::with_companions(state))];
+    if !has_usual_name {
+        let [from, to] = [log.path(), &dir.raft_log()].map(shell_quote::path);
+        commands.push(format!("mv -T {from} {to}"));
+    }
+    if is_legacy_node(dir.path()) {
+        commands.push(format!("touch {}", shell_quote::path(&dir.start_empty())));
+    }
+    Some(format!(
+        "The Raft log has every write, so a start can make the state machine again, and loses \
+         nothing. Stop the node, run this, and start it: {}",
+        commands.join(" && ")
+    ))
+}
+
+fn has_other_members(log: &StoredLog, id: Option<u64>) -> bool {
     let voted_for_other = log
         .vote
         .zip(id)
         .is_some_and(|(vote, id)| vote.node_id != id);
     let met = log.records.get(PEER_INCARNATIONS);
-    if voted_for_other || met.is_some_and(|peers| peers != b"{}") {
-        return Some(replace_member(dir, id));
-    }
-    let purged = log.purged?;
-    let files = Signs::around(dir, id.unwrap_or_default(), &[]).state_files();
-    let older = files.iter().find(|file| {
-        let is_here = durable::parent(&file.path) == dir.path();
-        is_here && !file.is_backup && file.applied >= Some(purged.index) && !log.is_legacy()
-    })?;
-    commands.push(put_back(older, dir));
-    Some(format!(
-        "{} reaches the Raft log, which has the later writes, so nothing is lost. Stop the node, \
-         run this, and start it: {}",
-        older.path.display(),
-        commands.join(" && ")
-    ))
+    voted_for_other || met.is_some_and(|peers| peers != b"{}")
 }
 
 /// How the node in `dir` goes on without the damaged `log`.
