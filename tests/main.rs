@@ -8,6 +8,7 @@ extern crate common;
 
 mod cluster;
 mod compatibility;
+mod damage;
 mod linearizability;
 mod migration;
 mod node;
@@ -16,5 +17,12 @@ mod project;
 mod systemd;
 
 fn main() -> std::process::ExitCode {
-    common::harness::run(&["cluster", "node", "linearizability", "systemd", "packages"])
+    common::harness::run(&[
+        "cluster",
+        "damage",
+        "node",
+        "linearizability",
+        "systemd",
+        "packages",
+    ])
 }

@@ -8,7 +8,6 @@ mod live_migration;
 mod members_differ;
 mod missing_raft_log;
 mod problem_reports;
-mod repair;
 mod replication;
 mod restore;
 mod security;

@@ -24,6 +24,8 @@ pub struct Disk {
     mounted: Scratch,
     /// The part of it that is used.
     path: PathBuf,
+    /// The blocks of an ext4 disk. The kernel does not notice a write to them.
+    pub image: Option<File>,
 }
 
 /// Whether this user may mount file systems and create networks; [`skip`](super::skip)s `test` if not.
@@ -58,7 +60,9 @@ impl Disk {
         let mut mkfs = Command::new("mkfs.ext4");
         run(mkfs.args(["-q", "-m", "0"]).arg(&image));
         // The loop device keeps the image when its name is gone.
-        Self::mount(&["-o", "loop", image.to_str().unwrap()], scratch())
+        let mut disk = Self::mount(&["-o", "loop", image.to_str().unwrap()], scratch());
+        disk.image = File::options().read(true).write(true).open(image).ok();
+        disk
     }
 
     /// One with a [`Quota`], where each page is written to a new place. It has to be btrfs: the quotas of
@@ -113,7 +117,11 @@ impl Disk {
 
     fn mounted(dir: Scratch) -> Self {
         let path = dir.to_path_buf();
-        Self { mounted: dir, path }
+        Self {
+            mounted: dir,
+            path,
+            image: None,
+        }
     }
 
     pub fn path(&self) -> &Path {

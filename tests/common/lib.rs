@@ -147,3 +147,14 @@ pub fn each<T: Sync>(items: &[T], name: impl Fn(&T) -> String + Sync, check: imp
         items.len()
     );
 }
+
+/// Runs `aspenctl` to its end.
+pub fn ctl(arguments: &[&str]) -> Run {
+    let mut command = Command::new(paths::ctl_program());
+    finished(&command.args(arguments).output().unwrap())
+}
+
+/// Runs `aspenctl` against the node at `address`.
+pub fn ctl_at(address: std::net::SocketAddr, arguments: &[&str]) -> Run {
+    ctl(&[&["--endpoint", &format!("http://{address}")], arguments].concat())
+}

@@ -1,14 +1,18 @@
 //! A damaged member repairs itself from a sound one, and the damage reaches no other.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::{Value, json};
 
-use common::client::{ask, eventually, healthy, put, until, value};
+use common::client::{ask, ask_with_retry, eventually, healthy, put, until, value};
 use common::cluster::Cluster;
+use common::ctl_at;
 use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
+use common::events::Events;
 use common::load::{under_load, writers};
 use common::node::get;
+
+use super::state_machine;
 
 const REPAIRED: &str = "has replaced it";
 
@@ -16,12 +20,6 @@ fn filled(cluster: Cluster) -> Cluster {
     let cluster = cluster.started();
     fill(cluster.address(1));
     cluster
-}
-
-fn state_machine(cluster: &Cluster, id: u64) -> PathBuf {
-    let [sqlite, redb] =
-        ["state-machine.db", "state-machine.redb"].map(|it| cluster.data(id).join(it));
-    if sqlite.exists() { sqlite } else { redb }
 }
 
 /// Stops the node once it has all entries, and damages it.
@@ -32,7 +30,7 @@ fn damage(cluster: &mut Cluster, id: u64, how: fn(&Path)) {
 }
 
 fn scrub(cluster: &Cluster, id: u64) -> Value {
-    ask(cluster.address(id), "POST", "/admin/scrub", None).json()["damage"].clone()
+    super::scrub(cluster.address(id))
 }
 
 fn lead(cluster: &Cluster, id: u64) {
@@ -271,4 +269,95 @@ fn a_member_gives_up_if_the_damage_keeps_coming_back() {
         |ready| ready.status == 503,
     );
     put(cluster.address(1), "others", "serve");
+}
+
+#[test]
+fn a_repaired_member_has_the_timers_and_the_history_and_shows_its_repair() {
+    let mut cluster = filled(Cluster::new(&["sqlite"; 3]));
+    (0..70).for_each(|_| _ = put(cluster.address(1), "later", ""));
+    damage(&mut cluster, 3, zero_page);
+    // It skips these entries, and gets them with the copy.
+    let before = put(cluster.address(1), KEY, RIGHT);
+    let lease = json!({"value": "", "ttl": 3600});
+    let written = ask_with_retry(cluster.address(1), "PUT", "/api/kv/lease", Some(&lease));
+    assert_eq!(written.status, 200);
+    put(cluster.address(1), "watched", "seen");
+    let address = cluster.start(3);
+    eventually("a repair", || cluster.logged(3, REPAIRED) > 0);
+    assert!(value(address, "lease").is_some());
+
+    let metrics = get(address, "/metrics").body;
+    assert!(metrics.contains("\naspen_expiring_keys 1\n"), "{metrics}");
+    assert!(metrics.contains("\naspen_storage_repairs_total 1\n"));
+    let changes = get(address, &format!("/api/watch?key=watched&after={before}"));
+    assert_eq!(changes.json()["changes"][0]["value"], "seen", "{changes:?}");
+    assert!(cluster.wait_for_notification(3, "it was damaged until"));
+    cluster.stop(3);
+    cluster.start(3);
+    let status = ctl_at(address, &["status"]);
+    assert!(
+        status.out.contains("node 3 was damaged until"),
+        "{status:?}"
+    );
+}
+
+#[test]
+fn a_member_whose_file_loses_its_end_under_a_long_write_ahead_log_is_repaired() {
+    let cluster = filled(Cluster::new(&["sqlite"; 2]));
+    for n in 0..20 {
+        put(
+            cluster.address(2),
+            &format!("large{n}"),
+            &"v".repeat(100_000),
+        );
+    }
+    assert!(value(cluster.address(2), "large19").is_some());
+    assert_eq!(ctl_at(cluster.address(2), &["checkpoint"]).code, 0);
+    // A reader keeps the checkpoints of an idle node from emptying it.
+    let reader = rusqlite::Connection::open(state_machine(&cluster, 2)).unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT count(*) FROM state_machine_meta")
+        .unwrap();
+    put(cluster.address(2), "in-the-wal", "kept");
+    let file = std::fs::File::options()
+        .write(true)
+        .open(state_machine(&cluster, 2));
+    file.unwrap().set_len(40_960).unwrap();
+    drop(reader);
+    assert!(scrub(&cluster, 2).is_string());
+    assert_all_sound(&cluster);
+}
+
+#[test]
+fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
+    let mut cluster = filled(Cluster::new(&["sqlite"; 3]));
+    damage(&mut cluster, 3, flip_bit);
+    let address = cluster.start(3);
+    healthy(address);
+    let reader = rusqlite::Connection::open(state_machine(&cluster, 3)).unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT count(*) FROM state_machine_meta")
+        .unwrap();
+    put(address, "pins", "the reader");
+    let mut events = Events::open(address, "prefix=never", "");
+    assert!(scrub(&cluster, 3).is_string());
+    assert_eq!(events.next().unwrap()["error"]["code"], "not_member");
+    eventually("an obstacle", || {
+        let obstacle = &super::integrity(address)["damage"]["obstacle"];
+        obstacle.as_str().is_some_and(|it| it.contains("waits"))
+    });
+    // No member could give another copy.
+    cluster.stop(1);
+    cluster.stop(2);
+    drop(reader);
+    eventually("a repair", || cluster.logged(3, REPAIRED) > 0);
+}
+
+#[test]
+fn a_scrub_names_the_members_that_it_leaves_out_and_can_check_all() {
+    let cluster = filled(Cluster::new(&["sqlite"; 3]));
+    let one = ctl_at(cluster.address(1), &["scrub"]);
+    assert!(one.out.contains("Not checked: node 2, node 3"), "{one:?}");
+    let all = ctl_at(cluster.address(1), &["scrub", "--all"]);
+    assert_eq!(all.out.matches("no damage").count(), 3, "{all:?}");
 }

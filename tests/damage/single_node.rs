@@ -1,6 +1,7 @@
 //! A single node finds its damage, copies none of it, serves what it can, and names its ways out.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -226,4 +227,73 @@ fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum
         flip_bit(&file);
         assert_eq!(offline(&dir, &["verify", file.to_str().unwrap()]).code, 65);
     }
+}
+
+#[test]
+fn a_node_that_cannot_replay_confirmed_writes_serves_only_stale_reads() {
+    let dir = filled("sqlite");
+    let file = dir.join("data/state-machine.db");
+    let before_power_cut = std::fs::read(&file).unwrap();
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    put(address, KEY, "confirmed");
+    put(address, "z299", "confirmed");
+    node.stop().with(0);
+    std::fs::write(&file, before_power_cut).unwrap();
+    zero_page(&file);
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    for target in ["/api/kv/z299", "/api/kv?prefix=z", "/api/watch", "/readyz"] {
+        assert_eq!(get(address, target).status, 503, "{target}");
+    }
+    let legacy = ask(address, "POST", "/read", Some(&json!({"key": "z299"})));
+    assert!(legacy.status >= 500, "{legacy:?}");
+    assert_eq!(get(address, "/api/kv/z299?consistency=stale").status, 200);
+    node.stop().with(0);
+    assert_eq!(super::repair(&dir.join("data"), &[]).code, 0);
+    let mut node = launch(&dir, "sqlite").start();
+    assert_eq!(value(node.ready(), "z299").as_deref(), Some("confirmed"));
+}
+
+#[test]
+fn a_flipped_bit_in_the_schema_is_damage_and_an_added_index_is_not() {
+    let dir = filled("sqlite");
+    let file = dir.join("data/state-machine.db");
+    let sound = std::fs::read(&file).unwrap();
+    for text in [
+        "value TEXT NOT NULL",
+        "ue TEXT NOT NULL",
+        "EXT PRIMARY KEY, value TEXT",
+    ] {
+        let mut node = launch(&dir, "sqlite").start();
+        let address = node.ready();
+        assert_eq!(ctl(&dir, address, &["checkpoint"]).code, 0);
+        let at = sound
+            .windows(text.len())
+            .position(|it| it == text.as_bytes());
+        let at = at.unwrap();
+        let opened = std::fs::File::options().write(true).open(&file).unwrap();
+        opened.write_all_at(&[sound[at] ^ 1], at as u64).unwrap();
+        assert_eq!(ctl(&dir, address, &["scrub"]).code, 65, "{text}");
+        assert_degraded(&dir, address);
+        node.stop().with(0);
+        assert_eq!(super::repair(&dir.join("data"), &[]).code, 0);
+        launch(&dir, "sqlite").start().ready_then_stop();
+    }
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    common::read::query(&file, "CREATE INDEX by_value ON state_machine_kv(value)");
+    assert_eq!(ctl(&dir, address, &["scrub"]).code, 0);
+}
+
+#[test]
+fn a_salvage_admits_a_wrong_value_in_a_backup() {
+    let dir = filled("sqlite");
+    let backup = dir.join("backups").join(&listing(&dir.join("backups"))[0]);
+    flip_bit(&backup);
+    let salvage = offline(&dir, &["salvage", backup.to_str().unwrap(), "all.jsonl"]);
+    assert!(
+        salvage.code == 1 && salvage.err.contains("checksum"),
+        "{salvage:?}"
+    );
 }

@@ -43,6 +43,8 @@ pub struct Cluster {
     pub settings: [String; 2],
     /// The port at which nodes reach each other. A test that puts a proxy between them changes it.
     pub advertised_port: u16,
+    /// How many of the nodes are initial members, if not all are.
+    pub founders: Option<usize>,
     running: BTreeMap<u64, (Node, SocketAddr)>,
     /// Declared after the nodes, so dropped after them: a disk in use cannot be unmounted.
     disks: BTreeMap<u64, Disk>,
@@ -60,6 +62,7 @@ impl Cluster {
             environment: Vec::new(),
             settings: Default::default(),
             advertised_port: 7000,
+            founders: None,
             running: BTreeMap::new(),
             disks: BTreeMap::new(),
         }
@@ -194,6 +197,7 @@ impl Cluster {
         let advertised_port = format!(":{}", self.advertised_port);
         let members = (1..=self.count).map(|id| self.peer_address(id));
         members
+            .take(self.founders.unwrap_or(usize::MAX))
             .map(|address| address.replace(":7000", &advertised_port))
             .collect()
     }

@@ -38,7 +38,10 @@ fn way_out(message: &str) -> &str {
 
 /// The command at the end of a message.
 fn command(message: &str) -> &str {
-    &message[message.rfind(": mkdir ").expect(message) + 2..]
+    let start = message
+        .rfind(": mkdir ")
+        .or(message.rfind(": aspenctl repair "));
+    &message[start.expect(message) + 2..]
 }
 
 /// Starts the recorded node, writes, and stops it. Returns its rows.
@@ -111,7 +114,7 @@ fn a_member_is_pointed_to_its_log_or_to_the_others() {
     let dry_run = cluster.launch(3, &cluster.members()).dry_run();
     assert_eq!(dry_run.code, 65, "{dry_run:?}");
     assert_eq!(way_out(&dry_run.err), way_out(&verify(&state)));
-    shell(command(&dry_run.err));
+    shell(&command(&dry_run.err).replacen("aspenctl", ctl_program(), 1));
     assert_eq!(value(cluster.start(3), "key").as_deref(), Some("kept"));
 
     cluster.stop(3);

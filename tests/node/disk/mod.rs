@@ -2,7 +2,6 @@
 
 mod acknowledged;
 mod compaction;
-mod damage;
 mod failed_syncs;
 mod foreign_locks;
 mod full_disk;

@@ -5,5 +5,6 @@ mod clusters;
 mod interruptions;
 mod legacy_node;
 mod refusals;
+mod repair;
 mod shapes;
 mod states;

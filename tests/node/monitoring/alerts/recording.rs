@@ -132,7 +132,7 @@ impl Recording {
     }
 
     fn scaled(&self, name: &str, value: f64) -> f64 {
-        if name.ends_with("_timestamp_seconds") {
+        if name.ends_with("_timestamp_seconds") || name == "process_start_time_seconds" {
             return value - self.began;
         }
         if REQUEST_COUNTERS.contains(&name) {

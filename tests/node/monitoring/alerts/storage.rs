@@ -186,3 +186,39 @@ fn a_disk_that_hangs_or_is_full_fires() {
         .idle(32)
         .assert_fired(&["AspenDiskFull", "AspenDiskFillsUp"], "a full disk");
 }
+
+#[test]
+fn a_repair_between_two_scrapes_fires() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    let id = cluster.followers()[0];
+    fill(cluster.address(id));
+    assert!(common::client::value(cluster.address(id), "z299").is_some());
+    cluster.stop(id);
+    common::damage::flip_bit(&cluster.data(id).join(DATABASE));
+    let address = cluster.start(id);
+    wait_until_led(address);
+    let mut recording = Recording::of(&[address]);
+    ask(address, "POST", "/admin/scrub", None);
+    wait_for(address, "aspen_storage_repairs_total", |it| it > 0.0);
+    recording
+        .idle(1)
+        .assert_fired(&["AspenStorageWasDamaged"], "a repair");
+}
+
+#[test]
+fn a_node_that_has_never_scrubbed_fires() {
+    if !has(&["promtool"]) {
+        return;
+    }
+    let cluster = Cluster::all(&["sqlite"]);
+    let address = cluster.address(1);
+    wait_until_led(address);
+    let mut recording = Recording::of(&[address]);
+    recording.began += 3.1 * DAY;
+    recording
+        .idle(121)
+        .assert_fired(&["AspenScrubOld"], "after three days");
+}
