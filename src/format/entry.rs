@@ -195,6 +195,14 @@ impl From<Plain> for Request {
 }
 
 impl Request {
+    /// Whether a stored value decides if it takes effect.
+    pub(crate) fn has_condition(&self) -> bool {
+        match self {
+            Self::Idempotent(once) => once.change.expects_values(),
+            plain => plain.expects_values(),
+        }
+    }
+
     /// The feature level that a cluster needs before this may enter its log.
     pub(crate) fn feature_level(&self) -> u32 {
         u32::from(match self {
@@ -214,6 +222,14 @@ impl Request {
 }
 
 impl<O> Change<O> {
+    fn expects_values(&self) -> bool {
+        match self {
+            Self::CompareAndSet { .. } => true,
+            Self::Transaction(transaction) => !transaction.expect.is_empty(),
+            _ => false,
+        }
+    }
+
     fn bytes_with(&self, wrapped_bytes: impl FnOnce(&O) -> usize) -> usize {
         let pair_bytes =
             |pairs: &[(String, String)]| pairs.iter().map(|(k, v)| k.len() + v.len()).sum();

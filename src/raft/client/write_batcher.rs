@@ -91,9 +91,14 @@ impl LeaderClient {
         let demands: Vec<_> = requests.iter().map(Demand::of).collect();
         let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
         let deadline = Instant::now() + SPACE_TIME;
-        // One round, unless the disk is nearly full.
+        // One round, unless the disk is nearly full or the state machine is damaged.
         while let Some(demands @ [_, ..]) = demands.get(results.len()..) {
-            match self.context.gate.claim(demands, deadline).await {
+            let damage = &self.context.condition.damage;
+            let claimed = match damage.decidable(self.context.id, requests.as_slice()) {
+                Ok(count) => self.context.gate.claim(&demands[..count], deadline).await,
+                Err(refusal) => Err(refusal),
+            };
+            match claimed {
                 Ok(claim) => {
                     let admitted = requests.by_ref().take(claim.writes).collect();
                     results.append(&mut self.propose(admitted).await);

@@ -4,10 +4,11 @@
 //! | state | stale reads | other reads, watches, `/readyz` | writes |
 //! |---|---|---|---|
 //! | repairing, or gave up | no | no | left to another leader |
-//! | no sound member | yes | yes | yes |
+//! | no sound member | yes | yes | those without a condition |
 //! | and an entry could not be applied | yes | unless it may lack a confirmed write | no |
 
 use super::state::DamageState;
+use crate::format::entry::Request;
 use crate::format::wire::api::damage::{Damage, Repair};
 use crate::format::wire::write_result::WriteResult;
 use crate::raft::requests::Consistency;
@@ -46,5 +47,18 @@ impl DamageState {
         }
         let stalled = || WriteResult::Stalled(format!("on node {id}, {damage}"));
         damage.blocks_writes.then(stalled)
+    }
+
+    /// How many of the first `requests` may enter the log of node `id`, or why the first must not. A
+    /// repair applies the log to sound rows, where a condition may end otherwise than it was answered.
+    pub(crate) fn decidable(&self, id: u64, requests: &[Request]) -> Result<usize, WriteResult> {
+        let Some(damage) = self.now() else {
+            return Ok(requests.len());
+        };
+        match requests.iter().position(Request::has_condition) {
+            Some(0) => Err(WriteResult::Stalled(format!("on node {id}, {damage}"))),
+            Some(count) => Ok(count),
+            None => Ok(requests.len()),
+        }
     }
 }

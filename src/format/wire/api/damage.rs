@@ -57,7 +57,7 @@ impl fmt::Display for Damage {
             ),
             (Repair::NoSoundMember, obstacle) => {
                 let limits = match (self.blocks_writes, self.lacks_writes) {
-                    (false, _) => "what it can read",
+                    (false, _) => "what it can read, and takes no conditional writes",
                     (true, false) => "what it can read, and takes no writes",
                     (true, true) => "only stale reads, and takes no writes",
                 };
