@@ -112,13 +112,15 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
     let integrity = &node.status.integrity;
     let mut notes = Vec::new();
     if let Some(repaired) = integrity.history.recent_repair() {
-        notes.push(format!("node {id} {repaired}; check its disk"));
+        notes.push(format!(
+            "node {id} {repaired}; unless you know the cause, check its disk"
+        ));
     }
     // A member has the others.
     if integrity.log_meets_backup == Some(false) && node.status.members.len() == 1 {
         notes.push(format!(
-            "node {id} could not be repaired: its Raft log does not reach back to a backup of it. \
-             Back it up more often, or raise raft.log_keep"
+            "a repair of node {id} would have no source: its Raft log does not reach back to a backup. \
+             Back it up; if this note returns, do that more often, or raise raft.log_keep"
         ));
     }
     notes

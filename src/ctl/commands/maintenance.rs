@@ -144,6 +144,9 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
             "Not checked: {left}. With --all, every member is."
         ))?;
     }
+    if !json && accept && damaged.is_empty() {
+        output::line("Make a backup now: an earlier one no longer serves a repair.")?;
+    }
     let why = match accept {
         _ if damaged.is_empty() => return Ok(true),
         true => "only rows can be accepted, not damaged pages; run `aspenctl repair`",

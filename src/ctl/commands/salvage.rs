@@ -80,7 +80,7 @@ fn doubt_about(salvaged: &Salvaged, source: &Path) -> Option<&'static str> {
     match salvaged.matches_checksum {
         Some(true) => None,
         Some(false) if salvaged.lost.is_empty() => Some("the rows do not match their checksum"),
-        Some(false) => Some("the rows do not match their checksum, which lost keys also prevent"),
+        Some(false) => Some("without the lost keys, the checksum cannot confirm the rows"),
         // An old backup has only a summary, and a legacy file only its structure.
         None => verify_backup::examine(source)
             .err()

@@ -12,6 +12,6 @@ const FORMATS: [(&[u8], &str, &str); 4] = [
 pub(crate) fn describe(start: &[u8]) -> Option<String> {
     let (_, name, program) = FORMATS.iter().find(|it| start.starts_with(it.0))?;
     Some(format!(
-        "is compressed with {name}; pipe it through {program}, and give - as the file"
+        "is compressed with {name}; unpack it with {program} first"
     ))
 }

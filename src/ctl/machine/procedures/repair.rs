@@ -141,11 +141,11 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
     }
 }
 
-/// The message of `error` without its advice.
+/// The message of `error` without its advice, in one line.
 fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
     let message = Chain(error).to_string();
     let end = ["; ", ". "].iter().filter_map(|it| message.find(it)).min();
-    message[..end.unwrap_or(message.len())].to_owned()
+    message[..end.unwrap_or(message.len())].replace('\n', " ")
 }
 
 fn plan_rebuild(
@@ -275,11 +275,13 @@ fn no_backup_fits(log: &RepairLog, rejected: &[String]) -> CtlError {
         None => "no sound backup meets the Raft log. Nothing was changed.".to_owned(),
     }];
     lines.extend(rejected.iter().map(|why| format!("  {why}")));
-    lines.push(
+    let advice = if log.is_whole() {
+        "The log has every entry, so no backup is needed: leave out --from"
+    } else {
         "If you have another backup, name it with --from. A member whose cluster serves comes back \
          with aspenctl join --replace. Otherwise restore a backup (aspenctl restore), or save all that \
          is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
-            .to_owned(),
-    );
+    };
+    lines.push(advice.to_owned());
     CtlError::Data(lines.join("\n"))
 }

@@ -10,7 +10,7 @@ use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile};
+use crate::migration::planner::signs_of_data::{Signs, StateFile, is_legacy_node};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -82,9 +82,16 @@ pub(super) fn purged_log(
         ),
         (None, None) => format!("{NEW_MEMBER}. {NOTHING_TO_USE}"),
     };
+    let mut repair = String::new();
+    if !is_legacy_node(dir.path()) {
+        repair = format!(
+            " With a backup that the log continues, `{}` loses no write.",
+            shell_quote::repair(dir.path())
+        );
+    }
     format!(
-        "{problem}, but the log {} was purged up to {purged}, so it cannot be made again. Other \
-         signs of data: {}. To start empty on purpose, move the files in {} away. {advice}",
+        "{problem}, but the log {} was purged up to {purged}, so it cannot be made again.{repair} \
+         Other signs of data: {}. To start empty on purpose, move the files in {} away. {advice}",
         dir.raft_log().display(),
         listed(&signs.paths()),
         dir.path().display(),
