@@ -1,21 +1,23 @@
 //! A copy of an event, for the outputs that libraries format: the journal and JSON.
 //!
 //! In the copy, an error is text with all its sources. The libraries would keep only its outermost
-//! message.
+//! message. And an event with a `MESSAGE_ID` also has its name, by which operators select it.
 
 use std::error::Error;
 use std::fmt;
 
-use tracing::field::{Field, Value, Visit};
+use tracing::field::{Field, FieldSet, Value, Visit};
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::Chain;
+use super::{Chain, events};
 
 /// The maximum number of fields of an event that are emitted; further fields are dropped.
 const MAX_FIELDS: usize = 32;
+/// The field with the name of the event.
+const EVENT_NAME: &str = "ASPEN_EVENT";
 
 /// A copy of an event that another thread can emit later.
 pub(super) struct CapturedEvent {
@@ -55,6 +57,15 @@ impl CapturedEvent {
         self.bytes += text.len();
         self.keep(field, text);
     }
+
+    fn keep_name_of(&mut self, message_id: &str) {
+        let event = events::ALL.iter().find(|event| event.id == message_id);
+        // An event passes on only the fields of its own callsite.
+        let fields = FieldSet::new(&[EVENT_NAME], self.metadata.callsite());
+        if let (Some(event), Some(field)) = (event, fields.field(EVENT_NAME)) {
+            self.keep(&field, event.name);
+        }
+    }
 }
 
 impl Visit for CapturedEvent {
@@ -76,6 +87,9 @@ impl Visit for CapturedEvent {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         self.keep_text(field, value.to_owned());
+        if field.name() == "MESSAGE_ID" {
+            self.keep_name_of(value);
+        }
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {

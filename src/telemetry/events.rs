@@ -1,9 +1,9 @@
 //! The events that an operator may want to find, each with its own 128-bit
 //! `MESSAGE_ID` that never changes.
 //!
-//! `journalctl MESSAGE_ID=...` finds them, `journalctl -x` explains them with the text in
-//! `systemd/aspen.catalog`, whose `@FIELD@` references are filled from the fields of the event. So
-//! code that emits an event passes the event's constant and the fields listed there. Text
+//! `journalctl ASPEN_EVENT=NAME` finds them, and so does their id. `journalctl -x` explains them with
+//! the text in `systemd/aspen.catalog`, whose `@FIELD@` references are filled from the fields of the
+//! event. So code that emits an event passes the event's constant and the fields listed there. Text
 //! output omits the id and these fields, so the message must contain their values too:
 //!
 //! ```

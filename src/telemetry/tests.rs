@@ -105,6 +105,7 @@ fn json_is_one_object_a_line_with_every_field() {
         serde_json::json!({
             "message": "Storage backend initialized: sqlite",
             "MESSAGE_ID": events::STORAGE_INITIALIZED,
+            "ASPEN_EVENT": "STORAGE_INITIALIZED",
             "ASPEN_STORAGE": "sqlite",
         })
     );

@@ -273,6 +273,7 @@ fn every_key_and_variable_that_is_named_exists() {
     let legacy = table(&legacy, "key").into_iter();
     variables.extend(legacy.map(|row| row[1].to_owned()));
     let fields = events::ALL.iter().flat_map(|event| event.fields);
+    let fields = fields.chain(&["ASPEN_EVENT"]);
     variables.extend(fields.map(|field| (*field).to_owned()));
     for (path, text) in pages() {
         for word in code(&text).flat_map(|code| words(code, |c| !" []=,".contains(c))) {
@@ -307,19 +308,13 @@ fn every_key_and_variable_that_is_named_exists() {
 }
 
 #[test]
-fn every_documented_message_id_exists() {
+fn every_documented_event_exists() {
     for (path, text) in pages() {
-        for id in text
-            .split("MESSAGE_ID=")
-            .skip(1)
-            .filter(|rest| !rest.starts_with("ID"))
-        {
-            let id: String = id.chars().take_while(char::is_ascii_alphanumeric).collect();
-            assert!(
-                events::ALL.iter().any(|event| event.id == id),
-                "{}: {id}",
-                path.display()
-            );
+        for rest in text.split("ASPEN_EVENT=").skip(1) {
+            let is_in_name = |c: &char| c.is_ascii_alphanumeric() || *c == '_';
+            let name: String = rest.chars().take_while(is_in_name).collect();
+            let exists = events::ALL.iter().any(|event| event.name == name);
+            assert!(exists, "{}: {name}", path.display());
         }
     }
 }

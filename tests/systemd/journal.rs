@@ -7,9 +7,9 @@ use common::rig::node::{HEALTH, Node, SOURCE};
 /// A part of a query, and what the queries of the first section with that part must print.
 const EXPECTED: &[(&str, &[&str])] = &[
     ("-u aspen-node", &["aspen-node"]),
-    (events::MIGRATION_COMPLETED, &["1234", SOURCE, ".backup-"]),
+    ("=MIGRATION_COMPLETED", &["1234", SOURCE, ".backup-"]),
     (
-        events::MIGRATION_PHASE,
+        "=MIGRATION_PHASE",
         &[
             "phase check",
             "phase copy",
@@ -19,12 +19,12 @@ const EXPECTED: &[(&str, &[&str])] = &[
     ),
     ("fields=ASPEN_BACKUP", &["ASPEN_BACKUP", ".backup-"]),
     (
-        events::START_REFUSED,
+        "=START_REFUSED",
         &["state-machine.redb", "state-machine.db"],
     ),
-    (events::LEADERSHIP_GAINED, &["leads in term"]),
+    ("=LEADERSHIP_GAINED", &["leads in term"]),
     (
-        events::NODE_STARTING,
+        "=NODE_STARTING",
         &[
             "starts as node 1",
             "Ready after",
@@ -32,9 +32,9 @@ const EXPECTED: &[(&str, &[&str])] = &[
             "Stopped in",
         ],
     ),
-    (events::DISK_FULL, &["No write is taken", "space again"]),
-    (events::WAL_CHECKPOINT, &["WAL checkpoint"]),
-    (events::BACKUP_SENT, &["Sent a backup of"]),
+    ("=DISK_FULL", &["No write is taken", "space again"]),
+    ("=WAL_CHECKPOINT", &["WAL checkpoint"]),
+    ("=BACKUP_SENT", &["Sent a backup of"]),
 ];
 
 fn queries(section: &str) -> impl Iterator<Item = &str> {
