@@ -113,8 +113,13 @@ pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
-        std::iter::successors(self.0.source(), |&error| error.source())
-            .try_for_each(|error| write!(f, ": {error}"))
+        for source in std::iter::successors(self.0.source(), |&error| error.source()) {
+            // rustls appends a link for programmers when a peer is killed.
+            let text = source.to_string();
+            let text = text.split(": https://docs.rs/").next().unwrap_or_default();
+            write!(f, ": {text}")?;
+        }
+        Ok(())
     }
 }
 

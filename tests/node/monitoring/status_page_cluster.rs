@@ -39,7 +39,7 @@ fn wait_for_member_state(browser: &mut Browser, id: u64, word: &str) {
 }
 
 #[test]
-fn the_page_shows_each_member_as_up_as_unreachable_or_as_never_reached_by_this_leader() {
+fn the_page_shows_each_member_as_up_as_absent_or_as_never_reached_by_this_leader() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -53,7 +53,7 @@ fn the_page_shows_each_member_as_up_as_unreachable_or_as_never_reached_by_this_l
         wait_for_member_state(&mut browser, id, "up");
     }
     cluster.kill(down);
-    wait_for_member_state(&mut browser, down, "unreachable for ");
+    wait_for_member_state(&mut browser, down, "absent for ");
     wait_for_member_state(&mut browser, successor, "up");
     take_screenshots(&mut browser, "unreachable");
     // The next leader has never heard of the one that is gone.

@@ -163,6 +163,18 @@ function memberLink(member) {
   return cell;
 }
 
+/**
+ * A cell whose line may break before the port, but not inside it.
+ * @param {string} address
+ */
+function addressCell(address) {
+  const port = address.lastIndexOf(":");
+  const [cell, words] = [element("td"), element("span", address.slice(0, port))];
+  words.append(element("span", address.slice(port), "whole"));
+  cell.append(words);
+  return cell;
+}
+
 // The members as the leader describes them, with what each reports about itself; null where only the
 // admin token shows it.
 let closed = false;
@@ -193,7 +205,7 @@ function memberState(member, here) {
   if (migrating) return ["migrating", "warn", [migrating.percent + " %", left(migrating.seconds_left)].filter(Boolean).join(", ")];
   if (reachable || here) return ["up", "good", ""];
   if (reachable !== false) return ["not known", "", ""];
-  return last_heard_ms === null ? ["not heard by this leader", "bad", ""] : ["unreachable", "bad", "for " + time(last_heard_ms / 1000)];
+  return last_heard_ms === null ? ["not heard by this leader", "bad", ""] : ["absent", "bad", "for " + time(last_heard_ms / 1000)];
 }
 
 function members(status, all) {
@@ -210,7 +222,7 @@ function members(status, all) {
     const [up, words] = [element("td"), element("span")];
     words.append(element("span", word, "badge " + grade), more && " " + more);
     up.append(words);
-    return [name, up, role, known(version, String), member.address, element("td", contact, member.reachable === false ? "silent" : ""), known(last_applied, count), known(member.lag, count), known(disk_free_bytes, bytes)];
+    return [name, up, role, known(version, String), addressCell(member.address), element("td", contact, member.reachable === false ? "silent" : ""), known(last_applied, count), known(member.lag, count), known(disk_free_bytes, bytes)];
   }));
   const others = !all && status.members.length > 1 && status.role !== "leader" && status.leader !== null;
   $("members-note").textContent = others ? "The lag and the reachability of members are known to the leader, node " + status.leader + "." : tolerance(status.members);
@@ -527,7 +539,7 @@ async function refresh() {
   const silent = status.members.filter((member) => member.reachable === false && !member.migrating).map((member) => member.id);
   if (silent.length > 0) {
     const serves = ready.status === "ready";
-    messages.push(["Not reachable: node " + silent.join(", node ") + "." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);
+    messages.push(["Absent: node " + silent.join(", node ") + " (down, cut off or barred; see the recent events)." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);
   }
   if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected, but it reaches no majority.", "bad"]);
   if (ready.status !== "ready" && !status.failed && !advice) {
