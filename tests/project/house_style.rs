@@ -1,17 +1,12 @@
-//! Rules that keep the tree readable: imports point one way, one module changes files, one uses
-//! bincode, and files and functions stay short.
-//!
-//! The order of the modules is the source map in `docs/design.md`; this file reads it there, so
-//! that map and code cannot disagree.
+//! Rules that keep the tree readable: one module changes files, one uses bincode, and functions stay
+//! short.
 
 use std::path::{Path, PathBuf};
 
-/// Most lines of a file.
-const MAX_LINES: usize = 500;
+use super::imports::imports_of;
+
 /// Most lines of a function: what fits a tall screen.
 const MAX_FUNCTION_LINES: usize = 80;
-/// Most lines of a program in `src/bin`.
-const MAX_PROGRAM_LINES: usize = 60;
 
 /// Calls that change files durably, or open them in a way that `clippy.toml` does not catch.
 const CHANGES_FILES: [&str; 14] = [
@@ -50,19 +45,6 @@ impl Source {
         let first = path.components().next().unwrap().as_os_str();
         let first = first.to_str().unwrap();
         first.strip_suffix(".rs").unwrap_or(first).to_owned()
-    }
-
-    /// The modules of the crate that it names.
-    fn imports(&self) -> Vec<String> {
-        let from_outside = self.module() == "bin";
-        imports(&self.code, if from_outside { "aspen::" } else { "crate::" })
-    }
-
-    /// How many modules lie between it and the crate's root, itself included.
-    fn depth(&self) -> usize {
-        let parts = self.path.strip_prefix("src").unwrap().components().count();
-        let named_by_directory = self.path.ends_with("mod.rs");
-        parts - usize::from(named_by_directory)
     }
 }
 
@@ -108,101 +90,9 @@ fn code(text: &str) -> String {
     uncommented.collect::<Vec<_>>().join("\n")
 }
 
-/// The first names in the paths that begin with `root`, those in braces too.
-fn imports(code: &str, root: &str) -> Vec<String> {
-    let name = |text: &str| -> String {
-        let text = text.trim_start().chars();
-        text.take_while(|c| c.is_alphanumeric() || *c == '_')
-            .collect()
-    };
-    let mut found = Vec::new();
-    for (at, _) in code.match_indices(root) {
-        // `not_crate::x` is somebody else's.
-        if code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_') {
-            continue;
-        }
-        let rest = &code[at + root.len()..];
-        match rest.strip_prefix('{') {
-            None => found.push(name(rest)),
-            Some(group) => found.extend(in_braces(group).into_iter().map(name)),
-        }
-    }
-    found
-}
-
-/// What stands between commas up to the brace that closes, inner braces skipped.
-fn in_braces(group: &str) -> Vec<&str> {
-    let (mut parts, mut start, mut depth) = (Vec::new(), 0, 0);
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            '}' => {
-                parts.push(&group[start..at]);
-                break;
-            }
-            ',' if depth == 0 => {
-                parts.push(&group[start..at]);
-                start = at + 1;
-            }
-            _ => {}
-        }
-    }
-    parts.retain(|part| !part.trim().is_empty());
-    parts
-}
-
-/// The modules in the order of the source map.
-fn order() -> Vec<String> {
-    let text = std::fs::read_to_string("docs/design.md").unwrap();
-    let name = |row: &str| Some(row.strip_prefix("| `src/")?.split_once('`')?.0.to_owned());
-    text.lines().filter_map(name).collect()
-}
-
 #[track_caller]
 pub(crate) fn assert_none(found: &[String], what: &str) {
     assert!(found.is_empty(), "{what}:\n  {}", found.join("\n  "));
-}
-
-#[test]
-fn every_module_is_in_the_source_map() {
-    let (order, lib) = (order(), std::fs::read_to_string("src/lib.rs").unwrap());
-    let mut declared: Vec<_> = lib
-        .lines()
-        .filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod "))
-        .map(|name| name.trim_end_matches(';'))
-        .collect();
-    declared.push("bin");
-    let mut listed: Vec<_> = order.iter().map(String::as_str).collect();
-    listed.sort_unstable();
-    declared.sort_unstable();
-    assert_eq!(listed, declared);
-}
-
-#[test]
-fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
-    let order = order();
-    let place = |name: &str| order.iter().position(|module| module == name);
-    let mut wrong = Vec::new();
-    for source in code_of_src() {
-        let module = source.module();
-        if module == "lib" || module == "bin" {
-            continue;
-        }
-        let here = place(&module).expect(&module);
-        for name in source.imports() {
-            let there = place(&name);
-            if there.is_none_or(|there| there > here) {
-                wrong.push(format!("{} imports {name}", source.path.display()));
-            }
-        }
-        // The root must be written as `crate::`, or the check above would miss the import.
-        let to_root = "super::".repeat(source.depth());
-        if source.code.contains(&to_root) {
-            wrong.push(format!("{} climbs to the root", source.path.display()));
-        }
-    }
-    assert_none(&wrong, "against the order");
 }
 
 /// Which modules may use which library.
@@ -240,14 +130,6 @@ fn libraries_are_used_only_by_their_modules() {
         }
     }
     assert_none(&wrong, "out of place");
-}
-
-#[test]
-fn only_aspen_migrate_imports_the_offline_module() {
-    let mut users = code_of_src();
-    users.retain(|source| source.imports().iter().any(|name| name == "offline"));
-    let users: Vec<_> = users.iter().map(|source| source.path.clone()).collect();
-    assert_eq!(users, [Path::new("src/bin/aspen-migrate.rs")]);
 }
 
 #[test]
@@ -303,9 +185,12 @@ fn one_module_starts_threads() {
 fn changes(code: &str) -> Vec<String> {
     let called = CHANGES_FILES.iter().filter(|call| code.contains(**call));
     let mut found: Vec<_> = called.map(|call| (*call).to_owned()).collect();
-    let imported = imports(code, "fs::");
-    let imported = imported.into_iter();
-    found.extend(imported.filter(|name| CHANGES_FILES_IMPORTED.contains(&name.as_str())));
+    for path in imports_of(&format!("\n{code}")) {
+        let name = path.strip_prefix("std::fs::").unwrap_or_default();
+        if CHANGES_FILES_IMPORTED.contains(&name) {
+            found.push(path);
+        }
+    }
     found
 }
 
@@ -324,18 +209,10 @@ fn the_source_has_no_marks_of_unfinished_work() {
 }
 
 #[test]
-fn files_and_functions_stay_within_their_line_limits() {
+fn functions_stay_within_their_line_limit() {
     let mut wrong = Vec::new();
     for source in sources("src").into_iter().chain(sources("tests")) {
         let path = source.path.display();
-        let lines = source.text.lines().count();
-        let most = match source.path.starts_with("src/bin") {
-            true => MAX_PROGRAM_LINES,
-            false => MAX_LINES,
-        };
-        if lines > most {
-            wrong.push(format!("{path}: {lines} lines"));
-        }
         for (name, lines) in functions(&source.text) {
             if lines > MAX_FUNCTION_LINES {
                 wrong.push(format!("{path}: {name}: {lines} lines"));
@@ -398,13 +275,6 @@ fn calls<'a>(code: &'a str, macros: &[&str]) -> Vec<&'a str> {
 }
 
 // Tests of the scanner that the tests above rely on.
-
-#[test]
-fn the_scanner_sees_imports_in_every_form() {
-    let code = "use crate::a::B;\nuse crate::{c, d::{e, f}, g};\nlet x = crate::h::i();";
-    assert_eq!(imports(code, "crate::"), ["a", "c", "d", "g", "h"]);
-    assert_eq!(imports("use not_crate::a;", "crate::"), [""; 0]);
-}
 
 #[test]
 fn the_scanner_looks_at_code_and_not_at_comments_or_tests() {

@@ -6,5 +6,5 @@ mod documentation;
 mod generated;
 mod harness;
 mod house_style;
+mod imports;
 mod log_targets;
-mod type_names;

@@ -1,0 +1,250 @@
+//! How the files of `src` depend on each other: in one direction. The order of the modules is the
+//! source map in `docs/design.md`; this file reads it there, so that map and code cannot disagree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use super::house_style::assert_none;
+
+/// The name of a module, part by part.
+type Module = Vec<String>;
+
+/// What each file of `src` imports, without what only tests compile.
+fn imports() -> BTreeMap<Module, Vec<String>> {
+    let (mut found, mut left) = (BTreeMap::new(), vec![PathBuf::from("src")]);
+    while let Some(path) = left.pop() {
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        if ["bin", "tests"].contains(&name) {
+            continue;
+        }
+        if path.is_dir() {
+            left.extend(
+                std::fs::read_dir(&path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
+        } else if path.extension().is_some_and(|rs| rs == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            let path = path.with_extension("");
+            let parts = path
+                .iter()
+                .skip(1)
+                .map(|part| part.to_str().unwrap().to_owned());
+            let module = parts
+                .filter(|part| part != "mod" && part != "lib")
+                .collect();
+            found.insert(module, imports_of(code));
+        }
+    }
+    found
+}
+
+/// The paths that `code` imports, re-exports, or writes out where it uses them.
+pub(super) fn imports_of(code: &str) -> Vec<String> {
+    let uses = code.match_indices('\n').filter_map(|(at, _)| {
+        let line = &code[at + 1..];
+        let line = match line.strip_prefix("pub(") {
+            Some(visible) => visible.split_once(") ")?.1,
+            None => line.strip_prefix("pub ").unwrap_or(line),
+        };
+        line.strip_prefix("use ")?.split_once(';')
+    });
+    uses.flat_map(|(import, _)| imported(import))
+        .chain(inline_paths(code).map(str::to_owned))
+        .collect()
+}
+
+/// The paths outside comments that begin with `crate::` or `super::`. They need no `use`.
+fn inline_paths(code: &str) -> impl Iterator<Item = &str> {
+    let ends_path = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
+    code.lines()
+        .filter_map(|line| line.split("//").next())
+        .flat_map(move |line| line.split(ends_path))
+        .filter(|path| path.starts_with("crate::") || path.starts_with("super::"))
+        // A group in braces follows such a path, and `imported` reads that.
+        .filter(|path| !path.ends_with(':'))
+}
+
+/// The paths in what follows `use`, those in braces one by one.
+fn imported(import: &str) -> Vec<String> {
+    let Some((before, group)) = import.split_once('{') else {
+        let path = import.split(" as ").next().unwrap();
+        return vec![path.trim().to_owned()];
+    };
+    let (mut depth, mut items) = (0, vec![String::new()]);
+    for c in group.chars() {
+        match c {
+            ',' if depth == 0 => items.push(String::new()),
+            '}' if depth == 0 => break,
+            _ => items.last_mut().unwrap().push(c),
+        }
+        depth += i32::from(c == '{') - i32::from(c == '}');
+    }
+    let inner = items.iter().flat_map(|item| imported(item));
+    inner
+        .map(|path| format!("{}{path}", before.trim()))
+        .collect()
+}
+
+/// The module that `path` leads to from `module`, if it is one of ours.
+fn module_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) -> Option<Module> {
+    let mut parts = path.split("::").map(str::to_owned).peekable();
+    let mut at = match parts.peek()?.as_str() {
+        "crate" => Vec::new(),
+        "self" | "super" => module.to_vec(),
+        _ => return None,
+    };
+    for part in parts {
+        match part.as_str() {
+            "crate" | "self" => {}
+            "super" => drop(at.pop()),
+            _ => at.push(part),
+        }
+    }
+    while !at.is_empty() && !all.contains_key(&at) {
+        at.pop();
+    }
+    (!at.is_empty()).then_some(at)
+}
+
+/// The module that defines what `path` names, following re-exports into submodules.
+fn owner_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) -> Option<Module> {
+    let mut at = module_of(path, module, all)?;
+    let name = format!("::{}", path.rsplit("::").next()?);
+    loop {
+        let re_exported = all[&at]
+            .iter()
+            .filter(|import| import.starts_with("self::") && import.ends_with(&name))
+            .filter_map(|import| module_of(import, &at, all))
+            .find(|within| within.len() > at.len());
+        match re_exported {
+            Some(within) => at = within,
+            None => return Some(at),
+        }
+    }
+}
+
+/// Fails if parts import each other in a cycle: none of them could be read alone. `part_of` maps a
+/// module to its part. Imports between a part and its subparts do not count.
+#[track_caller]
+fn assert_no_cycle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[String]) -> Module) {
+    let mut imports = BTreeMap::<Module, BTreeSet<Module>>::new();
+    for (module, paths) in all {
+        let part = part_of(module);
+        let owners = paths.iter().filter_map(|path| owner_of(path, module, all));
+        let others = owners
+            .map(|owner| part_of(&owner))
+            .filter(|other| !other.starts_with(&part) && !part.starts_with(other));
+        let others: Vec<_> = others.collect();
+        imports.entry(part).or_default().extend(others);
+    }
+    assert!(
+        imports.values().any(|others| others.len() > 5),
+        "{imports:?}"
+    );
+    // Repeatedly remove the parts that import no remaining part: they are in no cycle.
+    while let Some(free) = imports.iter().find(|(_, others)| others.is_empty()) {
+        let free = free.0.clone();
+        imports.remove(&free);
+        for others in imports.values_mut() {
+            others.remove(&free);
+        }
+    }
+    assert!(
+        imports.is_empty(),
+        "in circles, or on the way to one: {imports:#?}"
+    );
+}
+
+#[test]
+fn no_files_import_each_other_in_a_cycle() {
+    assert_no_cycle(&imports(), <[String]>::to_vec);
+}
+
+/// Such as `raft/network` and `raft/server`, whichever of their files it is.
+#[test]
+fn no_directories_import_each_other_in_a_cycle() {
+    let all = imports();
+    let directories: BTreeSet<_> = all
+        .keys()
+        .filter_map(|module| module.split_last())
+        .map(|(_, directory)| directory)
+        .collect();
+    assert_no_cycle(&all, |module| {
+        let mut part = module;
+        while part.len() > 1 && !directories.contains(part) {
+            part = &part[..part.len() - 1];
+        }
+        part.to_vec()
+    });
+}
+
+#[test]
+fn a_part_of_raft_imports_only_parts_that_its_header_lists_before_it() {
+    let header = std::fs::read_to_string("src/raft/mod.rs").unwrap();
+    let is_numbered = |line: &&str| line.starts_with("//! ") && line[5..].starts_with(". ");
+    let numbered = header.lines().filter(is_numbered);
+    let order: Vec<_> = numbered
+        .flat_map(|line| line.split('`').skip(1).step_by(2))
+        .collect();
+    let place = |module: &[String]| match module {
+        [top, part, within, ..]
+            if top == "raft" && order.contains(&&*format!("{part}::{within}")) =>
+        {
+            order
+                .iter()
+                .position(|name| *name == format!("{part}::{within}"))
+        }
+        [top, part, ..] if top == "raft" => {
+            Some(order.iter().position(|name| name == part).expect(part))
+        }
+        _ => None,
+    };
+    let (all, mut wrong) = (imports(), Vec::new());
+    for (module, paths) in all.iter().filter(|(module, _)| place(module).is_some()) {
+        let owners = paths.iter().filter_map(|path| owner_of(path, module, &all));
+        let later = owners.filter(|owner| place(owner) > place(module));
+        wrong.extend(later.map(|owner| format!("{module:?} imports {owner:?}")));
+    }
+    assert_none(&wrong, "against the order");
+}
+
+/// The modules in the order of the source map.
+fn order() -> Vec<String> {
+    let text = std::fs::read_to_string("docs/design.md").unwrap();
+    let name = |row: &str| Some(row.strip_prefix("| `src/")?.split_once('`')?.0.to_owned());
+    text.lines().filter_map(name).collect()
+}
+
+#[test]
+fn every_module_is_in_the_source_map() {
+    let (order, lib) = (order(), std::fs::read_to_string("src/lib.rs").unwrap());
+    let mut declared: Vec<_> = lib
+        .lines()
+        .filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod "))
+        .map(|name| name.trim_end_matches(';'))
+        .collect();
+    declared.push("bin");
+    let mut listed: Vec<_> = order.iter().map(String::as_str).collect();
+    listed.sort_unstable();
+    declared.sort_unstable();
+    assert_eq!(listed, declared);
+}
+
+#[test]
+fn a_module_imports_only_modules_that_the_source_map_lists_before_it() {
+    let (order, all) = (order(), imports());
+    let place = |module: &[String]| order.iter().position(|name| *name == module[0]);
+    let mut wrong = Vec::new();
+    for (module, paths) in all.iter().filter(|(module, _)| !module.is_empty()) {
+        for other in paths.iter().filter_map(|it| module_of(it, module, &all)) {
+            // Only `aspen-migrate` imports `offline`.
+            let is_private = other[0] == "offline" && module[0] != "offline";
+            if place(&other) > place(module) || is_private {
+                wrong.push(format!("{module:?} imports {other:?}"));
+            }
+        }
+    }
+    assert_none(&wrong, "against the order");
+}
