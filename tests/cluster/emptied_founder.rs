@@ -7,11 +7,9 @@ use serde_json::json;
 
 use common::client::{ask, put, until, value};
 use common::cluster::Cluster;
-use common::finished;
+use common::ctl_ok;
 use common::node::{Node, get};
-use common::paths::ctl_program;
 use std::net::SocketAddr;
-use std::process::Command;
 
 /// Starts node `id` as the manual says for growing: no node has initial members.
 fn start(cluster: &Cluster, id: u64) -> (Node, SocketAddr) {
@@ -22,16 +20,6 @@ fn start(cluster: &Cluster, id: u64) -> (Node, SocketAddr) {
     (node, address)
 }
 
-fn ctl(arguments: &[&str]) {
-    let run = finished(
-        &Command::new(ctl_program())
-            .args(arguments)
-            .output()
-            .unwrap(),
-    );
-    assert_eq!(run.code, 0, "{run:?}");
-}
-
 /// Grows node 1 to three nodes, and then loses it with its data. Returns the other two.
 fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
     let (founder, address) = start(cluster, 1);
@@ -39,7 +27,7 @@ fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
     let others = [2, 3].map(|id| {
         let started = start(cluster, id);
         let (endpoint, peer) = (format!("http://{address}"), cluster.peer_address(id));
-        ctl(&[
+        ctl_ok(&[
             "--endpoint",
             &endpoint,
             "members",
@@ -84,7 +72,7 @@ fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
     assert_eq!(value(others[0].1, "key").as_deref(), Some("of the cluster"));
     // Its own cluster id does not keep a client from the members.
     let endpoints = [address, others[0].1].map(|it| format!("--endpoint=http://{it}"));
-    ctl(&[&endpoints[0], &endpoints[1], "get", "key"]);
+    ctl_ok(&[&endpoints[0], &endpoints[1], "get", "key"]);
     drop(others);
     emptied.stop().with(0);
     let (_emptied, address) = start(&cluster, 1);
@@ -106,7 +94,7 @@ fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpo
 
     emptied.stop().with(0);
     let data = cluster.data(1);
-    ctl(&["new-cluster", "--yes", "--data-dir", data.to_str().unwrap()]);
+    ctl_ok(&["new-cluster", "--yes", "--data-dir", data.to_str().unwrap()]);
     let (_kept, address) = start(&cluster, 1);
     common::client::eventually("the old cluster has called again", || {
         cluster.logged(1, "does not list node") > 0

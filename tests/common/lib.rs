@@ -148,10 +148,33 @@ pub fn each<T: Sync>(items: &[T], name: impl Fn(&T) -> String + Sync, check: imp
     );
 }
 
+/// [`each`], on a [sample](seed::sample) of `count` items.
+pub fn some<T: Sync>(
+    count: usize,
+    items: &[T],
+    name: impl Fn(&T) -> String + Sync,
+    check: impl Fn(&T) + Sync,
+) {
+    each(&seed::sample(count, items), |it| name(it), |it| check(it));
+}
+
+/// `aspenctl` with these arguments.
+pub fn ctl_command(arguments: &[&str]) -> Command {
+    let mut command = Command::new(paths::ctl_program());
+    command.args(arguments);
+    command
+}
+
 /// Runs `aspenctl` to its end.
 pub fn ctl(arguments: &[&str]) -> Run {
-    let mut command = Command::new(paths::ctl_program());
-    finished(&command.args(arguments).output().unwrap())
+    finished(&ctl_command(arguments).output().unwrap())
+}
+
+/// Runs `aspenctl`, which must succeed. Returns its standard output.
+pub fn ctl_ok(arguments: &[&str]) -> String {
+    let run = ctl(arguments);
+    assert_eq!(run.code, 0, "{arguments:?}: {run:?}");
+    run.out
 }
 
 /// Runs `aspenctl` against the node at `address`.

@@ -6,23 +6,13 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::Command;
 
 use common::client::{Client, ask, eventually, put, until};
 use common::cluster::Cluster;
-use common::each;
 use common::fixture::{self, Fixture, RELEASES};
 use common::node::node_on;
-use common::paths::ctl_program;
+use common::{ctl_ok, some};
 use serde_json::Value;
-
-/// Runs `aspenctl`, which must succeed. Returns its standard output.
-fn ctl(arguments: &[&str]) -> String {
-    let mut command = Command::new(ctl_program());
-    let output = command.args(arguments).output().unwrap();
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
 
 /// Whether `found` has all fields of `expected`, with the same values.
 fn has_all(found: &Value, expected: &Value) -> bool {
@@ -39,7 +29,7 @@ fn has_all(found: &Value, expected: &Value) -> bool {
 /// an idempotency key: a retry is not applied again.
 fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
     let endpoint = format!("--endpoint=http://{address}");
-    let exported = ctl(&[&endpoint, "export", "-"]);
+    let exported = ctl_ok(&[&endpoint, "export", "-"]);
     let rows = exported.lines().map(|line| {
         let row: Value = serde_json::from_str(line).unwrap();
         let text = |name: &str| row[name].as_str().unwrap().as_bytes().to_vec();
@@ -72,7 +62,7 @@ fn a_node_serves_and_migrates_the_data_of_an_earlier_release() {
     let mut nodes = fixture::of_releases();
     nodes.retain(|fixture| fixture.name.starts_with("alone") || fixture.name == "migrated");
     let name = |fixture: &Fixture| fixture.archive.display().to_string();
-    each(&nodes, name, |fixture| {
+    some(4, &nodes, name, |fixture| {
         let dir = fixture.unpack();
         let backend = ["redb", "memory"]
             .into_iter()
@@ -145,9 +135,9 @@ fn a_backup_from_an_earlier_release_can_be_verified_and_restored() {
         let dir = fixture.unpack();
         let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
         let (backup, new) = (path("backup.db"), path("new"));
-        ctl(&["verify", &backup]);
+        ctl_ok(&["verify", &backup]);
         let (from, to) = (format!("--from={backup}"), format!("--data-dir={new}"));
-        ctl(&["restore", &from, &to, "--node-id=4"]);
+        ctl_ok(&["restore", &from, &to, "--node-id=4"]);
         let mut node = node_on(Path::new(&new))
             .arguments(["--node-id", "4"])
             .start();

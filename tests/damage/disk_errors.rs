@@ -7,6 +7,7 @@ use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill};
 use common::disk::{FaultyDisk, inject_fault, is_root};
 use common::node::{get, node_on};
+use common::seed::one_of;
 use common::{ctl_at, has};
 use serde_json::json;
 
@@ -35,7 +36,7 @@ fn a_write_outlasts_a_read_that_fails_once() {
     if !is_root("a failing disk") || !has(&["strace"]) {
         return;
     }
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let cluster = with_cold_cache(backend);
         let address = cluster.address(1);
         // The first read of SQLite's file is the node's own look at its header.
@@ -57,7 +58,7 @@ fn a_node_goes_on_by_itself_once_its_disk_reads_again() {
     if !is_root("a failing disk") || !has(&["strace"]) {
         return;
     }
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let cluster = with_cold_cache(backend);
         let address = cluster.address(1);
         let faulty = fail_reads(&cluster, &[], "error=EIO");
@@ -84,7 +85,7 @@ fn a_scrub_finds_a_change_below_the_page_cache() {
     }
     let disk = common::disk::Disk::ext4(256 << 20);
     let device = disk.image.as_ref().unwrap();
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let data = disk.path().join(backend);
         let mut node = node_on(&data).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();

@@ -11,6 +11,7 @@ use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::events::Events;
 use common::load::{under_load, writers};
 use common::node::get;
+use common::seed::{one_of, sample};
 
 use super::state_machine;
 
@@ -86,7 +87,7 @@ fn two_damaged_members_with_the_leader_among_them_repair_themselves_under_writes
 
 #[test]
 fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair() {
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let mut cluster = filled(Cluster::new(&["sqlite", "memory", backend]));
         // The start compares the last writes, and would find the damage first.
         (0..70).for_each(|_| _ = put(cluster.address(1), "later", ""));
@@ -151,7 +152,7 @@ fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote(
     }
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], 128 << 20);
     fill(cluster.address(1));
-    for step in steps() {
+    for step in sample(1, steps()) {
         println!("at {step}");
         let hold = common::hold::Hold::at("");
         cluster.environment = hold.environment()[..1].to_vec();

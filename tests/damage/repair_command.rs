@@ -9,6 +9,7 @@ use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::node::get;
 use common::paths::ctl_program;
 use common::recorded::Installation;
+use common::seed::one_of;
 use common::{contents, ctl_at, listing};
 
 use super::{integrity, outgrow_log, repair, scrub, state_machine, with_short_logs};
@@ -48,7 +49,7 @@ fn assert_has_every_write(cluster: &mut Cluster) {
 fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothing() {
     let other = Cluster::all(&["sqlite"]);
     (0..40).for_each(|_| _ = put(other.address(1), "other", "cluster"));
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let (mut cluster, backups) = damaged_with_backups(backend);
         let data = cluster.data(1);
         back_up(&other, &Path::new(&backups).join("other.db"));
@@ -85,7 +86,7 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
 #[test]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_repair_may_be_killed_before_any_of_its_operations() {
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let (mut cluster, backups) = damaged_with_backups(backend);
         let data = cluster.data(1);
         let shell = |script: &str| {

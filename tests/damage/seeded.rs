@@ -9,6 +9,7 @@ use common::cluster::Cluster;
 use common::load::times;
 use common::node::{Node, get};
 use common::seed::rng;
+use common::seed::sample;
 use common::{ctl, ctl_at};
 use rand::RngExt as _;
 use serde_json::json;
@@ -98,19 +99,17 @@ fn recover(cluster: &Cluster, is_alone: bool) -> Node {
 fn ends_well(backend: &'static str, members: usize) {
     let mut cluster = with_short_logs(&vec![backend; members]).started();
     let address = cluster.address(1);
-    for (round, fault) in FAULTS
-        .iter()
-        .cycle()
-        .take(4 * times(2, 40) as usize)
-        .enumerate()
-    {
+    let rounds = FAULTS.iter().cycle().take(4 * times(2, 40) as usize);
+    let mut has_whole_log = true;
+    for (round, fault) in sample(2, rounds.enumerate()) {
         // The first rounds have a whole log, and the others a backup that meets it.
-        if round == 4 {
+        if round >= 4 && has_whole_log {
             outgrow_log(address);
+            has_whole_log = false;
         }
         let present = format!("round {round}");
         write_all(address, "former");
-        if round >= 4 {
+        if !has_whole_log {
             let to = cluster.data(1).display().to_string();
             assert_eq!(ctl_at(address, &["backup", &to, "--keep", "1"]).code, 0);
         }

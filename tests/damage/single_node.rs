@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::json;
 
@@ -11,8 +10,8 @@ use common::client::{ask, healthy, put, until, value};
 use common::damage::{KEY, KEYS, RIGHT, fill, flip_bit, zero_page};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, get, node_on};
-use common::paths::ctl_program;
-use common::{Run, convert, finished, listing};
+use common::seed::one_of;
+use common::{Run, convert, ctl_command, finished, listing};
 
 const ENGINES: [(&str, &str); 2] = [
     ("sqlite", "state-machine.db"),
@@ -24,8 +23,7 @@ fn launch(dir: &Path, backend: &str) -> Launch {
 }
 
 fn offline(dir: &Path, arguments: &[&str]) -> Run {
-    let mut command = Command::new(ctl_program());
-    finished(&command.current_dir(dir).args(arguments).output().unwrap())
+    finished(&ctl_command(arguments).current_dir(dir).output().unwrap())
 }
 
 fn ctl(dir: &Path, address: SocketAddr, arguments: &[&str]) -> Run {
@@ -70,7 +68,7 @@ fn assert_degraded(dir: &Path, address: SocketAddr) {
 /// Regression: the backup was "verified", and a compaction gave the wrong value new checksums.
 #[test]
 fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
-    for (backend, file) in ENGINES {
+    for (backend, file) in one_of(ENGINES) {
         let dir = filled(backend);
         let (file, backups) = (dir.join("data").join(file), listing(&dir.join("backups")));
         flip_bit(&file);
@@ -104,6 +102,10 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         let address = node.ready();
         assert_degraded(&dir, address);
         put(address, "zz", "still served");
+        // A repair would decide it again, on the right value.
+        let swap = json!({"value": "0", "expect": RIGHT});
+        let refused = ask(address, "PUT", &format!("/api/kv/{KEY}"), Some(&swap));
+        assert_eq!(refused.status, 503, "{refused:?}");
         assert!(value(address, "z299").is_some());
     }
 }
@@ -157,7 +159,7 @@ fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_goo
 
 #[test]
 fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
-    for (backend, file) in ENGINES {
+    for (backend, file) in one_of(ENGINES) {
         let dir = filled(backend);
         let file = dir.join("data").join(file);
         zero_page(&file);
@@ -208,7 +210,7 @@ fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum
     let Some(previous) = common::previous_release::previous_release() else {
         return;
     };
-    for (backend, file) in ENGINES {
+    for (backend, file) in one_of(ENGINES) {
         let dir = filled(backend);
         let old = common::node::bare_node_of(&previous).env("ASPEN_DATA_DIR", dir.join("data"));
         let old = old.env("ASPEN_HTTP_ADDR", "127.0.0.1:0");

@@ -121,7 +121,8 @@ fn an_unanswered_write_may_happen_late_or_never_but_not_twice() {
 #[test]
 fn many_unanswered_operations_do_not_make_the_search_endless() {
     let mut history = Vec::new();
-    for n in 0..200 {
+    let rounds = if common::seed::is_sampled() { 60 } else { 200 };
+    for n in 0..rounds {
         let start = u64::from(n) * 10;
         history.push(operation(Put(1000 + n), Unknown, start, 0));
         history.push(operation(Delete, Unknown, start, 0));

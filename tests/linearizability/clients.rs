@@ -10,8 +10,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value as Json, json};
 
-use crate::linearizability::testbed::eventually;
 use common::client::Client;
+use common::client::wait_for;
 use common::history::{BatchResult, History};
 use common::linearizable::{Action, Operation, Outcome, Value};
 use common::node::Answer;
@@ -177,7 +177,7 @@ impl Session<'_> {
     /// Reads `key` on the node at `address` until it is answered.
     pub(crate) fn read_until_answered(&mut self, address: SocketAddr, key: u32) {
         self.go_to(address);
-        eventually(&format!("{address} never answers a read"), || {
+        wait_for(&format!("{address} never answers a read"), || {
             self.operate(key, Action::Get).then_some(())
         });
     }
@@ -211,7 +211,7 @@ impl Session<'_> {
     /// Repeats an operation until it is answered. Each attempt of a write has a new value.
     pub(crate) fn repeat_until_answered(&mut self, key: u32, action: impl Fn(&History) -> Action) {
         let shared = self.shared;
-        eventually("an operation is never answered", || {
+        wait_for("an operation is never answered", || {
             self.operate(key, action(&shared.history)).then_some(())
         });
     }

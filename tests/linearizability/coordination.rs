@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{Scope, sleep};
 use std::time::Duration;
 
+use common::client::wait_for;
 use common::client::{Client, ask_with_retry};
 use common::watched::{COUNTER, LOCK, TTL, Watched};
 use rand::SeedableRng as _;
@@ -11,7 +12,7 @@ use rand::rngs::StdRng;
 use serde_json::json;
 
 use crate::linearizability::clients::Clients;
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
 
 pub(crate) fn start<'a>(scope: &'a Scope<'a, '_>, clients: &'a Clients, seed: u64) {
     let Some(watched) = &clients.watched else {
@@ -92,7 +93,7 @@ fn count(clients: &Clients, watched: &Watched, client: &mut Client) -> Option<()
 
 pub(crate) fn until_all_expired(testbed: &Testbed) {
     for id in testbed.ids() {
-        eventually("a key never expires", || {
+        wait_for("a key never expires", || {
             let digest = ask_with_retry(testbed.http(id), "GET", "/admin/digest", None);
             (digest.status == 200 && digest.json()["expiry_checksum"].is_null()).then_some(())
         });

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
+use common::client::wait_for;
 use common::client::{Client, ask_with_retry};
 
 impl Testbed {
     /// Waits until nodes have applied the same entries; what they then hold must
     /// be the same, and is returned.
     pub(crate) fn same_data(&self) -> BTreeMap<String, String> {
-        eventually("the nodes never apply the same", || {
+        wait_for("the nodes never apply the same", || {
             let applied = || {
                 self.ids()
                     .into_iter()

@@ -27,6 +27,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use common::client::wait_for;
 use common::disk::is_root;
 use common::fixture;
 use common::history::History;
@@ -46,7 +47,7 @@ use crate::linearizability::faults::{
 };
 use crate::linearizability::namespaces::in_a_network_of_its_own;
 use crate::linearizability::run::{run, run_with};
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
 use common::paths::ctl_program;
 
 /// Room for a node and for what is written to it while a test runs.
@@ -254,7 +255,7 @@ fn three_nodes_from_one_backup_stay_linearizable_and_keep_what_it_held() {
 fn stale_reads_recorded_as_linearizable_are_detected() {
     let testbed = Testbed::new(&["sqlite"; 3]).up();
     let clients = Clients::new(testbed.addresses.clone());
-    let cut_off = eventually("nobody follows", || {
+    let cut_off = wait_for("nobody follows", || {
         let leader = testbed.leader()?;
         testbed.ids().into_iter().find(|id| *id != leader)
     });
@@ -287,7 +288,7 @@ fn stale_reads_that_exceed_their_bound_are_detected() {
     const BOUND: Duration = Duration::from_millis(300);
     let testbed = Testbed::new(&["sqlite"; 3]).up();
     let clients = Clients::new(testbed.addresses.clone());
-    let cut_off = eventually("nobody follows", || {
+    let cut_off = wait_for("nobody follows", || {
         let leader = testbed.leader()?;
         testbed.ids().into_iter().find(|id| *id != leader)
     });

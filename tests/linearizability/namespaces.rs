@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::linearizability::testbed::eventually;
+use common::client::wait_for;
 use common::disk::is_root;
 use common::has;
 
@@ -70,7 +70,7 @@ impl Namespaces {
         let (pid, link) = (holder.id().to_string(), format!("n{id}"));
         self.holders.push(holder);
         let space = format!("/proc/{pid}/ns/net");
-        eventually("a namespace is never made", || {
+        wait_for("a namespace is never made", || {
             (inode(&space) != here).then_some(())
         });
         let [router, node] = [1, 2].map(|last| format!("10.{id}.0.{last}"));

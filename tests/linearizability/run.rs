@@ -11,7 +11,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::linearizability::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
 use crate::linearizability::coordination;
 use crate::linearizability::faults::Fault;
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
+use common::client::wait_for;
 use common::load::OnDrop;
 use common::seed::seed;
 use common::watched::Watched;
@@ -77,7 +78,7 @@ pub(crate) fn run_with(
         testbed.until_ready();
         wait_for_writes(&clients);
         if let Some(watched) = &clients.watched {
-            eventually("no lock is used, or none expires", || {
+            wait_for("no lock is used, or none expires", || {
                 watched.check().then_some(())
             });
         }
@@ -96,7 +97,7 @@ pub(crate) fn run_with(
 
 fn wait_for_writes(clients: &Clients) {
     let before = clients.history.acknowledged();
-    eventually("no write is acknowledged", || {
+    wait_for("no write is acknowledged", || {
         (clients.history.acknowledged() > before + WRITES).then_some(())
     });
 }

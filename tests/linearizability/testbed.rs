@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,6 +14,7 @@ use crate::linearizability::clients::Addresses;
 use crate::linearizability::links::Links;
 use crate::linearizability::namespaces::{self, Namespaces};
 use common::client::Client;
+use common::client::wait_for;
 use common::convert;
 use common::disk::Disk;
 use common::fixture::{Fixture, Scratch, scratch};
@@ -317,7 +318,7 @@ impl Testbed {
     /// Asks one node after the other until the members are as they shall be.
     fn until_changed(&self, method: &str, target: &str, body: Option<&Json>, done: &[u16]) {
         let mut nodes = self.ids().into_iter().cycle();
-        eventually(&format!("{method} {target} is never done"), || {
+        wait_for(&format!("{method} {target} is never done"), || {
             let mut client = Client::with_timeout(self.http(nodes.next().unwrap()), TIMEOUT);
             let answer = client.ask(method, target, body).ok()?;
             let is_done = done.contains(&answer.status);
@@ -435,7 +436,7 @@ impl Testbed {
     pub(crate) fn until_ready(&self) {
         for id in self.ids() {
             let ready = || Client::with_timeout(self.http(id), TIMEOUT).ask("GET", "/readyz", None);
-            eventually(&format!("node {id} is never ready"), || {
+            wait_for(&format!("node {id} is never ready"), || {
                 ready()
                     .is_ok_and(|answer| answer.status == 200)
                     .then_some(())
@@ -445,7 +446,7 @@ impl Testbed {
 
     pub(crate) fn last_log_index(&self, id: u64) -> u64 {
         let index = || self.status(id)?["last_log_index"].as_u64();
-        eventually(&format!("node {id} never says what it has"), index)
+        wait_for(&format!("node {id} never says what it has"), index)
     }
 
     /// Writes until no node that runs has the entry at `index` any longer.
@@ -458,7 +459,7 @@ impl Testbed {
             (0..8).map(|n| serde_json::json!({ "key": format!("filler/{n}"), "value": value }));
         let body = serde_json::json!({ "set": pairs.collect::<Vec<_>>(), "delete": [] });
         let mut client = Client::with_timeout(self.http(running[0]), TIMEOUT);
-        eventually("what a node lacks is never purged", || {
+        wait_for("what a node lacks is never purged", || {
             // Whether it is done does not matter: there will be another.
             let _ = client.ask("POST", "/api/kv", Some(&body));
             let purged = |id: &u64| self.status(*id)?["last_purged"].as_u64();
@@ -467,19 +468,6 @@ impl Testbed {
                 .all(|id| purged(id).is_some_and(|to| to > index));
             purged.then_some(())
         });
-    }
-}
-
-/// Waits until there is something. Nothing is measured: the bound only turns a
-/// hang into a failure.
-pub(crate) fn eventually<T>(complaint: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let since = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(since.elapsed() < TIMEOUT, "{complaint}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

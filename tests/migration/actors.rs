@@ -30,7 +30,7 @@ use common::disk::{Disk, is_root};
 use common::node::Node;
 use common::outcome::Outcome;
 use common::scenario::{Scenario, ScenarioCopy, write_older_state};
-use common::{each, has, listing, read};
+use common::{has, listing, read, some};
 
 const SOURCE: &str = "state-machine.redb";
 const COPY: &str = "state-machine.db";
@@ -371,7 +371,8 @@ fn no_interference_at_any_moment_of_a_migration_loses_data() {
         cases.extend(chosen.map(|operation| (actor, operation)));
     }
     let acted = Mutex::new(Vec::new());
-    each(
+    some(
+        8,
         &cases,
         |case| format!("{case:?}"),
         |(actor, operation)| {
@@ -380,6 +381,9 @@ fn no_interference_at_any_moment_of_a_migration_loses_data() {
             }
         },
     );
+    if common::seed::is_sampled() {
+        return;
+    }
     let acted = acted.into_inner().unwrap();
     for actor in ACTORS {
         let tried = cases.iter().filter(|(by, _)| *by == actor).count();

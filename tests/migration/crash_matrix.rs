@@ -5,8 +5,9 @@
 //! of them. Writes of SQLite and redb to unpublished files are not counted; `interruptions.rs`
 //! covers those with kills at random times.
 //!
-//! Every first crash point is tested. The second crash points are a sample that covers each
-//! operation once. `ASPEN_TEST_EXHAUSTIVE=all` tests all pairs, which takes most of an hour.
+//! CI tests every first crash point, and second crash points that cover each operation once. A
+//! sampled run takes a few of both. `ASPEN_TEST_EXHAUSTIVE=all` tests all pairs, which takes most of
+//! an hour.
 #![cfg(debug_assertions)] // release builds have no crash points
 
 use std::collections::BTreeSet;
@@ -18,7 +19,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use common::outcome::Outcome;
 use common::scenario::{Scenario, write_older_state};
-use common::{convert, each, listing, read};
+use common::seed::is_sampled;
+use common::{convert, listing, read, some};
 
 /// A backup whose name the operator chose, by a clock that is behind.
 const OPERATORS_BACKUP: &str = "state-machine.redb.backup-20250102-030405";
@@ -42,7 +44,8 @@ pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
     assert!(operations.len() > 4, "{operations:#?}");
     let firsts: Vec<usize> = (1..=operations.len()).collect();
     let seconds = Mutex::new(Vec::new());
-    each(
+    some(
+        3,
         &firsts,
         |n| format!("died at {n}"),
         |&first| {
@@ -66,7 +69,8 @@ pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
         crashes = sample(crashes);
     }
     let died_twice = AtomicUsize::new(0);
-    each(
+    some(
+        2,
         &crashes,
         |crashes| format!("{crashes:?}"),
         |crashes| {
@@ -82,7 +86,8 @@ pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
         "{} operations, {died_twice} times two deaths",
         operations.len()
     );
-    assert!(died_twice > crashes.len() / 2, "of {}", crashes.len());
+    let is_most = died_twice > crashes.len() / 2;
+    assert!(is_most || is_sampled(), "of {}", crashes.len());
     expected
 }
 

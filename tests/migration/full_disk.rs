@@ -10,6 +10,7 @@ use common::disk::{Disk, is_root};
 use common::fixture;
 use common::node::Ended;
 use common::scenario::{Scenario, ScenarioCopy};
+use common::seed::one_of;
 use common::{convert, has, listing, read};
 
 const MIB: u64 = 1 << 20;
@@ -192,7 +193,7 @@ fn a_disk_that_fills_up_on_the_way_leaves_everything_as_it_was() {
         return;
     }
     for disk in [Disk::tmpfs(DISK), Disk::ext4(DISK)] {
-        for backend in ["sqlite", "redb"] {
+        for backend in one_of(["sqlite", "redb"]) {
             let ended = fill_during_copy(&disk, &Scenario::new("legacy", "plain", backend));
             let (needed, _) = needed_and_found(&ended.log);
             assert!(needed >= 2 * MIB, "{ended:?}");
@@ -394,7 +395,7 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
     if !is_root("a first start on a full disk") {
         return;
     }
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let disk = Disk::tmpfs(8 * MIB);
         let data = disk.path().join("data");
         std::fs::create_dir(&data).unwrap();

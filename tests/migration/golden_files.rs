@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use common::fixture::{self, Fixture, State};
-use common::{contents, convert, convert_in_little_memory, each, listing, read};
+use common::{contents, convert, convert_in_little_memory, each, listing, read, some};
 
 /// The golden and legacy fixtures whose manifest's `expect` field matches the predicate.
 fn expecting(expect: impl Fn(&str) -> bool) -> Vec<Fixture> {
@@ -91,58 +91,73 @@ fn all_fixtures_exist_and_match_their_manifests() {
 
 #[test]
 fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_as_it_was() {
-    each(&expecting(|expect| expect == "migrates"), name, |fixture| {
-        let dir = fixture.unpack();
-        let before = contents(&dir);
-        let target = dir.join("state-machine.db");
-        converted(&dir.join("state-machine.redb"), &target);
+    some(
+        16,
+        &expecting(|expect| expect == "migrates"),
+        name,
+        |fixture| {
+            let dir = fixture.unpack();
+            let before = contents(&dir);
+            let target = dir.join("state-machine.db");
+            converted(&dir.join("state-machine.redb"), &target);
 
-        let mut after = contents(&dir);
-        assert!(after.remove("state-machine.db").is_some());
-        assert!(after.remove("aspen.lock").is_some());
-        assert_eq!(after, before);
-        assert_holds(&target, fixture.state());
-    });
+            let mut after = contents(&dir);
+            assert!(after.remove("state-machine.db").is_some());
+            assert!(after.remove("aspen.lock").is_some());
+            assert_eq!(after, before);
+            assert_holds(&target, fixture.state());
+        },
+    );
 }
 
 /// A source that is larger than memory is read in file order, unless it has a huge row.
 /// This test makes every source count as larger than memory.
 #[test]
 fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
-    each(&expecting(|expect| expect == "migrates"), name, |fixture| {
-        let dir = fixture.unpack();
-        let [source, by_redb, sorted] =
-            ["state-machine.redb", "by-redb.db", "sorted.db"].map(|name| dir.join(name));
-        let digest_by_redb = converted(&source, &by_redb);
-        let run = convert_in_little_memory(&source, &sorted, &["--full-verify"]);
-        assert_eq!(run.code, 0, "{}{}", run.out, run.err);
-        assert_eq!(digest(&run.out), digest_by_redb);
-        assert_holds(&sorted, fixture.state());
-        let has_huge_row = fixture.name.starts_with("huge");
-        let in_key_order = run.out.contains("read in key order");
-        assert_eq!(in_key_order, has_huge_row, "{}", run.out);
-    });
+    some(
+        8,
+        &expecting(|expect| expect == "migrates"),
+        name,
+        |fixture| {
+            let dir = fixture.unpack();
+            let [source, by_redb, sorted] =
+                ["state-machine.redb", "by-redb.db", "sorted.db"].map(|name| dir.join(name));
+            let digest_by_redb = converted(&source, &by_redb);
+            let run = convert_in_little_memory(&source, &sorted, &["--full-verify"]);
+            assert_eq!(run.code, 0, "{}{}", run.out, run.err);
+            assert_eq!(digest(&run.out), digest_by_redb);
+            assert_holds(&sorted, fixture.state());
+            let has_huge_row = fixture.name.starts_with("huge");
+            let in_key_order = run.out.contains("read in key order");
+            assert_eq!(in_key_order, has_huge_row, "{}", run.out);
+        },
+    );
 }
 
 #[test]
 fn a_conversion_to_redb_and_back_to_sqlite_loses_nothing() {
-    each(&expecting(|expect| expect == "migrates"), name, |fixture| {
-        let dir = fixture.unpack();
-        let (there, back) = (dir.join("there.db"), dir.join("back.redb"));
-        let again = dir.join("again.db");
-        let first = converted(&dir.join("state-machine.redb"), &there);
-        let before = contents(&dir);
-        assert_eq!(converted(&there, &back), first);
-        assert_eq!(converted(&back, &again), first);
+    some(
+        8,
+        &expecting(|expect| expect == "migrates"),
+        name,
+        |fixture| {
+            let dir = fixture.unpack();
+            let (there, back) = (dir.join("there.db"), dir.join("back.redb"));
+            let again = dir.join("again.db");
+            let first = converted(&dir.join("state-machine.redb"), &there);
+            let before = contents(&dir);
+            assert_eq!(converted(&there, &back), first);
+            assert_eq!(converted(&back, &again), first);
 
-        let mut after = contents(&dir);
-        assert!(after.remove("back.redb").is_some() && after.remove("again.db").is_some());
-        assert_eq!(after, before);
-        let (rows, metadata) = read::redb_tables(&back);
-        fixture.state().assert_rows(&rows);
-        assert_same_metadata(&metadata, fixture.state());
-        assert_holds(&again, fixture.state());
-    });
+            let mut after = contents(&dir);
+            assert!(after.remove("back.redb").is_some() && after.remove("again.db").is_some());
+            assert_eq!(after, before);
+            let (rows, metadata) = read::redb_tables(&back);
+            fixture.state().assert_rows(&rows);
+            assert_same_metadata(&metadata, fixture.state());
+            assert_holds(&again, fixture.state());
+        },
+    );
 }
 
 #[test]
@@ -180,7 +195,7 @@ fn a_state_machine_of_an_earlier_release_keeps_its_digest_through_a_conversion_a
         let mut files = fixture.manifest.files.keys();
         files.any(|name| name.starts_with("state-machine."))
     });
-    each(&fixtures, name, |fixture| {
+    some(8, &fixtures, name, |fixture| {
         let dir = fixture.unpack();
         let (there, back) = (dir.join("there"), dir.join("back"));
         let digest = converted(&dir.join(fixture.file()), &there);

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use common::fixture::{self, Fixture, scratch};
 use common::paths::migrate_program;
 use common::scenario::{Scenario, ScenarioCopy};
-use common::{convert, each, listing, read};
+use common::seed::is_sampled;
+use common::{convert, listing, read, some};
 use nix::sys::signal::Signal;
 
 /// Stops a start before each of its durable operations.
@@ -21,7 +22,8 @@ fn stop_at_every_operation(scenario: &Scenario) {
     let (expected, operations) = scenario.copy().complete_traced();
     let points: Vec<usize> = (1..=operations.len()).collect();
     let as_found = AtomicUsize::new(0);
-    each(
+    some(
+        4,
         &points,
         |n| format!("stopped at {n}"),
         |n| {
@@ -39,8 +41,8 @@ fn stop_at_every_operation(scenario: &Scenario) {
         },
     );
     let as_found = as_found.into_inner();
-    println!("{} stops, {as_found} left all as found", points.len());
-    assert!(as_found > 0);
+    println!("{as_found} stops left all as found");
+    assert!(as_found > 0 || is_sampled());
 }
 
 #[test]
@@ -146,7 +148,8 @@ fn killed_then_started_with(backend: &str, scenario: &Scenario, publishes: &str)
     let (_, operations) = scenario.copy().complete_traced();
     let publish = operations.iter().position(|line| line == publishes);
     let points: Vec<usize> = (1..=publish.unwrap() + 1).collect();
-    each(
+    some(
+        3,
         &points,
         |n| format!("died at {n}"),
         |&n| {
@@ -208,7 +211,8 @@ fn random_kills(scenario: &Scenario, times: usize, slow: &str) {
     let times: Vec<_> = (0..times)
         .map(|_| [random.below(total_micros), random.below(total_micros)])
         .collect();
-    each(
+    some(
+        3,
         &times,
         |times| format!("killed after {times:?} µs"),
         |times| {
@@ -301,7 +305,8 @@ fn kill_tool_everywhere(fixture: &Fixture, target: &str) {
     let operations = std::fs::read_to_string(&trace).unwrap().lines().count();
     assert!(operations > 3, "{operations}");
     let points: Vec<usize> = (1..=operations).collect();
-    each(
+    some(
+        3,
         &points,
         |n| format!("died at {n}"),
         |n| {
@@ -331,7 +336,8 @@ fn the_tool_that_is_killed_while_it_copies_leaves_no_target_and_can_be_run_again
     let mut random = Random(20);
     let times: Vec<u64> = (0..20).map(|_| random.below(100_000)).collect();
     let fixture = fixture::one("legacy", "plain");
-    each(
+    some(
+        3,
         &times,
         |time| format!("killed after {time} µs"),
         |&time| {

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt as _, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -18,9 +17,8 @@ use common::client::put;
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::node::{bare_node, node_on, reserved_address};
-use common::paths::ctl_program;
 use common::scenario::{Scenario, ScenarioCopy};
-use common::{Run, TIMEOUT, each, finished, listing, migrate};
+use common::{Run, ctl, listing, migrate, some};
 
 /// The owner of the data directory, who plants the links.
 const USER: u32 = 65_534;
@@ -153,7 +151,7 @@ fn served() -> Scenario {
 fn for_each_name(check: impl Fn(usize, &[String]) + Sync) {
     let names: Vec<_> = names().into_iter().enumerate().collect();
     let of = |(_, names): &(usize, Vec<String>)| format!("{names:?}");
-    each(&names, of, |(at, names)| check(*at, names));
+    some(2, &names, of, |(at, names)| check(*at, names));
 }
 
 #[test]
@@ -193,12 +191,6 @@ fn the_tool_follows_no_planted_link() {
         assert!(run.code == 0 || is_named(&run.err, &links), "{run:?}");
         outside.is_untouched();
     });
-}
-
-fn ctl(arguments: &[&str]) -> Run {
-    let mut command = Command::new("timeout");
-    command.args([TIMEOUT, ctl_program()]);
-    finished(&command.args(arguments).output().unwrap())
 }
 
 /// `file`, its temporary name, and the SQLite companions of both.

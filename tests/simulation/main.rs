@@ -106,7 +106,8 @@ fn a_cluster_under_random_faults_is_linearizable() {
         };
         return run(seed, faults);
     }
-    let count = soak.map_or(times(2, 4).into(), |_| u64::MAX);
+    let few = if common::seed::is_sampled() { 1 } else { 2 };
+    let count = soak.map_or(times(few, 4).into(), |_| u64::MAX);
     let (first, began) = (seed(), Instant::now());
     let left = Mutex::new(first..first.saturating_add(count));
     let failed = Mutex::new(Vec::new());

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod authority;
 mod catch_up;
 mod comparison;
 mod consensus_suite;
@@ -20,12 +19,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::authority::Authority;
 use self::consensus_suite::fresh;
 use super::{AppliedWrite, Consistency, Node, NodeOptions, RaftStatus, RequestError, Tcp};
+use crate::config::settings::PeerFiles;
 use crate::config::settings::{Backend, Protection, Secret};
 use crate::format::entry::Request;
 use crate::fs::names::DataDir;
+use common::authority::Authority;
 use common::memory::quick_dir;
 
 /// The timeout for conditions that must become true eventually.
@@ -111,7 +111,7 @@ impl Cluster {
             join: false,
             peer_listen: self.addresses[&id].parse::<SocketAddr>().unwrap(),
             protection: Some(match &self.tls {
-                Some(tls) => Protection::Certificates(tls.files(id)),
+                Some(tls) => Protection::Certificates(files_of(tls, id)),
                 None => secret(SECRET),
             }),
             election_timeout: self.election_timeout,
@@ -210,6 +210,17 @@ async fn eventually_async<F: Future<Output = bool>>(what: &str, mut poll: impl F
     };
     let found = tokio::time::timeout(TIMEOUT, found).await;
     found.unwrap_or_else(|_| panic!("there never was {what}"));
+}
+
+/// The files of the certificate that `authority` has signed under the name `id`.
+fn files_of(authority: &Authority, id: u64) -> PeerFiles {
+    let [certificate, key] = authority.files(&id.to_string());
+    PeerFiles {
+        certificate,
+        key,
+        ca: authority.ca_file(),
+        crl: None,
+    }
 }
 
 async fn set(node: &Node, key: &str, value: &str) -> Result<AppliedWrite, RequestError> {

@@ -4,7 +4,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::super::network::{LocalNode, PeerError, Peers};
-use super::authority::Authority;
 use super::*;
 use crate::format::entry::{Idempotent, Plain, Vote};
 use crate::format::limits::MAX_KEY_BYTES;
@@ -127,7 +126,7 @@ async fn with_tls() -> Cluster {
     let mut cluster = Cluster::new(&[Backend::Memory; 3]);
     let authority = Authority::new();
     for id in cluster.addresses.keys() {
-        authority.sign(*id, &format!("node-{id}.aspen"), 4000);
+        authority.sign(&id.to_string(), &[*id], 4000);
     }
     cluster.tls = Some(authority);
     for id in 1..=3 {
@@ -154,18 +153,18 @@ async fn a_peer_without_a_certificate_for_its_node_id_is_refused() {
     let id = cluster.id().await;
     let ours = cluster.tls.as_ref().unwrap();
     let theirs = Authority::new();
-    ours.sign(7, "node-2.aspen", 2021);
-    theirs.sign(7, "node-2.aspen", 4000);
-    ours.sign(8, "node-8.aspen", 4000);
-    let mut mixed = theirs.files(7);
-    mixed.ca = ours.files(7).ca;
+    ours.sign("7", &[2], 2021);
+    theirs.sign("7", &[2], 4000);
+    ours.sign("8", &[8], 4000);
+    let mut mixed = files_of(&theirs, 7);
+    mixed.ca = files_of(ours, 7).ca;
     // The last peer starts as node 8, so that it accepts its own certificate. Then it claims id 2.
     for (files, own) in [
         (None, 2),
-        (Some(ours.files(7)), 2),
-        (Some(theirs.files(7)), 2),
+        (Some(files_of(ours, 7)), 2),
+        (Some(files_of(&theirs, 7)), 2),
         (Some(mixed), 2),
-        (Some(ours.files(8)), 8),
+        (Some(files_of(ours, 8)), 8),
     ] {
         let mut local = LocalNode::new(own);
         if let Some(files) = &files {
@@ -195,8 +194,8 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
         ("node-1.aspen", vec![ServerAuth]),
         ("node-1.aspen", vec![]),
     ] {
-        authority.sign_for(1, name, 4000, &usages);
-        let files = Protection::Certificates(authority.files(1));
+        authority.sign_for("1", vec![name.to_owned()], &usages, 4000);
+        let files = Protection::Certificates(files_of(&authority, 1));
         let refused = LocalNode::new(1).configure_tls(&files).unwrap_err();
         assert_eq!(refused.exit(), crate::os::exit::Exit::Config);
         let text = refused.to_string();
@@ -209,14 +208,14 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
 #[test]
 fn a_certificate_that_no_authority_of_the_node_has_signed_is_warned_of() {
     let (ours, other) = (Authority::new(), Authority::new());
-    other.sign(1, "node-1.aspen", 4000);
+    other.sign("1", &[1], 4000);
     let is_warned_of = |files| {
         let warnings = LocalNode::new(1).configure_tls(&Protection::Certificates(files));
         warnings.unwrap().concat().contains("no authority in")
     };
-    let mut files = other.files(1);
+    let mut files = files_of(&other, 1);
     assert!(!is_warned_of(files.clone()));
-    files.ca = ours.files(1).ca;
+    files.ca = files_of(&ours, 1).ca;
     assert!(is_warned_of(files));
 }
 
@@ -225,7 +224,7 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     let cluster = with_tls().await;
     let authority = cluster.tls.as_ref().unwrap();
     let mut local = LocalNode::new(2);
-    let files = Protection::Certificates(authority.files(2));
+    let files = Protection::Certificates(files_of(authority, 2));
     in_a_test(|| local.configure_tls(&files)).unwrap();
     local.cluster.set_id(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);

@@ -55,10 +55,15 @@ impl Authority {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(until, 1, 1);
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let files = ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")));
+        let files = self.files(name);
         std::fs::write(&files[0], certificate.pem()).unwrap();
         std::fs::write(&files[1], key.serialize_pem()).unwrap();
         files
+    }
+
+    /// The paths of the certificate `name` and its key.
+    pub fn files(&self, name: &str) -> [PathBuf; 2] {
+        ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")))
     }
 
     /// An empty list of revoked certificates, as PEM.

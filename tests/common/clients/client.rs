@@ -225,9 +225,17 @@ pub fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) -> bool) 
 
 /// Waits until `poll` is true, in the same way.
 pub fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
+    wait_for(&format!("never: {what}"), || poll().then_some(()));
+}
+
+/// Returns what `poll` finds, as soon as it finds something.
+pub fn wait_for<T>(complaint: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
-    while !poll() {
-        assert!(since.elapsed() < TIMEOUT, "never: {what}");
+    loop {
+        if let Some(found) = poll() {
+            return found;
+        }
+        assert!(since.elapsed() < TIMEOUT, "{complaint}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

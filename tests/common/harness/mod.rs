@@ -17,7 +17,7 @@ use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use crate::needs;
 
 /// Names the one test that this process is to run itself. Set it by hand for a debugger.
-const ONLY: &str = "ASPEN_TEST_ONLY";
+pub(crate) const ONLY: &str = "ASPEN_TEST_ONLY";
 
 /// What `#[test]` registers.
 pub struct Test {

@@ -10,8 +10,9 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::linearizability::faults::{Fault, random_duration, victim};
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
 use common::client::Client;
+use common::client::wait_for;
 use common::fixture::{Scratch, scratch};
 use common::node::{Node, bare_node, exchange};
 use common::paths::ctl_program;
@@ -167,7 +168,7 @@ fn start_beside(
 
 /// What a member holds now.
 fn backup_of(testbed: &Testbed, id: u64) -> Vec<u8> {
-    eventually("no backup is ever made", || {
+    wait_for("no backup is ever made", || {
         let (head, backup) = exchange(testbed.http(id), "GET", "/admin/backup", &[], "");
         head.starts_with("HTTP/1.1 200").then_some(backup)
     })
@@ -192,7 +193,7 @@ fn copy_of(data: &Path) -> Scratch {
 }
 
 fn until_barred(who: &str, status: impl Fn() -> Option<serde_json::Value>) {
-    eventually(
+    wait_for(
         &format!("{who} is never told that it takes no part"),
         || (status()?["membership"] == "barred").then_some(()),
     );

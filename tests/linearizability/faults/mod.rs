@@ -8,6 +8,7 @@ pub(crate) mod releases;
 use std::time::{Duration, Instant};
 
 use common::client::until;
+use common::client::wait_for;
 use common::hold::{COPY, Hold, PUBLISH};
 use common::node::get;
 use nix::sys::signal::Signal;
@@ -15,7 +16,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rusqlite::Connection;
 
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
 use common::client::Client;
 use common::disk::slow;
 
@@ -444,7 +445,7 @@ fn wait_for_writes(testbed: &Testbed, victim: u64, fault: &str) {
     let body = serde_json::json!({ "value": "x" });
     // The leader may have taken the first before it noticed.
     for _ in 0..3 {
-        eventually("no write is acknowledged while a disk is in fault", || {
+        wait_for("no write is acknowledged while a disk is in fault", || {
             let answer = client.ask("PUT", "/api/kv/filler/0", Some(&body));
             answer
                 .is_ok_and(|answer| answer.status == 200)

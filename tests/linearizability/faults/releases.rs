@@ -7,7 +7,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::linearizability::faults::Fault;
-use crate::linearizability::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::Testbed;
+use common::client::wait_for;
 use common::paths::node_program;
 use common::previous_release::previous_release;
 
@@ -82,7 +83,7 @@ fn replace(testbed: &mut Testbed, rng: &mut StdRng, leader: &Path, newcomer: Pat
     });
     // A log that reaches back to the first entry would do without a snapshot.
     testbed.purge_beyond(0);
-    eventually(&format!("node {leads} never leads"), || {
+    wait_for(&format!("node {leads} never leads"), || {
         if testbed.leader() != Some(leads) {
             testbed.transfer_leadership(leads, leads);
             return None;

@@ -12,6 +12,7 @@ use common::node::{Launch, get, node_on};
 use common::paths::{ctl_program, migrate_program};
 use common::recorded::Installation;
 use common::scenario::Scenario;
+use common::seed::one_of;
 
 use super::name_without_time;
 use super::trace::{Call, SYNC, WRITE, calls, calls_of, is_synced, ready, traced};
@@ -136,7 +137,7 @@ fn a_compaction_publishes_its_copy_durably() {
     if !has(&["strace"]) {
         return;
     }
-    for (backend, file) in [("sqlite", S), ("redb", R)] {
+    for (backend, file) in one_of([("sqlite", S), ("redb", R)]) {
         let dir = scratch();
         let trace = dir.join("trace");
         let launch = node_on(&dir.join("data")).env("ASPEN_STORAGE_BACKEND", backend);
@@ -165,7 +166,7 @@ fn a_member_publishes_a_received_snapshot_durably() {
         "three-2-redb-killed",
         "three-3-sqlite-clean",
     ];
-    for (backend, file) in [("sqlite", S), ("redb", R)] {
+    for (backend, file) in one_of([("sqlite", S), ("redb", R)]) {
         let backends = ["sqlite", backend, "sqlite"];
         let mut cluster = Cluster::from_fixtures(&backends, "release-0.4.0", &names);
         cluster.start(1);

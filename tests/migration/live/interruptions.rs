@@ -1,7 +1,7 @@
 //! A kill or a stop at any point loses no acknowledged write.
 
-use common::each;
 use common::load::Writer;
+use common::some;
 
 use super::*;
 
@@ -32,7 +32,8 @@ fn a_kill_at_every_file_operation_under_writes_loses_nothing() {
     // The thread of the migration begins after the marker's two operations.
     let before_ready = points.iter().find(|it| it.1.contains(MARKER)).unwrap().0 + 1;
     assert!(points.len() > before_ready + 20, "{trace}");
-    each(
+    some(
+        4,
         &points,
         |point| point.1.to_owned(),
         |&(n, _)| {
@@ -60,7 +61,8 @@ fn a_kill_at_every_file_operation_under_writes_loses_nothing() {
 fn a_stop_or_a_kill_in_every_phase_under_writes_loses_nothing() {
     let stops = [COPY, VERIFY, PUBLISH, CATCH_UP, SYNC].map(|step| (step, Signal::SIGTERM));
     let kills = [VERIFY, CATCH_UP].map(|step| (step, Signal::SIGKILL));
-    each(
+    some(
+        2,
         &[&stops[..], &kills].concat(),
         |case| format!("{case:?}"),
         |&(step, signal)| {

@@ -16,8 +16,7 @@ use common::fixture::{self, Fixture, Scratch};
 use common::hold::{CATCH_UP, COPY, Hold, PUBLISH, SYNC, VERIFY};
 use common::load::{under_load, writers};
 use common::node::{Launch, Node, get, node_on};
-use common::paths::ctl_program;
-use common::{Run, finished, listing, read};
+use common::{Run, listing, read};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -60,13 +59,8 @@ fn assert_changed(address: SocketAddr) {
     assert_eq!(value(address, OLD_KEY), None);
 }
 
-fn ctl(arguments: &str) -> Run {
-    finished(
-        &Command::new(ctl_program())
-            .args(arguments.split(' '))
-            .output()
-            .unwrap(),
-    )
+fn ctl(line: &str) -> Run {
+    common::ctl(&Vec::from_iter(line.split(' ')))
 }
 
 fn ctl_at(address: SocketAddr, arguments: &str) -> Run {

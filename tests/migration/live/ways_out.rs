@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use common::disk::{Disk, is_root};
-use common::each;
+use common::some;
 
 use super::*;
 
@@ -157,7 +157,8 @@ fn the_advice_leads_out_of_every_mishap_in_every_state() {
     let mut cases = states.map(|state| mishaps.map(|it| (state, it))).concat();
     // A stop after the switch finishes the migration, so these are ordinary rollbacks.
     cases.retain(|case| !matches!(case, (SYNC, GivingUpOnFullDisk | LegacyFilesPutBack)));
-    each(
+    some(
+        4,
         &cases,
         |case| format!("{case:?}"),
         |&(state, mishap)| {

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use common::client::put;
-use common::each;
 use common::node::{Launch, Node, bare_node, own_network};
 use common::recorded::Installation;
+use common::some;
 use nix::sys::signal::Signal;
 
 use super::{MODES, Rows, edit, lines_to_copy, refusal, rows};
@@ -97,7 +97,8 @@ impl Members {
 #[test]
 fn a_cluster_serves_with_the_lines_of_its_refusals() {
     let cases = ["cluster", "cluster-sqlite"].map(|name| MODES.map(|mode| (name, mode)));
-    each(
+    some(
+        1,
         cases.as_flattened(),
         |case| format!("{case:?}"),
         |&(name, mode)| {
@@ -113,7 +114,8 @@ fn a_cluster_serves_with_the_lines_of_its_refusals() {
 /// Regression test: that member was ready, and a third of its rows were old or missing.
 #[test]
 fn a_member_that_was_set_back_refuses_until_it_is_brought_back_from_the_others() {
-    each(
+    some(
+        1,
         &MODES,
         |mode| (*mode).to_owned(),
         |mode| {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use common::client::put;
 use common::node::{Launch, bare_node, reserved_address};
 use common::recorded::Installation;
-use common::{each, read};
+use common::{read, some};
 use nix::sys::signal::Signal;
 
 use crate::node::start::permissions::{as_user, give_to_user};
@@ -170,7 +170,8 @@ fn a_start_ends_as_its_dry_run_and_a_refusal_changes_no_byte() {
     let cases: Vec<u64> = (0..count).collect();
     let seed = common::seed::seed();
     let passed = AtomicUsize::new(0);
-    each(
+    some(
+        12,
         &cases,
         |case| format!("case {case}"),
         |case| {
@@ -180,7 +181,7 @@ fn a_start_ends_as_its_dry_run_and_a_refusal_changes_no_byte() {
     );
     let passed = passed.into_inner();
     assert!(
-        (cases.len() / 10..cases.len() * 9 / 10).contains(&passed),
+        (cases.len() / 10..cases.len() * 9 / 10).contains(&passed) || common::seed::is_sampled(),
         "{passed}"
     );
 }

@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use common::client::{ask_with_retry, put};
-use common::each;
 use common::node::Launch;
 use common::recorded::Installation;
+use common::some;
 use nix::sys::signal::Signal;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -100,7 +100,8 @@ fn each_single_node_serves_its_rows_and_keeps_new_writes() {
         .iter()
         .flat_map(|name| MODES.map(|mode| (*name, mode)))
         .collect();
-    each(
+    some(
+        4,
         &cases,
         |case| format!("{case:?}"),
         |&(name, mode)| {

@@ -2,7 +2,7 @@
 
 use common::client::{Client, eventually, value};
 use common::recorded::Installation;
-use common::{convert, each};
+use common::{convert, some};
 use serde_json::json;
 
 use super::edit::{self, Position};
@@ -54,7 +54,8 @@ fn the_node_serves_whatever_it_did_after_its_return_to_the_snapshot() {
         .iter()
         .flat_map(|it| starts.map(|start| (it, start)))
         .collect();
-    each(
+    some(
+        4,
         &cases,
         |((name, _), start)| format!("{name}, {start:?}"),
         |((_, change), (mode, backend))| {

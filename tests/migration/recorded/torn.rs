@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use common::recorded::Installation;
-use common::{convert, each, listing, read};
+use common::seed::one_of;
+use common::{convert, listing, read, some};
 use redb2::backends::FileBackend;
 use redb2::{Database, StorageBackend, TableDefinition, WriteTransaction};
 
@@ -31,7 +32,8 @@ fn the_recordings_serve_every_confirmed_write_with_one_warning() {
         ("kill-tore-state-machine", "state-machine.redb"),
     ];
     let cases = cases.map(|(name, file)| MODES.map(|mode| (name, file, mode)));
-    each(
+    some(
+        2,
         cases.as_flattened(),
         |case| format!("{case:?}"),
         |&(name, file, mode)| {
@@ -65,7 +67,7 @@ fn the_recordings_serve_every_confirmed_write_with_one_warning() {
 #[test]
 fn the_guide_and_the_redb_backend_take_the_same_commit() {
     for name in ["sigterm-tore-redb-log", "kill-tore-state-machine"] {
-        for backend in ["sqlite", "redb"] {
+        for backend in one_of(["sqlite", "redb"]) {
             let installation = Installation::unpack(name);
             let data = installation.data(1);
             if backend == "sqlite" {
@@ -253,7 +255,8 @@ fn a_stop_at_any_write_call_of_a_commit_loses_no_confirmed_write() {
                 stops.extend(MODES.map(|mode| (n, calls, mode)));
             }
         }
-        each(
+        some(
+            6,
             &stops,
             |stop| format!("{stop:?}"),
             |&(n, calls, mode)| {

@@ -6,6 +6,7 @@ use common::client::until;
 use common::fixture::scratch;
 use common::node::{exchange, get, node_on, request, send};
 use common::read;
+use common::seed::one_of;
 
 fn fill(address: SocketAddr, keys: usize) {
     for n in 0..keys {
@@ -74,7 +75,7 @@ fn an_engine_without_a_write_ahead_log_has_nothing_to_checkpoint() {
 
 #[test]
 fn a_backup_is_downloaded_as_a_complete_database_with_a_file_name() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();
@@ -120,7 +121,7 @@ fn a_backup_is_downloaded_as_a_complete_database_with_a_file_name() {
 #[test]
 fn a_digest_is_the_same_on_every_engine() {
     let mut digests = Vec::new();
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();

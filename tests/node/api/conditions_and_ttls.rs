@@ -9,6 +9,7 @@ use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
 use common::node::{Answer, get, node_on};
 use common::paths::ctl_program;
+use common::seed::one_of;
 use common::{Run, convert, finished};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -119,7 +120,7 @@ fn a_bad_ttl_or_condition_is_named_and_only_a_good_one_raises_the_feature_level(
 
 #[test]
 fn a_key_expires_after_a_kill_unless_it_was_written_again() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = quick_scratch();
         let start = || node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let mut node = start();

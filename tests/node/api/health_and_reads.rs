@@ -9,6 +9,7 @@ use common::node::{
     Answer, Node, bare_node, exchange, get, node_on, parse, request, reserved_address,
 };
 use common::scenario::{Scenario, ScenarioCopy};
+use common::seed::one_of;
 use common::{client, each, read};
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
@@ -72,7 +73,7 @@ fn the_health_answer_is_exactly_as_the_guide_shows() {
 
 #[test]
 fn a_node_without_a_majority_is_healthy_but_not_ready_and_serves_only_stale_reads() {
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         let scenario = Scenario::new("legacy", "plain", backend);
         let copy = scenario.copy();
         let (node, address) = serving(&copy);
@@ -163,7 +164,7 @@ fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
 #[test]
 fn keys_with_any_characters_can_be_read() {
     for (set, name) in [("golden", "unicode-redb-2.6-unclean"), ("legacy", "plain")] {
-        for backend in ["sqlite", "redb"] {
+        for backend in one_of(["sqlite", "redb"]) {
             let scenario = Scenario::new(set, name, backend);
             let copy = scenario.copy();
             let (node, address) = serving(&copy);

@@ -11,6 +11,7 @@ use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::{sleep_up_to, times};
 use common::node::{Answer, Launch, exchange, get, node_on, parse};
+use common::seed::one_of;
 use common::{convert, listing, read};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -83,7 +84,7 @@ fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
 
 #[test]
 fn a_repeated_write_gets_its_first_answer_on_every_backend_and_after_a_kill() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();
         let mut node = launch_on(&dir, backend).start();
         let address = node.ready();

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use common::fixture::{Scratch, scratch};
 use common::node::{Answer, Node, exchange, get, node_on, send};
+use common::seed::one_of;
 use serde_json::{Value, json};
 
 const BACKENDS: [&str; 3] = ["sqlite", "redb", "memory"];
@@ -35,7 +36,7 @@ fn last_log_index(address: SocketAddr) -> u64 {
 
 #[test]
 fn the_guides_write_can_be_read_on_every_backend() {
-    for backend in BACKENDS {
+    for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
         let answer = send(
             address,
@@ -62,7 +63,7 @@ fn the_guides_write_can_be_read_on_every_backend() {
 
 #[test]
 fn a_conditional_write_is_applied_only_if_the_key_has_the_expected_value() {
-    for backend in BACKENDS {
+    for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
         let write = |body: Value| put(address, "a/b", &body);
         let conflict = |body: Value, current: Value| {
@@ -86,7 +87,7 @@ fn a_conditional_write_is_applied_only_if_the_key_has_the_expected_value() {
 
 #[test]
 fn a_delete_removes_the_key_and_a_second_delete_gets_404() {
-    for backend in BACKENDS {
+    for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
         put(address, "k", &json!({"value": "v"}));
         let deleted = send(address, "DELETE", "/api/kv/k", "");
@@ -108,7 +109,7 @@ fn a_delete_removes_the_key_and_a_second_delete_gets_404() {
 
 #[test]
 fn a_batch_is_applied_completely_or_not_at_all() {
-    for backend in BACKENDS {
+    for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
         put(address, "old", &json!({"value": "v"}));
         let batch = |body: Value| send(address, "POST", "/api/kv", &body.to_string());
@@ -134,7 +135,7 @@ fn a_batch_is_applied_completely_or_not_at_all() {
 
 #[test]
 fn all_keys_of_a_prefix_are_listed_page_by_page_in_order() {
-    for backend in BACKENDS {
+    for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
         let keys: Vec<_> = (0..25).map(|n| format!("p/{n:02}")).collect();
         let foreign = ["o", "p", "p0", "q/00"].map(str::to_owned);

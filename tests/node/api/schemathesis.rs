@@ -9,6 +9,7 @@ use std::process::Command;
 
 use common::fixture::{quick_scratch, scratch};
 use common::node::node_on;
+use common::seed::one_of;
 
 /// Requests for each operation and phase, beside those that follow from the
 /// description itself.
@@ -29,7 +30,7 @@ fn every_answer_matches_the_openapi_description() {
         common::skip("tools from PyPI and npm");
         return;
     };
-    for backend in ["sqlite", "redb"] {
+    for backend in one_of(["sqlite", "redb"]) {
         // A briefly slow disk causes a 503, which the tool counts as a failure.
         let (dir, work) = (quick_scratch(), scratch());
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();

@@ -7,6 +7,7 @@ use common::client::{ask, ask_with_retry, put, until};
 use common::events::Events;
 use common::fixture::quick_scratch;
 use common::node::{Answer, get, node_on};
+use common::seed::one_of;
 use serde_json::json;
 
 fn watch(address: SocketAddr, query: &str) -> Answer {
@@ -22,7 +23,7 @@ fn until_watchers(address: SocketAddr, count: usize) {
 
 #[test]
 fn a_watch_from_a_read_gets_exactly_the_changes_since() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = quick_scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();

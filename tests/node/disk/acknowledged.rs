@@ -10,6 +10,7 @@ use common::client::last_applied;
 use common::fixture::scratch;
 use common::load::{Writer, sleep_up_to, times, under_load, writers};
 use common::node::{Node, node_on};
+use common::seed::one_of;
 use common::seed::rng;
 use nix::sys::signal::Signal;
 use rand::RngExt as _;
@@ -95,7 +96,7 @@ fn acknowledged_writes_are_replayed_from_the_log_after_every_kill_on_the_memory_
 
 #[test]
 fn a_stop_under_load_loses_no_acknowledged_write_and_exits_with_0() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();
         let mut writers = writers(WRITERS, 100);
         let mut highest_applied = 0;

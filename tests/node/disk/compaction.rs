@@ -11,6 +11,7 @@ use common::fixture::scratch;
 use common::load::{under_load, writers};
 use common::node::{Launch, get, node_on};
 use common::paths::ctl_program;
+use common::seed::one_of;
 use common::{finished, listing};
 
 const ENGINES: [(&str, &str); 2] = [
@@ -69,7 +70,7 @@ fn digest(address: SocketAddr) -> Value {
 /// Regression: the backup was a copy of every page, with the deleted values in them.
 #[test]
 fn a_backup_holds_live_data_only() {
-    for (backend, _) in ENGINES {
+    for (backend, _) in one_of(ENGINES) {
         let dir = scratch();
         let mut node = launch(&dir.join("data"), backend).start();
         let address = node.ready();
@@ -84,7 +85,7 @@ fn a_backup_holds_live_data_only() {
 
 #[test]
 fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() {
-    for (backend, name) in ENGINES {
+    for (backend, name) in one_of(ENGINES) {
         let dir = scratch();
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
@@ -118,7 +119,7 @@ fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() 
 
 #[test]
 fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
-    for (backend, _) in ENGINES {
+    for (backend, _) in one_of(ENGINES) {
         let dir = scratch();
         let start = || launch(&dir, backend).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
         let mut node = start().start();
@@ -150,7 +151,7 @@ fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
 
 #[test]
 fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_file() {
-    for (backend, _) in ENGINES {
+    for (backend, _) in one_of(ENGINES) {
         let (root, mut kills) = (scratch(), 0);
         let (dir, trace) = (root.join("data"), root.join("trace"));
         let mut node = launch(&dir, backend).start();

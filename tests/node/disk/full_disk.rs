@@ -13,6 +13,7 @@ use common::disk::{Disk, is_root};
 use common::has;
 use common::load::{Writer, under_load, writers};
 use common::node::{Answer, Node, get, node_on};
+use common::seed::one_of;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -81,7 +82,7 @@ fn on_a_nearly_full_disk_a_node_serves_reads_and_refuses_writes_until_there_is_s
         return;
     }
     for disk in [Disk::ext4(DISK), Disk::tmpfs(DISK)] {
-        for backend in BACKENDS {
+        for backend in one_of(BACKENDS) {
             serves_while_nearly_full(&disk, backend);
             std::fs::remove_dir_all(data(&disk)).unwrap();
         }
@@ -155,7 +156,7 @@ fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_rest
         return;
     }
     for disk in [Disk::ext4(DISK), Disk::tmpfs(DISK)] {
-        for backend in BACKENDS {
+        for backend in one_of(BACKENDS) {
             let (node, address) = start(&disk, backend);
             put(address, "before", "a value");
             let mut writers = writers(6, 20_000);
@@ -241,7 +242,7 @@ fn a_node_that_is_killed_on_a_full_disk_loses_no_acknowledged_write() {
         return;
     }
     for disk in [Disk::ext4(DISK), Disk::tmpfs(DISK)] {
-        for backend in BACKENDS {
+        for backend in one_of(BACKENDS) {
             ends_while_full(&disk, backend, &End::Killed);
         }
     }
@@ -253,7 +254,7 @@ fn a_node_that_is_stopped_on_a_full_disk_loses_no_acknowledged_write() {
         return;
     }
     for disk in [Disk::ext4(DISK), Disk::tmpfs(DISK)] {
-        for backend in BACKENDS {
+        for backend in one_of(BACKENDS) {
             ends_while_full(&disk, backend, &End::Stopped);
         }
     }

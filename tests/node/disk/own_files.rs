@@ -10,6 +10,7 @@ use common::client::{Client, ask, put, until, value};
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
 use common::node::{Node, get, node_on};
+use common::seed::one_of;
 
 const MIB: u64 = 1 << 20;
 
@@ -96,7 +97,7 @@ fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_small_values() {
 #[test]
 fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_large_values() {
     if is_root("a volume that a node fills") {
-        for backend in ["sqlite", "redb"] {
+        for backend in one_of(["sqlite", "redb"]) {
             a_full_node_reads_stops_starts_deletes_and_compacts(backend, 96 * MIB, (1, 1_100_000));
         }
     }

@@ -10,6 +10,7 @@ use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::node::{Launch, bare_node, get, node_on, reserved_address};
 use common::paths::ctl_program;
+use common::seed::one_of;
 use common::{finished, has, listing, read};
 use nix::sys::signal::Signal;
 
@@ -92,7 +93,7 @@ fn recover(dir: &Path) -> (String, bool) {
 
 #[test]
 fn a_new_node_logs_the_absolute_path_of_its_empty_store_once() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let root = scratch();
         let start = || {
             let launch = bare_node()

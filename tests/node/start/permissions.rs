@@ -10,6 +10,7 @@ use common::fixture::{self, scratch};
 use common::node::{Ended, Launch, node_on};
 use common::paths::migrate_program;
 use common::scenario::{Scenario, ScenarioCopy};
+use common::seed::one_of;
 use common::{TIMEOUT, contents, convert, finished, listing};
 
 /// The user `nobody`. The node runs as this user if the test runs as root.
@@ -113,7 +114,7 @@ fn refused(launch: Launch, code: i32) -> Ended {
 #[test]
 fn a_data_directory_and_its_parents_are_made_for_owner_and_group_whatever_the_umask() {
     for (umask, wanted) in [("0", 0o750), ("022", 0o750), ("077", 0o700)] {
-        for backend in ["sqlite", "redb"] {
+        for backend in one_of(["sqlite", "redb"]) {
             let root = scratch();
             let dir = root.join("var/lib/node-1");
             let shell = format!("umask {umask}; exec \"$0\" \"$@\"");
@@ -259,7 +260,7 @@ fn files_that_root_creates_in_the_directory_of_a_user_belong_to_that_user() {
     std::fs::create_dir(home.join("there")).unwrap();
     give_to_user(&home.join("there"));
     for dir in ["there", "made/node-1"] {
-        for backend in ["sqlite", "redb", "memory"] {
+        for backend in one_of(["sqlite", "redb", "memory"]) {
             let dir = home.join(dir).join(backend);
             let launch = || node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
             // Killed, it leaves all of its files.

@@ -10,6 +10,7 @@ use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::killed::killed_in_transaction;
 use common::node::{Ended, Launch, get, node_on};
+use common::seed::one_of;
 use common::{contents, listing, read};
 use serde_json::Value;
 
@@ -76,7 +77,7 @@ fn assert_inconsistent(dir: &Path, backend: &str, named: &[&str]) -> Vec<u64> {
 
 #[test]
 fn a_directory_belongs_to_the_node_that_first_used_it() {
-    for backend in ["sqlite", "redb", "memory"] {
+    for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = used_dir(backend, &["a"]);
         let other = launch_on(&dir, backend).arguments(["--node-id", "2"]);
         let named = ["node.id is 2", "belongs to node 1 of cluster"];
@@ -124,7 +125,7 @@ fn legacy_data_is_refused_if_its_members_do_not_include_the_node() {
 
 #[test]
 fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
-    for (backend, _) in BACKENDS {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
         let shorter = write_keys(&dir, backend, &["a", "b"]);
         let saved = dir.join("saved");
@@ -148,7 +149,7 @@ fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
 
 #[test]
 fn a_gap_between_the_state_machine_and_the_first_log_entry_is_refused_with_both_positions() {
-    for (backend, file) in BACKENDS {
+    for (backend, file) in one_of(BACKENDS) {
         let dir = scratch();
         let early = write_keys(&dir, backend, &["a"]);
         let saved = dir.join("saved");
@@ -196,7 +197,7 @@ fn a_log_with_another_history_is_refused() {
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     node.stop().with(0);
-    for (backend, _) in BACKENDS {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = fixture.unpack();
         // `/health` leaves out the empty entry of that start.
         let last = write_keys(&dir, backend, &[]) + 1;
@@ -223,7 +224,7 @@ fn the_log_of_another_node_is_refused_with_both_ids() {
 /// compares. So the foreign state machine was accepted.
 #[test]
 fn the_state_machine_of_another_single_node_is_refused() {
-    for (backend, file) in BACKENDS {
+    for (backend, file) in one_of(BACKENDS) {
         let keys = |first| [&[first][..], &["same"; 70]].concat();
         let (dir, other) = (used_dir(backend, &keys("a")), used_dir(backend, &keys("c")));
         copy(other.join(file), dir.join(file)).unwrap();
@@ -237,7 +238,7 @@ fn the_state_machine_of_another_single_node_is_refused() {
 
 #[test]
 fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
-    for (backend, _) in BACKENDS {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
         let before = write_keys(&dir, backend, &["a", "b", "c"]);
         remove_file(dir.join(LOG)).unwrap();
@@ -261,7 +262,7 @@ fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
 #[test]
 fn a_new_log_for_legacy_data_begins_in_the_term_of_the_last_applied_entry() {
     let (legacy, term) = (1234, 5);
-    for (backend, _) in BACKENDS {
+    for (backend, _) in one_of(BACKENDS) {
         let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
         remove_file(dir.join(LOG)).unwrap();
         let mut node = launch_on(&dir, backend).start();
@@ -400,7 +401,7 @@ fn a_start_exits_with_77_for_an_unreadable_file_and_with_65_for_a_truncated_file
     /// A user id that this machine does not know.
     const USER: u32 = 54321;
     let id = USER.to_string();
-    for (backend, database) in BACKENDS {
+    for (backend, database) in one_of(BACKENDS) {
         for name in [database, LOG] {
             let dir = used_dir(backend, &["a", "b"]);
             let path = dir.join(name);
