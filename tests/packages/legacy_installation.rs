@@ -67,6 +67,13 @@ fn migrate(host: &Host) {
     follow(host, CLONE, &steps(BY_HAND, "Migrating, step by step"));
 }
 
+/// The three stages of a rollback, with the second one under this heading.
+fn roll_back(host: &Host, conversion: &str) {
+    for stage in ["Stopping the node", conversion, "Starting the legacy node"] {
+        follow(host, DATA, &steps(BY_HAND, stage));
+    }
+}
+
 fn post(host: &Host, route: &str, body: &Value) -> Value {
     let curl = "curl -sSf -H 'Content-Type: application/json'";
     serde_json::from_str(&host.ok(&format!("{curl} -d '{body}' localhost:8080{route}"))).unwrap()
@@ -116,7 +123,7 @@ fn the_packaged_service_replaces_the_legacy_node_and_gives_way_to_it_again() {
     host.ok("grep -Fx '[cluster.migrated]' /etc/aspen/config.toml
          grep 'Storage backend initialized: sqlite' /var/log/aspen/node.log");
 
-    follow(&host, DATA, &steps(BY_HAND, "With the new writes"));
+    roll_back(&host, "With the new writes");
     host.wait_until("grep sqlite /tmp/legacy-starts");
     migrate(&host);
     assert_eq!(host.ok("aspenctl get later"), "kept");
@@ -127,11 +134,6 @@ fn the_operators_own_unit_needs_one_restart() {
     let Some(host) = legacy_host(Kind::Deb) else {
         return;
     };
-    follow(
-        &host,
-        CLONE,
-        &steps(BY_HAND, "Migrating, step by step")[..2],
-    );
     follow(
         &host,
         CLONE,
@@ -151,9 +153,7 @@ fn the_legacy_node_gets_the_rows_of_the_backups() {
     };
     migrate(&host);
     host.ok("aspenctl put later lost");
-    let mut back = steps(BY_HAND, "With the new writes");
-    back.splice(2..3, steps(BY_HAND, "Without the new writes"));
-    follow(&host, DATA, &back);
+    roll_back(&host, "Without the new writes");
     host.wait_until("grep sqlite /tmp/legacy-starts");
     assert_has_recorded_rows(&host);
 }
@@ -166,8 +166,7 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
     migrate(&host);
     host.ok("aspenctl put later kept");
     let by_conversion = steps(BY_HAND, "By conversion");
-    let mut from_backup = by_conversion.clone();
-    from_backup.splice(1..2, steps(BY_HAND, "From the backup"));
+    let from_backup = steps(BY_HAND, "From the backup");
     let forward = steps(BY_HAND, "From this release on redb");
     for back in [from_backup, by_conversion] {
         for (commands, engine) in [(&back, "redb"), (&forward, "sqlite")] {
