@@ -34,7 +34,14 @@ fn damaged_with_backups(backend: &'static str) -> (Cluster, String) {
     assert_eq!(integrity(address)["log_meets_backup"], true);
     put(address, "after-backup", "kept");
     cluster.stop(1);
-    zero_page(&state_machine(&cluster, 1));
+    let file = state_machine(&cluster, 1);
+    zero_page(&file);
+    if backend == "sqlite" {
+        // As after a crash. These go aside with their database.
+        for suffix in ["db-wal", "db-shm"] {
+            std::fs::write(file.with_extension(suffix), "").unwrap();
+        }
+    }
     (cluster, backups.display().to_string())
 }
 

@@ -100,7 +100,10 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
         problems.push(Problem::NoSharedMemory(dir.to_owned()));
     }
     problems.extend(check_threads());
-    if let Some(path) = stray_companion(planned.target).filter(|_| planned.kind == Kind::Sqlite) {
+    let stays = |path: &PathBuf| !planned.files_to_retire.contains(path);
+    if planned.kind == Kind::Sqlite
+        && let Some(path) = stray_companion(planned.target).filter(stays)
+    {
         problems.push(Problem::InTheWay(path));
     }
     problems

@@ -27,7 +27,6 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::os::exit::Exit;
 use crate::raft::{Rebuild, RebuildError, RepairLog};
-use crate::telemetry::Chain;
 use crate::typed::standard_stream;
 
 /// Where `aspen-backup.service` puts its backups.
@@ -141,11 +140,15 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
     }
 }
 
-/// The message of `error` without its advice, in one line.
+/// The message of `error` and of its causes, each without its advice, in one line.
 fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
-    let message = Chain(error).to_string();
-    let end = ["; ", ". "].iter().filter_map(|it| message.find(it)).min();
-    message[..end.unwrap_or(message.len())].replace('\n', " ")
+    let mut findings = Vec::new();
+    for cause in std::iter::successors(Some(error), |&it| it.source()) {
+        let message = cause.to_string().replace('\n', " ");
+        let end = ["; ", ". "].iter().filter_map(|it| message.find(it)).min();
+        findings.push(message[..end.unwrap_or(message.len())].to_owned());
+    }
+    findings.join(": ")
 }
 
 fn plan_rebuild(

@@ -266,6 +266,8 @@ fn replace_by_copy(
     control: &Control<'_>,
 ) -> Result<(), RebuildError> {
     let is_sqlite = target.ends_with(names::STATE_MACHINE_SQLITE);
+    let mut damaged = names::with_companions(target).to_vec();
+    damaged.retain(|file| durable::exists(file));
     let request = Conversion {
         source: backup,
         target,
@@ -274,7 +276,7 @@ fn replace_by_copy(
         backup: None,
         verify: Verified::Full,
         extra_bytes: 0,
-        files_to_retire: &[],
+        files_to_retire: &damaged,
         run_info: &RunInfo::now(PROGRAM),
     };
     let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());
