@@ -355,14 +355,19 @@ impl Header {
 
     /// Fails when the file is shorter than its header says. Without this check redb fails, with a
     /// message for its own developers. A file of format 3 that was not closed may differ from the
-    /// length in its header: the repair finds what is missing.
+    /// length in its header, but only by whole pages: the repair finds what is missing.
     ///
     /// # Errors
     /// When bytes are missing at its end.
     pub fn check_length(&self) -> Result<(), HeaderError> {
-        let (length, expected) = (self.length, self.expected_length());
+        let length = self.length;
         let version = self.bytes[SLOT_OFFSETS[self.primary()]];
-        if length < expected && (version == 2 || self.closed_cleanly()) {
+        let expected = if version == 2 || self.closed_cleanly() {
+            self.expected_length()
+        } else {
+            length.next_multiple_of(self.layout().page_bytes.max(1))
+        };
+        if length < expected {
             return Err(HeaderError::Truncated { length, expected });
         }
         Ok(())

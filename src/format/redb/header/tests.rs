@@ -132,7 +132,9 @@ fn a_file_that_ends_before_its_last_page_was_cut_short() {
         );
     }
     assert!(of(0, 3, whole - 1).is_err());
-    of(RECOVERY_REQUIRED_BIT, 3, whole - 1).unwrap();
+    of(RECOVERY_REQUIRED_BIT, 3, whole - 512).unwrap();
+    // redb refuses this, so a dry run and a repair must see it too.
+    assert!(of(RECOVERY_REQUIRED_BIT, 3, whole - 1).is_err());
 }
 
 #[test]
