@@ -100,7 +100,7 @@ codes! {
     TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has reached its connection limit.";
     NoLeader = SERVICE_UNAVAILABLE "no_leader" "The cluster has no leader, or the leader reaches no majority; nothing was done.";
     StorageLocked = SERVICE_UNAVAILABLE "storage_locked" "Another process holds a lock on the leader's database; nothing was done, and reads go on.";
-    DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer; nothing was done.";
+    DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer, or has damaged its data; nothing was done.";
     CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "A reader of an old state, or a writer, keeps the write-ahead log from being emptied; the message names it.";
     NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, is barred, or is repairing its data; nothing was done. Ask another node.";
     NotYet = SERVICE_UNAVAILABLE "not_yet" "The change is not complete, or cannot begin yet; repeat the request.";
