@@ -55,7 +55,8 @@ async fn watch_membership(leader: &LeaderClient) {
         let membership = &metrics.membership_config;
         let members = addresses(membership);
         let is_member = members.contains_key(&metrics.id);
-        if was_member && !is_member {
+        // A founder knows no members while it replaces its own first entry by the first leader's.
+        if was_member && !is_member && !members.is_empty() {
             tracing::warn!(
                 target: "aspen::raft::membership_watcher",
                 MESSAGE_ID = events::NODE_REMOVED,

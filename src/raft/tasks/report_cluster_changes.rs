@@ -130,9 +130,10 @@ pub(crate) fn start(context: &Context) -> AbortHandle {
     watching.abort_handle()
 }
 
-/// The members; `None` during a membership change (joint consensus).
+/// The members; `None` during a membership change (joint consensus), and while the log has no
+/// membership: a founder drops its own first entry for that of the first leader.
 fn members(membership: &RaftStoredMembership) -> Option<BTreeMap<u64, AddressAndRole>> {
-    if membership.get_joint_config().len() > 1 {
+    if membership.get_joint_config().len() > 1 || membership.nodes().next().is_none() {
         return None;
     }
     let voters: Vec<_> = membership.voter_ids().collect();
@@ -277,5 +278,11 @@ mod tests {
                 " INFO aspen::raft: Node 2 is no longer a member of the cluster",
             ]
         );
+    }
+
+    /// Regression: in a new cluster, a node logged that all members were removed.
+    #[test]
+    fn a_log_without_a_membership_says_nothing_about_the_members() {
+        assert_eq!(members(&RaftStoredMembership::default()), None);
     }
 }
