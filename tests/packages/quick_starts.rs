@@ -33,7 +33,12 @@ fn a_new_node_is_installed_and_takes_keys() {
     };
     put_package(&host);
     let output = run_in_clone(&host, block(README, "aspenctl put greeting"));
-    assert!(output.ends_with("\nhello"), "{output}");
+    // The node's own first entries may come before or after the put.
+    let (_index, shown) = block(README, "written at index")
+        .trim()
+        .split_once('\n')
+        .unwrap();
+    assert!(output.ends_with(shown), "{output}");
     // A start from a shell must not create an empty node in place of this one.
     host.ok("cd /tmp; if aspen-node; then false; else test $? = 78; fi; test ! -e data");
 }
