@@ -8,7 +8,7 @@
 //!   disk. So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite
 //!   cannot create or resize a file, its error never shows a lack of space, so [`Exhausted`]
 //!   records that.
-//! - SQLite calls a file corrupt if the disk fails a read. [`take_failed_read`] tells the two apart.
+//! - SQLite calls a file corrupt if the disk fails a read. `take_failed_read` tells the two apart.
 
 mod large_reads;
 mod large_writes;
