@@ -281,6 +281,9 @@ async fn while_one_is_away(cluster: &Cluster, switches: &Switches) -> Vec<(Optio
     let written = set(cluster.node(leader), "key", "value").await;
     switches[&away].send_replace(true);
     if written.is_ok() {
+        // A read waits only briefly for a leader, and the connections have yet to come back.
+        let is_back = || async { cluster.node(away).ready().await.is_ok() };
+        eventually_async("a leader for the follower", is_back).await;
         let read = get(cluster.node(away), "key").await;
         assert_eq!(read.as_deref(), Some("value"));
     }
