@@ -208,9 +208,10 @@ type Switches = BTreeMap<u64, watch::Sender<bool>>;
 async fn with_switches(election_timeout: Duration) -> (Cluster, Switches) {
     let mut cluster = Cluster::new(&SQLITE);
     cluster.election_timeout = election_timeout;
-    // It is formed with the addresses that all agree on.
+    // It is formed with the addresses that all agree on. A node that stopped before it had the
+    // cluster's id could form anew, with those of its relays.
     let mut cluster = cluster.started().await;
-    cluster.leader().await;
+    cluster.id().await;
     for id in 1..=3 {
         cluster.stop(id).await;
     }
