@@ -63,7 +63,9 @@ fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
     );
     wait_for_log(&cluster, leader, &unreached, before);
     wait_for_readiness(address, true);
-    let expected = format!("Not reachable: node {down}. The others serve.");
+    let expected = format!(
+        "Absent: node {down} (down, cut off or barred; see the recent events). The others serve."
+    );
     assert_page_shows(address, &[&expected, "ready"]);
 
     cluster.kill(other);
