@@ -11,12 +11,13 @@ use tokio::time::{Instant, sleep};
 use crate::client::{Client, aspen};
 use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
-use crate::load::{Latencies, Load, Outcome, Request, Windows, fill, measure};
+use crate::load::{Latencies, Load, Request, Windows, fill};
+use crate::pairs::{self, Row};
 use crate::server::{Peer, Place, Server, Wrapping};
 use crate::setting::{describe, fdatasync_rate};
 use crate::{Bench, table};
 
-const NODES: u64 = 3;
+pub(crate) const NODES: u64 = 3;
 const CONNECTIONS: u64 = 64;
 /// How often leadership is handed over.
 const TRANSFERS: usize = 5;
@@ -30,7 +31,23 @@ const LEADER_WITHIN: Duration = Duration::from_secs(30);
 /// Running nodes, by id from 1.
 pub(crate) struct Cluster(pub(crate) BTreeMap<u64, Server>);
 
+/// The leader of a cluster, and one of its followers.
+#[derive(Clone, Copy)]
+pub(crate) struct Roles<'a> {
+    pub(crate) leader: &'a Server,
+    pub(crate) follower: &'a Server,
+}
+
 impl Cluster {
+    /// Starts three nodes of each of the two peers.
+    pub(crate) fn of_both_peers(bench: &Bench) -> Result<[Self; 2]> {
+        let [first, second] = bench.two_peers()?;
+        Ok([
+            Self::start(&bench.within("first")?, first, &Place::of(NODES)?)?,
+            Self::start(&bench.within("second")?, second, &Place::of(NODES)?)?,
+        ])
+    }
+
     /// Starts a node at each of these places, each in a directory of its own.
     pub(crate) fn start(bench: &Bench, peer: Peer, places: &[Place]) -> Result<Self> {
         let mut nodes = BTreeMap::new();
@@ -67,6 +84,23 @@ impl Cluster {
         }
     }
 
+    pub(crate) async fn roles(&self) -> Result<Roles<'_>> {
+        let leader = self.leader().await?;
+        Ok(Roles {
+            leader: &self.0[&leader],
+            follower: &self.0[&(leader % NODES + 1)],
+        })
+    }
+
+    /// That of the node which has needed the most, in MiB.
+    fn peak_memory(&self) -> Result<f64> {
+        let mut peak = 0.0_f64;
+        for server in self.all() {
+            peak = peak.max(server.memory()?.peak);
+        }
+        Ok(peak)
+    }
+
     pub(crate) fn stop(self) -> Result<()> {
         self.0.into_values().try_for_each(Server::stop)
     }
@@ -84,14 +118,6 @@ pub(crate) fn start_node(bench: &Bench, peer: Peer, place: &Place) -> Result<Ser
     Server::start_at(&bench.programs, peer, &dir, &Wrapping::default(), place)
 }
 
-/// The measurements of one peer in one round.
-pub(crate) struct Sample {
-    pub(crate) through_leader: Outcome,
-    pub(crate) through_follower: Outcome,
-    pub(crate) gets: Outcome,
-    memory: f64,
-}
-
 /// The measurements of several changes of the leader.
 #[derive(Default)]
 struct LeaderChanges {
@@ -101,32 +127,17 @@ struct LeaderChanges {
 
 /// Measures and prints the tables.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
-    let shape = Shape {
-        keys: bench.keys.unwrap_or(100_000),
-        value_bytes: bench.value_bytes.unwrap_or(100),
-    };
+    let shape = shape(bench);
     let disk = Runs(vec![fdatasync_rate(&bench.dir)?]);
-    let mut samples: BTreeMap<Peer, Vec<Sample>> = BTreeMap::new();
-    let peers = bench.peers.iter().filter(|peer| **peer != Peer::Redb);
-    for round in 1..=bench.rounds() {
-        for &peer in peers.clone() {
-            sync_disks();
-            eprintln!("round {round}: {}", peer.name());
-            samples
-                .entry(peer)
-                .or_default()
-                .push(rates(bench, peer, shape, false).await?);
-        }
-    }
-    println!("\n## Three nodes, beside three of etcd's\n");
+    println!("\n## Three nodes\n");
     println!(
-        "{} keys, values of {} bytes, {CONNECTIONS} connections; medians of {} rounds. {}\n",
+        "{} keys, values of {} bytes, {CONNECTIONS} connections. {}\n",
         table::thousands(shape.keys),
         shape.value_bytes,
-        bench.rounds(),
         describe(&bench.programs, &bench.dir, &disk)?,
     );
-    print(&samples);
+    pairs::print_head(bench.two_peers()?.map(Peer::name));
+    compare_rates(bench, Cluster::of_both_peers(bench)?).await?;
     let (handed_over, killed) = moves(bench, shape).await?;
     println!("\n### When leadership moves, puts through all nodes\n");
     println!("| | times | puts | failed | longest put | longest time without an answer |");
@@ -136,52 +147,36 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// Measures the throughput of three nodes, with or without encryption between them.
-pub(crate) async fn rates(
-    bench: &Bench,
-    peer: Peer,
-    shape: Shape,
-    encrypted: bool,
-) -> Result<Sample> {
-    drop(bench.empty_dir("cluster")?);
-    let mut places = Place::of(NODES)?;
-    places
-        .iter_mut()
-        .for_each(|place| place.encrypted = encrypted);
-    let cluster = Cluster::start(bench, peer, &places)?;
-    let leader = cluster.leader().await?;
-    let (all, seconds) = (cluster.all(), if bench.quick { 2 } else { 8 });
-    let follower = cluster.0.iter().find(|(id, _)| **id != leader);
-    let follower = follower
-        .map(|(_, server)| server)
-        .ok_or("there is no follower")?;
-    let leader = &cluster.0[&leader];
-    fill(leader, shape).await?;
-    let time = Duration::from_secs(seconds);
-    let one = async |what: &str, targets: &[&Server], request| {
-        let outcome = measure(targets, &all, shape, request, CONNECTIONS, time).await?;
-        eprintln!(
-            "  {what}: {} a second, p99 {}, failed {}; servers {:.2}, driver {:.2} cores",
-            table::rate(outcome.rate()),
-            table::time(outcome.latencies.percentile(99.0)),
-            outcome.latencies.failures,
-            outcome.server_cores,
-            outcome.driver_cores,
-        );
-        Ok::<_, Box<dyn std::error::Error>>(outcome)
+fn shape(bench: &Bench) -> Shape {
+    Shape {
+        keys: bench.keys.unwrap_or(100_000),
+        value_bytes: bench.value_bytes.unwrap_or(100),
+    }
+}
+
+/// Fills two clusters, prints the rows that compare them, and stops them.
+pub(crate) async fn compare_rates(bench: &Bench, clusters: [Cluster; 2]) -> Result<()> {
+    let shape = shape(bench);
+    let roles = [clusters[0].roles().await?, clusters[1].roles().await?];
+    for Roles { leader, .. } in roles {
+        fill(leader, shape).await?;
+    }
+    let compare = async |what, sides, request| {
+        sync_disks();
+        pairs::compare_load(bench, what, sides, shape, request, CONNECTIONS).await
     };
-    let through_leader = one("puts through the leader", &[leader], Request::Put).await?;
-    let through_follower = one("puts through a follower", &[follower], Request::Put).await?;
-    let gets = one("gets through all", &all, Request::Get).await?;
-    let peaks: Result<Vec<f64>> = all.iter().map(|server| Ok(server.memory()?.peak)).collect();
-    let memory = peaks?.into_iter().fold(0.0, f64::max);
-    cluster.stop()?;
-    Ok(Sample {
-        through_leader,
-        through_follower,
-        gets,
-        memory,
-    })
+    let what = "durable puts a second through the leader";
+    compare(what, roles.map(|it| vec![it.leader]), Request::Put).await?;
+    let what = "durable puts a second through a follower";
+    compare(what, roles.map(|it| vec![it.follower]), Request::Put).await?;
+    let what = "linearizable gets a second through all nodes";
+    compare(what, clusters.each_ref().map(Cluster::all), Request::Get).await?;
+    let memory = Row {
+        what: "peak memory of one node",
+        show: table::mib,
+    };
+    memory.print([clusters[0].peak_memory()?, clusters[1].peak_memory()?]);
+    clusters.into_iter().try_for_each(Cluster::stop)
 }
 
 /// Hands leadership over and then kills leaders, while puts go on.
@@ -257,48 +252,6 @@ pub(crate) async fn one_move(
     let mut all = load.join(targets[0]).await?;
     moved.map_err(|error| targets[0].with_output(error))?;
     Ok((gap, all.swap_remove(1)))
-}
-
-fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
-    println!("| | aspen, SQLite | etcd | ratio |");
-    println!("|---|---|---|---|");
-    let row = |what: &str, show: fn(f64) -> String, of: &dyn Fn(&Sample) -> f64| {
-        let figure = |peer| {
-            let runs = samples.get(&peer)?.iter().map(of).collect();
-            Some(Runs(runs).median())
-        };
-        let [ours, theirs] = [Peer::Sqlite, Peer::Etcd].map(figure);
-        let cell = |figure: Option<f64>| figure.map_or_else(String::new, show);
-        let ratio = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
-        let ratio = ratio.filter(|ratio| !ratio.is_nan());
-        let ratio = ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}"));
-        println!("| {what} | {} | {} | {ratio} |", cell(ours), cell(theirs));
-    };
-    let phases: [(&str, fn(&Sample) -> &Outcome); 3] = [
-        ("durable puts through the leader", |sample| {
-            &sample.through_leader
-        }),
-        ("durable puts through a follower", |sample| {
-            &sample.through_follower
-        }),
-        ("linearizable gets through all nodes", |sample| &sample.gets),
-    ];
-    for (what, outcome) in phases {
-        let what = format!("**{what}**, a second");
-        row(&what, table::rate, &|sample| outcome(sample).rate());
-        row("p99", table::time, &|sample| {
-            outcome(sample).latencies.percentile(99.0)
-        });
-        row("cores busy with the servers", table::fraction, &|sample| {
-            outcome(sample).server_cores
-        });
-        row("failed", table::rate, &|sample| {
-            outcome(sample).latencies.failures as f64
-        });
-    }
-    row("peak memory of one node", table::mib, &|sample| {
-        sample.memory
-    });
 }
 
 fn print_moves(what: &str, moves: &LeaderChanges) {

@@ -120,8 +120,7 @@ async fn median_latencies(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
     let mut medians = Vec::new();
     for (what, request, of_leader, connections) in ROWS {
         let target = &cluster.0[if of_leader { &leader } else { &follower }];
-        let all = cluster.all();
-        let outcome = measure(&[target], &all, shape, request, connections, time).await?;
+        let outcome = measure(&[target], shape, request, connections, time).await?;
         let median = outcome.latencies.percentile(50.0);
         eprintln!(
             "  {what}: {}, failed {}",

@@ -53,7 +53,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 }
 
 /// With a snapshot, and not closed.
-pub(crate) fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
+fn make_source(bench: &Bench, keys: u64) -> Result<PathBuf> {
     let mut flags = format!(
         "--value-bytes 1010 --alone-with-log {}",
         keys.min(MANY_KEYS)
@@ -92,7 +92,7 @@ impl Case<'_> {
         row("offline: first write and read", offline, offline);
         memory_row("offline", &server)?;
         let (servers, put) = ([&server], Request::Put);
-        let peak = measure(&servers, &servers, self.shape, put, CONNECTIONS, LOAD_TIME).await?;
+        let peak = measure(&servers, self.shape, put, CONNECTIONS, LOAD_TIME).await?;
         let half = Some(peak.rate() / 2.0);
         let (quiet, gap) = self.put(&server, half, Some(LOAD_TIME)).await?;
         let quiet = quiet.percentile(99.0);

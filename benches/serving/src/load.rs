@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::{Client, Failure};
 use crate::common::Result;
 use crate::data::{Pair, Random, Shape};
-use crate::server::{Peer, Server, cpu, machine_cpu};
+use crate::server::{Peer, Server};
 
 /// How long the load runs before a measurement, to reach a steady state.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -25,8 +25,6 @@ const LOADERS: u64 = 8;
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// Puts that a connection can make before its numbers meet those of the next.
 const PUTS_OF_A_CONNECTION: u64 = 1_000_000_000;
-/// This process.
-const DRIVER: &str = "/proc/self/stat";
 const NANOS_PER_SECOND: f64 = 1e9;
 
 /// What the connections ask for.
@@ -111,11 +109,6 @@ impl Latencies {
 pub(crate) struct Outcome {
     pub(crate) latencies: Latencies,
     pub(crate) seconds: f64,
-    /// Processors that the server and the driver kept busy, of those there are.
-    pub(crate) server_cores: f64,
-    pub(crate) driver_cores: f64,
-    /// Processors that all other programs kept busy. On a quiet machine this is near zero.
-    pub(crate) other_cores: f64,
 }
 
 impl Outcome {
@@ -160,11 +153,9 @@ pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> R
     Ok(shape.keys as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Requests random keys for `time`, on `connections` that are spread over `targets`. The processor
-/// time is that of `all` servers of the cluster.
+/// Requests random keys for `time`, on `connections` that are spread over `targets`.
 pub(crate) async fn measure(
     targets: &[&Server],
-    all: &[&Server],
     shape: Shape,
     request: Request,
     connections: u64,
@@ -175,16 +166,9 @@ pub(crate) async fn measure(
     let mut load = Load::start(targets, shape, request, connections, Arc::clone(&window)).await?;
     sleep(WARM_UP).await;
     let began = Instant::now();
-    let used = || {
-        let servers: Result<f64> = all.iter().map(|server| server.cpu()).sum();
-        Ok::<_, Box<dyn std::error::Error>>([servers?, cpu(DRIVER.as_ref())?, machine_cpu()?])
-    };
-    let before = used()?;
     window.switch_to(1);
     sleep(time).await;
-    let after = used()?;
     let elapsed = began.elapsed().as_secs_f64();
-    let cores = |of: usize| (after[of] - before[of]) / elapsed;
     window.end();
     let mut windows = load.join(targets[0]).await?;
     let mut latencies = windows.swap_remove(1);
@@ -193,9 +177,6 @@ pub(crate) async fn measure(
     Ok(Outcome {
         latencies,
         seconds: elapsed,
-        server_cores: cores(0),
-        driver_cores: cores(1),
-        other_cores: (cores(2) - cores(0) - cores(1)).max(0.0),
     })
 }
 

@@ -6,13 +6,11 @@
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
-//!     --scenario previous          puts and a migration, beside the previous release
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
-//!     --scenario rights            gets and puts with 100 clients configured
 //!     --scenario ttl               ttls and locks through outages, restarts and masses of keys
 //!     --quick           seconds instead of minutes, to try it out
-//!     --rounds R        of the comparison, default 3
-//!     --peers P,P       of sqlite, redb and etcd
+//!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
+//!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
 //!     --keys N --value-bytes M
 //!     --node FILE       a node that is built; else a release build is made
 //!     --dir DIR         where the servers' data lies, default target/bench-data
@@ -20,7 +18,7 @@
 //! ```
 //!
 //! Every server is a process of its own on the loopback and a real disk, and
-//! one at a time runs. One runtime drives all of them in the same closed loops
+//! one side at a time has load. One runtime drives all of them in the same closed loops
 //! (`load.rs`) with the leanest client of each protocol (`client/`). Every
 //! answer is checked, and no time of a failed request is kept.
 
@@ -42,8 +40,6 @@ mod little_memory;
 mod live;
 mod load;
 mod pairs;
-mod previous;
-mod rights;
 mod scrub;
 mod server;
 mod setting;
@@ -78,9 +74,7 @@ enum Scenario {
     Live,
     Stalls,
     Watch,
-    Previous,
     Scrub,
-    Rights,
     Ttl,
 }
 
@@ -97,7 +91,7 @@ struct Arguments {
     #[arg(long)]
     rounds: Option<usize>,
     /// What is compared.
-    #[arg(long, value_delimiter = ',', default_value = "sqlite,redb,etcd")]
+    #[arg(long, value_delimiter = ',', default_value = "sqlite,etcd")]
     peers: Vec<Peer>,
     #[arg(long)]
     keys: Option<u64>,
@@ -115,6 +109,7 @@ struct Arguments {
 }
 
 /// What every scenario needs.
+#[derive(Clone)]
 struct Bench {
     programs: Programs,
     peers: Vec<Peer>,
@@ -128,6 +123,19 @@ struct Bench {
 impl Bench {
     fn rounds(&self) -> usize {
         self.rounds.unwrap_or(if self.quick { 1 } else { 3 })
+    }
+
+    fn two_peers(&self) -> Result<[Peer; 2]> {
+        let peers = self.peers.as_slice().try_into();
+        Ok(peers.map_err(|_| "this scenario compares two peers; install etcd, or see --peers")?)
+    }
+
+    /// The same, with the new subdirectory `name` for its data.
+    fn within(&self, name: &str) -> Result<Self> {
+        Ok(Self {
+            dir: self.empty_dir(name)?,
+            ..self.clone()
+        })
     }
 
     fn empty_dir(&self, name: &str) -> Result<PathBuf> {
@@ -221,9 +229,7 @@ fn run() -> Result<()> {
             Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
-            Scenario::Previous => runtime.block_on(previous::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
-            Scenario::Rights => runtime.block_on(rights::run(&bench))?,
             Scenario::Ttl => runtime.block_on(ttl::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,

@@ -15,8 +15,6 @@ use crate::common::Result;
 
 /// How long a server may take to end.
 const END_WITHIN: Duration = Duration::from_secs(120);
-/// The unit of processor times in `/proc` (`USER_HZ`).
-const TICKS_PER_SECOND: f64 = 100.0;
 /// Bytes of a server's output that are shown when it fails.
 const OUTPUT_TAIL_BYTES: usize = 2_000;
 
@@ -170,6 +168,7 @@ impl Place {
 }
 
 /// Where the programs are.
+#[derive(Clone)]
 pub(crate) struct Programs {
     pub(crate) node: PathBuf,
     pub(crate) etcd: Option<PathBuf>,
@@ -180,8 +179,6 @@ pub(crate) struct Programs {
 pub(crate) struct Memory {
     /// The peak resident memory, including mapped files.
     pub(crate) peak: f64,
-    /// The current anonymous memory, without mapped files.
-    pub(crate) anonymous: f64,
 }
 
 impl Memory {
@@ -195,14 +192,12 @@ impl Memory {
         };
         Ok(Self {
             peak: mib("VmHWM:")?,
-            anonymous: mib("RssAnon:")?,
         })
     }
 
     /// Keeps the maximum of two processes of the same server.
     pub(crate) fn add(&mut self, other: Self) {
         self.peak = self.peak.max(other.peak);
-        self.anonymous = self.anonymous.max(other.anonymous);
     }
 }
 
@@ -281,11 +276,6 @@ impl Server {
         Memory::of(self.child.id())
     }
 
-    /// Processor time of all its threads so far, in seconds.
-    pub(crate) fn cpu(&self) -> Result<f64> {
-        cpu(&self.proc("stat"))
-    }
-
     /// The id of its thread `name`.
     pub(crate) fn thread(&self, name: &str) -> Result<OsString> {
         let mut threads = std::fs::read_dir(self.proc("task"))?.flatten();
@@ -354,29 +344,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-/// The processor time in a `stat` file of `/proc`, in seconds.
-pub(crate) fn cpu(stat: &Path) -> Result<f64> {
-    let stat = std::fs::read_to_string(stat)?;
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let fields = after_name.split_whitespace().skip(11).take(2);
-    let ticks: f64 = fields.filter_map(|field| field.parse::<f64>().ok()).sum();
-    Ok(ticks / TICKS_PER_SECOND)
-}
-
-/// The machine's processor time that was not idle, in seconds. Steal time counts as used.
-pub(crate) fn machine_cpu() -> Result<f64> {
-    let stat = std::fs::read_to_string("/proc/stat")?;
-    let fields = stat.lines().next().unwrap_or_default().split_whitespace();
-    let ticks: Vec<f64> = fields.filter_map(|field| field.parse().ok()).collect();
-    match ticks[..] {
-        // Guest time is included in user time.
-        [user, nice, system, _idle, _io, irq, soft, stolen, ..] => {
-            Ok((user + nice + system + irq + soft + stolen) / TICKS_PER_SECOND)
-        }
-        _ => Err("/proc/stat has fewer fields than expected".into()),
     }
 }
 

@@ -122,14 +122,7 @@ async fn fill_log(bench: &Bench, shape: Shape, dir: &Path, bytes: u64) -> Result
     let servers = [&server];
     let mut put = 0;
     while put < bytes {
-        let load = measure(
-            &servers,
-            &servers,
-            shape,
-            Request::Put,
-            CONNECTIONS,
-            LOAD_TIME,
-        );
+        let load = measure(&servers, shape, Request::Put, CONNECTIONS, LOAD_TIME);
         put += load.await?.latencies.count() * shape.value_bytes as u64;
     }
     sleep(PURGE_WAIT).await;

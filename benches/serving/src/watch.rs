@@ -12,7 +12,8 @@ use crate::cluster::Cluster;
 use crate::common::{Result, Runs};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill, measure};
-use crate::server::{Peer, Place, Server};
+use crate::pairs::{self, Row};
+use crate::server::{Peer, Server};
 use crate::{Bench, table};
 
 type Measured<T> = std::result::Result<T, Failure>;
@@ -27,9 +28,12 @@ const EXPIRING: u64 = 100_000;
 
 /// Measures and prints the table.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
+    println!("\n## Watches and expiry\n");
+    pairs::print_head(bench.two_peers()?.map(Peer::name));
+    compare_delays(bench).await?;
     let mut figures = BTreeMap::<String, BTreeMap<Peer, Runs>>::new();
     for _ in 0..bench.rounds() {
-        for &peer in bench.peers.iter().filter(|peer| **peer != Peer::Redb) {
+        for peer in bench.two_peers()? {
             let mut note = |name: &str, figure| {
                 figures
                     .entry(name.into())
@@ -42,14 +46,10 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             round(bench, peer, &mut note).await?;
         }
     }
-    println!(
-        "\n## Watches and expiry\n\nMedians of {} rounds.\n",
-        bench.rounds()
-    );
-    println!("| | aspen | etcd | ratio |\n|---|---|---|---|");
     for (name, by_peer) in figures {
-        let [ours, theirs] =
-            [Peer::Sqlite, Peer::Etcd].map(|it| by_peer.get(&it).map_or(f64::NAN, Runs::median));
+        let [ours, theirs] = bench
+            .two_peers()?
+            .map(|it| by_peer.get(&it).map_or(f64::NAN, Runs::median));
         let cells = [ours, theirs, ours / theirs].map(|figure| match figure {
             50.0.. => table::rate(figure),
             0.0.. => table::fraction(figure),
@@ -60,25 +60,29 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-async fn round(bench: &Bench, peer: Peer, note: &mut impl FnMut(&str, f64)) -> Result<()> {
-    bench.empty_dir("cluster")?;
-    let cluster = Cluster::start(bench, peer, &Place::of(3)?)?;
-    let id = cluster.leader().await?;
-    let (leader, follower) = (&cluster.0[&id], &cluster.0[&(id % 3 + 1)]);
-    for (role, watched) in [("the leader", leader), ("a follower", follower)] {
-        let delays = delays(leader, watched)
-            .await
-            .map_err(|error| watched.with_output(error))?;
-        for percent in [50, 99] {
-            let delay = delays[delays.len() * percent / 100].as_secs_f64();
-            note(
-                &format!("from a put to its event on {role}: p{percent}, ms"),
-                delay * 1e3,
-            );
-        }
+async fn compare_delays(bench: &Bench) -> Result<()> {
+    let clusters = Cluster::of_both_peers(bench)?;
+    let roles = [clusters[0].roles().await?, clusters[1].roles().await?];
+    for (role, watched) in [
+        ("the leader", roles.map(|it| it.leader)),
+        ("a follower", roles.map(|it| it.follower)),
+    ] {
+        let median = format!("from a put to its event on {role}: median");
+        let rows = [&median, "p99"].map(|what| Row {
+            what,
+            show: table::time,
+        });
+        pairs::compare(bench, rows, async |side| {
+            let delays = delays(roles[side].leader, watched[side]).await;
+            let delays = delays.map_err(|error| watched[side].with_output(error))?;
+            Ok([50, 99].map(|percent| delays[delays.len() * percent / 100].as_secs_f64()))
+        })
+        .await?;
     }
-    cluster.stop()?;
+    clusters.into_iter().try_for_each(Cluster::stop)
+}
 
+async fn round(bench: &Bench, peer: Peer, note: &mut impl FnMut(&str, f64)) -> Result<()> {
     let server = Server::start(&bench.programs, peer, &bench.empty_dir("watch")?)?;
     let failed = |error| server.with_output(error);
     fill(&server, SHAPE).await?;
@@ -90,7 +94,6 @@ async fn round(bench: &Bench, peer: Peer, note: &mut impl FnMut(&str, f64)) -> R
     let servers = [&server];
     let puts = |seconds| {
         measure(
-            &servers,
             &servers,
             SHAPE,
             Request::Put,

@@ -1,7 +1,5 @@
 //! Aspen over HTTP/1.1.
 
-use std::sync::RwLock;
-
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -11,9 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Failure, stream};
 use crate::data::Pair;
-
-/// The header of all requests, while the servers have tokens.
-pub(crate) static AUTHORIZATION: RwLock<Option<&str>> = RwLock::new(None);
 
 /// One connection.
 pub(crate) struct Client {
@@ -186,9 +181,6 @@ impl Client {
             .method(method)
             .uri(path)
             .header("host", &self.host);
-        if let Some(value) = *AUTHORIZATION.read().map_err(|_| "poisoned")? {
-            request = request.header("authorization", value);
-        }
         if !body.is_empty() {
             request = request.header("content-type", "application/json");
         }
