@@ -185,6 +185,13 @@ impl SqliteReader {
         self.select(TABLE, sink)
     }
 
+    /// Like `scan_table`, from the last row to the first.
+    fn scan_table_backwards(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
+        const TABLE: &str =
+            "SELECT key, value, rowid FROM state_machine_kv NOT INDEXED ORDER BY rowid DESC";
+        self.select(TABLE, sink)
+    }
+
     /// Hands every key to `sink` with its row id and no value, in key order. SQLite reads only the
     /// index.
     fn scan_index(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {

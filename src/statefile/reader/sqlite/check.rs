@@ -13,8 +13,9 @@
 //!   must have the same sum; a sum does not depend on the order. The hash function has a random
 //!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
-//! The first of these checks and the others run side by side, each on a connection of its own. The
-//! other tables are small, and get SQLite's complete check.
+//! The first of these checks and the others run side by side, each on a connection of its own.
+//! `quick_check` begins with the table's last page. The table is scanned in the same direction, so
+//! that the disk reads each page once for both. The other tables are small, and get SQLite's complete check.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
@@ -135,7 +136,7 @@ impl SqliteReader {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);
         let mut pairs = RowSum::default();
-        self.scan_table(&mut |row, key, value| {
+        self.scan_table_backwards(&mut |row, key, value| {
             rows += 1;
             pairs += RowSum::pair(key, value);
             difference = difference.wrapping_add(hasher.hash_one((row, key)));
