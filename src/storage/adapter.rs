@@ -12,7 +12,7 @@ use super::engine::{EngineFile, EngineWal, StorageEngine, WholeView};
 use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
-    StorageError,
+    StorageError, snapshot_file,
 };
 use crate::format::checksum::{Coverage, RowSum};
 use crate::format::entry::Entry;
@@ -184,7 +184,12 @@ impl<E: StorageEngine> StateMachine for E {
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        StorageEngine::install_snapshot(self, from)
+        snapshot_file::check(from, self.closing())?;
+        StorageEngine::install_verified_snapshot(self, from)
+    }
+
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        StorageEngine::install_verified_snapshot(self, from)
     }
 
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {

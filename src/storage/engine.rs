@@ -29,7 +29,7 @@ pub(super) trait StorageEngine: Send + Sync {
         work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
     ) -> Result<T, StorageError>;
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
-    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
     /// `None` if the data is in memory.
     fn file(&self) -> Option<&dyn EngineFile>;
     /// True once the engine is being closed.

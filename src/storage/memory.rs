@@ -73,7 +73,10 @@ impl Memory {
             file => Some(file?),
         };
         let state = match &file {
-            Some(_) => load(snapshot, &stop)?,
+            Some(_) => {
+                snapshot_file::check(snapshot, &stop)?;
+                load(snapshot, &stop)?
+            }
             None => MemoryState::default(),
         };
         Ok(Self {
@@ -160,9 +163,10 @@ fn open_examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     file.map_err(|source| StorageError::file(path, source))
 }
 
-/// Loads the whole snapshot at `from`.
+/// Loads the whole verified snapshot at `from`.
 fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError> {
-    let (source, metadata) = snapshot_file::check(from, stop)?;
+    let source = snapshot_file::open(from, stop)?;
+    let metadata = source.metadata()?;
     let mut data = Data::default();
     source.scan(&mut |key, value| {
         data.pairs.insert(key.into(), value.into());
@@ -310,7 +314,7 @@ impl StorageEngine for Memory {
     }
 
     /// The rename is the commit point: the state in memory is replaced after it.
-    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let state = load(from, &self.stop)?;
         let new = open_examined(from)?;
         durable::fsync(new.file(), from)?;

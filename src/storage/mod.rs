@@ -316,6 +316,15 @@ pub trait StateMachine: Send + Sync {
     /// fails after the rename.
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
 
+    /// Like [`install_snapshot`](Self::install_snapshot), for a file whose structure and rows the
+    /// caller has just verified. They need not be read again.
+    ///
+    /// # Errors
+    /// As `install_snapshot`.
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        self.install_snapshot(from)
+    }
+
     /// Moves the write-ahead log into the database and truncates it; `None` for
     /// an engine that has none.
     ///

@@ -25,28 +25,25 @@ impl From<&Metadata> for Applied {
     }
 }
 
-/// Opens a snapshot for reading and verifies that it is a sound state machine:
-/// structure, tables, metadata, the checksum, and that every row is text.
-pub(super) fn check(
-    from: &Path,
-    stop: &Arc<AtomicBool>,
-) -> Result<(Source, Metadata), StorageError> {
+/// Verifies that a snapshot is a sound state machine: structure, tables, metadata, the checksum, and
+/// that every row is text. Returns what it has applied.
+pub(super) fn check(from: &Path, stop: &Arc<AtomicBool>) -> Result<Applied, StorageError> {
     let mut source = open(from, stop)?;
     source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
     // Fails on a record that cannot be decoded.
     source.scan_idempotency(&mut |_, _, _| Ok(()))?;
-    Ok((source, metadata))
+    Ok(Applied::from(&metadata))
 }
 
-/// Reads all of the snapshot at `from`, as its installation will. Returns what it has applied.
+/// Does `check` for a caller that cannot be stopped.
 pub(crate) fn verify_snapshot(from: &Path) -> Result<Applied, StorageError> {
-    Ok(Applied::from(&check(from, &Arc::default())?.1))
+    check(from, &Arc::default())
 }
 
 /// Opens a snapshot. A wrong schema gets its own error, because the operator must correct it on the
 /// node that sent the snapshot, not on this node.
-fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
+pub(super) fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     Source::open(from, Arc::clone(stop)).map_err(|error| match error {
         SourceError::SqliteOpen(OpenError::Foreign { found, .. }) => {
             StorageError::ForeignSnapshot { found }
@@ -55,8 +52,7 @@ fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     })
 }
 
-/// The applied state that the snapshot at `from` records in its metadata. Its rows are checked only
-/// when it is installed.
+/// The applied state that the snapshot at `from` records in its metadata. Its rows are not checked.
 ///
 /// # Errors
 /// When the file is no state machine, or cannot be read.

@@ -47,7 +47,7 @@ use crate::raft::types::{
 };
 use crate::storage::disk_reserve::{Demand, MIN_FLOOR_BYTES};
 use crate::storage::log::Log;
-use crate::storage::{Applied, Effect, StateMachine};
+use crate::storage::{Applied, Effect, StateMachine, verify_snapshot};
 use crate::telemetry::counters;
 
 /// openraft's handle, with this node's types.
@@ -67,7 +67,7 @@ pub(crate) enum SnapshotData {
     /// The content of a state machine at the time the snapshot is sent. It is at least as new as
     /// the snapshot's metadata says.
     Live(Arc<dyn StateMachine>),
-    /// A complete copy, received from a peer.
+    /// A complete copy, received from a peer and verified.
     Received(PathBuf),
 }
 
@@ -374,6 +374,7 @@ impl RaftStateMachine<Types> for RaftAdapter {
                 SnapshotData::Live(other) => {
                     drop(crate::fs::durable::create_new(&copy).map_err(io::Error::other)?);
                     condition.retry_while_blocked(|| other.write_snapshot(&copy))?;
+                    condition.retry_while_blocked(|| verify_snapshot(&copy))?;
                     copy
                 }
             };
@@ -382,7 +383,8 @@ impl RaftStateMachine<Types> for RaftAdapter {
             if let Some(position) = position {
                 records::record_installing(&log, position).map_err(io::Error::other)?;
             }
-            let installed = condition.retry_while_blocked(|| machine.install_snapshot(&file))?;
+            let install = || machine.install_verified_snapshot(&file);
+            let installed = condition.retry_while_blocked(install)?;
             floor.raise(installed.last_applied);
             condition.damage.set_behind(false);
             condition

@@ -291,6 +291,10 @@ impl StateMachine for LiveEngine {
         self.sqlite()?.install_snapshot(from)
     }
 
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+        self.sqlite()?.install_verified_snapshot(from)
+    }
+
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
         self.sqlite()?.checkpoint()
     }

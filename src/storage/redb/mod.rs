@@ -391,7 +391,7 @@ impl engine::StorageEngine for RedbEngine {
         work(&self.view()?)
     }
 
-    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         self.install(from)
     }
 

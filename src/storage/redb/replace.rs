@@ -43,7 +43,8 @@ pub(super) struct PageCount {
 
 impl RedbEngine {
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
-        let (mut source, metadata) = snapshot_file::check(from, &self.stop)?;
+        let mut source = snapshot_file::open(from, &self.stop)?;
+        let metadata = source.metadata()?;
         // Use a temporary name that differs from that of a migration's copy. If a crash leaves a
         // file under this name, the next start always removes it, whatever it holds.
         let temporary = names::temporary_backup(&self.path);

@@ -51,7 +51,7 @@ impl SharedDatabase {
         // SQLite copies rows and index without decoding them, so the copy has the source's damage.
         let checked = copied.and_then(|()| snapshot_file::check(to, &self.stop));
         match checked {
-            Ok((_, metadata)) => Ok(Applied::from(&metadata)),
+            Ok(applied) => Ok(applied),
             Err(_) if self.stop.load(Ordering::Relaxed) => Err(StorageError::Closed),
             Err(error) => Err(match error.damage() {
                 Some(complaint) => SourceError::wrong_rows(&self.path, complaint).into(),

@@ -303,7 +303,7 @@ impl engine::StorageEngine for SqliteEngine {
         self.database.with_view(work)
     }
 
-    fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
+    fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         self.database.install(from)
     }
 

@@ -1,6 +1,6 @@
 //! Exchanges the database for a snapshot or a compacted copy, in this order:
 //!
-//! 1. Check the new file, carry over the record of the migration, sync it. The database in use is
+//! 1. Carry the record of the migration over into the new file, and sync it. The database in use is
 //!    not changed yet.
 //! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a write-ahead log
@@ -38,11 +38,9 @@ const EXCHANGE_TIME: Duration = Duration::from_secs(1);
 const EXCHANGE_PAUSE: Duration = Duration::from_millis(50);
 
 impl SharedDatabase {
-    /// Replaces the database with the copy at `from`.
+    /// Replaces the database with the verified copy at `from`.
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
-        let (source, metadata) = snapshot_file::check(from, &self.stop)?;
-        drop(source);
-        let applied = Applied::from(&metadata);
+        let applied = snapshot_file::inspect_snapshot(from)?;
         self.copy_migration_records(from)?;
         self.replace_with(from, || Ok(applied.clone()))?;
         Ok(applied)
