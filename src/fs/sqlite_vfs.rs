@@ -12,6 +12,7 @@
 
 mod large_reads;
 mod large_writes;
+mod queued_writes;
 
 use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};

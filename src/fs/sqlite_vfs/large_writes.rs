@@ -1,27 +1,26 @@
 //! Joins the pages that SQLite appends to a new file into writes of 1 MiB.
 //!
 //! SQLite writes one page at a time. For such writes the kernel needs four to five times as much
-//! processor time, which is up to half of the time of a copy.
+//! processor time, which is up to half of the time of a copy. The writes that remain are left to
+//! another thread, because SQLite's one thread bounds the copy.
 //!
 //! Invariants:
 //!
-//! - Only bytes beyond the end of the file wait in memory. So the zeros that fill a gap between two
-//!   pages never replace data, and a write to an earlier page goes directly to the file.
-//! - SQLite reads what it wrote: the waiting bytes are written before SQLite reads any of them.
+//! - Only bytes beyond the end of the file are joined. So the zeros that fill a gap between two
+//!   pages never replace data. A write to an earlier page is queued by itself, in order.
+//! - SQLite reads what it wrote: the waiting bytes are written before SQLite reads the file.
 //! - Nothing waits when [`with_large_writes`] returns. SQLite commits only afterwards, so the
 //!   kernel has all data by the time of the commit.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
-use std::fs::File;
 use std::io;
-use std::mem::ManuallyDrop;
-use std::os::fd::FromRawFd as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::fd::AsRawFd as _;
 
 use rusqlite::ffi;
 
 use super::is_lack_of_space;
+use super::queued_writes::QueuedWrites;
 
 /// Bytes that are written at once. A full piece ends at an offset that is a multiple of this size.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -78,9 +77,9 @@ fn with_tail<T>(work: impl FnOnce(&mut FileTail) -> T) -> Option<T> {
 /// The end of a growing file, which is not written yet.
 #[derive(Default)]
 struct FileTail {
-    /// SQLite's descriptor, from the first write on.
-    file: Option<c_int>,
-    /// The length of the file, and so the offset of `bytes`.
+    /// From the first write on.
+    writes: Option<QueuedWrites>,
+    /// The length of the file with the queued writes, and so the offset of `bytes`.
     start: u64,
     bytes: Vec<u8>,
     /// SQLite's code for the first write that failed.
@@ -89,21 +88,27 @@ struct FileTail {
 
 impl FileTail {
     fn append(&mut self, file: c_int, bytes: &[u8], at: u64) -> io::Result<bool> {
-        if self.file.is_none() {
-            (self.start, self.file) = (borrow(file).metadata()?.len(), Some(file));
+        if self.writes.is_none() {
+            // SAFETY: SQLite keeps the file open during its transaction, which outlasts this tail.
+            let writes = unsafe { QueuedWrites::new(file) };
+            self.start = writes.file().metadata()?.len();
+            self.writes = Some(writes);
         }
-        if self.file != Some(file) {
+        if !self.belongs_to(file) {
             return Ok(false);
         }
         while at / PIECE_BYTES > self.start / PIECE_BYTES {
             self.extend_to((self.start + 1).next_multiple_of(PIECE_BYTES))?;
-            self.flush()?;
+            self.queue_piece()?;
         }
         let end = at + bytes.len() as u64;
         if at < self.start {
-            self.flush_before(file, end)?;
-            self.start = self.start.max(end);
-            return Ok(false);
+            if end > self.start {
+                self.queue_piece()?;
+                self.start = self.start.max(end);
+            }
+            self.with_writes(|writes| writes.push(at, bytes.to_vec()))?;
+            return Ok(true);
         }
         let length = self.extend_to(end)?;
         self.bytes[length - bytes.len()..length].copy_from_slice(bytes);
@@ -118,43 +123,59 @@ impl FileTail {
         Ok(length)
     }
 
-    fn flush_before(&mut self, file: c_int, end: u64) -> io::Result<()> {
-        match self.file == Some(file) && end > self.start {
-            true => self.flush(),
-            false => Ok(()),
-        }
+    fn belongs_to(&self, file: c_int) -> bool {
+        let own = self.writes.as_ref().map(QueuedWrites::file);
+        own.is_some_and(|own| own.as_raw_fd() == file)
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        let Some(file) = self.file else { return Ok(()) };
-        if let Err(error) = borrow(file).write_all_at(&self.bytes, self.start) {
-            self.failure.get_or_insert(match is_lack_of_space(&error) {
-                true => ffi::SQLITE_FULL,
-                false => ffi::SQLITE_IOERR_WRITE,
-            });
-            return Err(error);
+    fn flush_before(&mut self, file: c_int, end: u64) -> io::Result<()> {
+        if !self.belongs_to(file) {
+            return Ok(());
         }
-        self.start += self.bytes.len() as u64;
-        self.bytes.clear();
-        Ok(())
+        if end > self.start {
+            self.queue_piece()?;
+        }
+        self.with_writes(QueuedWrites::wait)
+    }
+
+    fn queue_piece(&mut self) -> io::Result<()> {
+        let at = self.start;
+        let next = Vec::with_capacity(self.bytes.len());
+        let piece = std::mem::replace(&mut self.bytes, next);
+        self.start += piece.len() as u64;
+        self.with_writes(|writes| writes.push(at, piece))
+    }
+
+    /// Does `work`, and remembers its failure.
+    fn with_writes(
+        &mut self,
+        work: impl FnOnce(&mut QueuedWrites) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let done = self.writes.as_mut().map_or(Ok(()), work);
+        if let Err(error) = &done {
+            let code = if is_lack_of_space(error) {
+                ffi::SQLITE_FULL
+            } else {
+                ffi::SQLITE_IOERR_WRITE
+            };
+            self.failure.get_or_insert(code);
+        }
+        done
     }
 
     /// Writes the waiting bytes. Returns SQLite's code for the first write that failed, if any did.
     fn finish(&mut self) -> Option<c_int> {
-        let _ = self.flush();
+        let _ = self.queue_piece();
+        let _ = self.with_writes(QueuedWrites::wait);
         self.failure
     }
-}
-
-fn borrow(file: c_int) -> ManuallyDrop<File> {
-    // SAFETY: SQLite keeps the file open during its transaction, and this `File` never closes it.
-    ManuallyDrop::new(unsafe { File::from_raw_fd(file) })
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
-    use std::os::fd::AsRawFd as _;
+    use std::fs::File;
+    use std::os::unix::fs::FileExt as _;
 
     use proptest::prelude::*;
 
@@ -180,16 +201,14 @@ mod tests {
                 if !is_read {
                     model.resize(model.len().max(end), 0);
                     model[at..end].copy_from_slice(&bytes);
-                    if !tail.append(descriptor, &bytes, at as u64).unwrap() {
-                        file.write_all_at(&bytes, at as u64).unwrap();
-                    }
+                    prop_assert!(tail.append(descriptor, &bytes, at as u64).unwrap());
                 } else if end <= model.len() {
                     tail.flush_before(descriptor, end as u64).unwrap();
                     file.read_exact_at(&mut bytes, at as u64).unwrap();
                     prop_assert!(bytes == model[at..end], "step {n}");
                 }
             }
-            tail.flush().unwrap();
+            prop_assert_eq!(tail.finish(), None);
             let mut found = Vec::new();
             io::Read::read_to_end(&mut &file, &mut found).unwrap();
             prop_assert!(found == model);
@@ -213,7 +232,10 @@ mod tests {
             database.execute_batch(create).unwrap();
             let fill = || {
                 database.execute_batch(FILL)?;
-                assert_eq!(with_tail(|tail| tail.file.is_some()), joins.then_some(true));
+                assert_eq!(
+                    with_tail(|tail| tail.writes.is_some()),
+                    joins.then_some(true)
+                );
                 Ok(())
             };
             if joins {
@@ -226,6 +248,19 @@ mod tests {
             std::fs::read(path).unwrap()
         });
         assert!(plain.len() as u64 > 3 * PIECE_BYTES && plain == joined);
+    }
+
+    /// The write fails on another thread, after SQLite was told that it has succeeded.
+    #[test]
+    fn an_early_piece_that_finds_no_space_fails_a_later_write() {
+        let full = File::options().write(true).open("/dev/full").unwrap();
+        let error = with_large_writes(|| {
+            let write = |piece| append(full.as_raw_fd(), b"page", piece * PIECE_BYTES);
+            assert!((0..20).map(write).any(|written| written.is_err()));
+            Ok(())
+        });
+        let code = error.unwrap_err().sqlite_error_code();
+        assert_eq!(code, Some(rusqlite::ErrorCode::DiskFull));
     }
 
     #[test]
