@@ -8,9 +8,10 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::storage::disk_reserve::Pages;
 
-/// How many times the checkpointing thread is woken while the log grows from empty to the
-/// threshold. Each time it sends the new part to the disk, ahead of the Raft log's next sync.
-const STEPS: u64 = 64;
+/// The checkpointing thread is woken each time the log has grown by this much, and sends the new
+/// part to the disk. The Raft log's next sync waits for that part, so it is short. With half as much,
+/// the many small writes cost a single connection more than they spare it.
+const STEP_BYTES: u64 = 128 << 10;
 
 /// The length of the write-ahead log as of the last commit.
 #[derive(Default)]
@@ -49,9 +50,8 @@ impl WalMonitor {
         self.commits.fetch_add(1, Ordering::Relaxed);
         let (before_bytes, bytes) = (bytes(pages_before), bytes(pages));
         let threshold = self.threshold_bytes;
-        let step = (threshold / STEPS).max(1);
         let crossed_limit = match bytes < threshold {
-            true => before_bytes / step < bytes / step,
+            true => before_bytes / STEP_BYTES < bytes / STEP_BYTES,
             false => before_bytes < threshold,
         };
         if pages_before == 0 || crossed_limit {
@@ -107,7 +107,7 @@ impl WalMonitor {
         *self.stop.lock()
     }
 
-    /// Waits until the log has grown by another step (see [`STEPS`]), or until `at_most` has
+    /// Waits until the log has grown by another step (see [`STEP_BYTES`]), or until `at_most` has
     /// passed. While the log is empty, waits for the next commit, without a time limit. Does not
     /// wait if the log has reached the threshold, unless `pinned` says that the last checkpoint did
     /// not complete. Returns false once the monitor is stopped.
