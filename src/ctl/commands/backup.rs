@@ -304,12 +304,20 @@ fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
     file.set_len(0)?;
     file.rewind()?;
     let mut bytes = vec![0; 256 << 10];
+    let mut since_writeback = 0;
     loop {
-        match body.read(&mut bytes) {
+        let read = match body.read(&mut bytes) {
             Ok(0) => return Ok(Ok(())),
-            Ok(read) => file.write_all(bytes.get(..read).unwrap_or_default())?,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(read) => read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Ok(Err(error)),
+        };
+        file.write_all(bytes.get(..read).unwrap_or_default())?;
+        since_writeback += read as u64;
+        // The disk works during the download, and not only at the sync that ends the backup.
+        if since_writeback >= durable::COPY_CHUNK {
+            durable::start_writeback(file, 0, 0);
+            since_writeback = 0;
         }
     }
 }
