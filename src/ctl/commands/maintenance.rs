@@ -147,10 +147,13 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     if !json && accept && damaged.is_empty() {
         output::line("Make a backup now: an earlier one no longer serves a repair.")?;
     }
-    let why = match accept {
-        _ if damaged.is_empty() => return Ok(true),
-        true => "only rows can be accepted, not damaged pages; run `aspenctl repair`",
-        false => "check its disk. `aspenctl status` says what to do, unless it has repaired itself",
+    if damaged.is_empty() {
+        return Ok(true);
+    }
+    let why = if accept {
+        "only rows can be accepted, not damaged pages; run `aspenctl repair`"
+    } else {
+        "check its disk. `aspenctl status` says what to do, unless it has repaired itself"
     };
     Err(CtlError::Data(format!(
         "damage was found on {}; {why}",
