@@ -7,7 +7,6 @@
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
-//!     --scenario ttl               ttls and locks through outages, restarts and masses of keys
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
 //!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
@@ -47,7 +46,6 @@ mod stalls;
 mod start;
 mod table;
 mod trace;
-mod ttl;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -75,7 +73,6 @@ enum Scenario {
     Stalls,
     Watch,
     Scrub,
-    Ttl,
 }
 
 /// How fast a node serves, beside etcd.
@@ -230,7 +227,6 @@ fn run() -> Result<()> {
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
-            Scenario::Ttl => runtime.block_on(ttl::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }

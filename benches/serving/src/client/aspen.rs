@@ -113,23 +113,6 @@ impl Client {
         succeeded(response).await.map(drop)
     }
 
-    /// Renews a key of [`Self::put_all_for`]. Returns false if it has expired.
-    pub(crate) async fn renew(&mut self, key: &str, ttl: u64) -> Result<bool, Failure> {
-        let value = "v".repeat(100);
-        let body = serde_json::json!({ "value": value, "expect": value, "ttl": ttl });
-        let response = self
-            .call(
-                Method::POST,
-                &format!("/api/kv/{key}"),
-                serde_json::to_vec(&body)?,
-            )
-            .await?;
-        match response.status() {
-            StatusCode::CONFLICT => Ok(false),
-            _ => succeeded(response).await.map(|_| true),
-        }
-    }
-
     pub(crate) async fn get(&mut self, key: &str) -> Result<Option<String>, Failure> {
         let path = format!("/api/kv/{key}");
         let response = self.call(Method::GET, &path, Vec::new()).await?;
