@@ -14,11 +14,10 @@ use nix::libc;
 
 use super::directory_handle::DirectoryEntry;
 use super::durable;
+use crate::os::buffer::ALIGNMENT;
 
 /// A multiple of the largest page that the kernel caches, which it drops only as a whole.
 const PIECE_BYTES: usize = 2 << 20;
-/// Direct I/O needs a buffer that begins at such a boundary. No processor has smaller pages.
-const ALIGNMENT: usize = 4096;
 
 /// Opens `path` for reads that bypass the page cache; `None` if its file system has none.
 pub(crate) fn open_direct(path: &Path) -> Option<File> {
@@ -69,15 +68,13 @@ fn has_cached_page(file: &File, at: u64) -> bool {
     // SAFETY: the mapping is never accessed, and is removed here. `pages` has a byte for each of its
     // pages.
     unsafe {
-        let (nowhere, file) = (std::ptr::null_mut(), file.as_raw_fd());
-        let at = at.cast_signed();
         let map = libc::mmap(
-            nowhere,
+            std::ptr::null_mut(),
             PIECE_BYTES,
             libc::PROT_NONE,
             libc::MAP_SHARED,
-            file,
-            at,
+            file.as_raw_fd(),
+            at.cast_signed(),
         );
         if map == libc::MAP_FAILED {
             return true;

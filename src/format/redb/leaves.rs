@@ -18,6 +18,7 @@ use std::io;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::page::{self, LEAF, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree};
+use crate::os::buffer;
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -166,12 +167,14 @@ impl Leaves {
             // A table without leaves is valid. A table with an oversized leaf cannot be read.
             return Ok(self.tree.is_none());
         };
-        let (mut sum, mut chunk) = (0_u128, Vec::new());
+        let mut sum = 0_u128;
+        let mut bytes = Vec::new();
         let mut next = self.next_leaf(0);
         while let Some(start) = next {
             let wanted = self.leaf_length(start).max(CHUNK_BYTES);
-            chunk.resize(to_usize(wanted.min(self.file_bytes - start))?, 0);
-            read(start, &mut chunk)?;
+            let room = buffer::aligned(&mut bytes, to_usize(wanted.min(self.file_bytes - start))?)?;
+            let chunk = &mut bytes[room];
+            read(start, chunk)?;
             while let Some(at) = next {
                 let length = self.leaf_length(at);
                 let page = chunk.get(to_usize(at - start)?..to_usize(at - start + length)?);

@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use nix::libc;
@@ -82,11 +83,13 @@ pub(super) fn read(file: c_int, out: &mut [MaybeUninit<u8>], at: i64) -> bool {
 /// A part of a file, read at once.
 #[derive(Default)]
 struct Piece {
-    /// The descriptor from which `bytes` were read. `None` before the first read, and once this
+    /// The descriptor from which the piece was read. `None` before the first read, and once this
     /// thread has written to the file, or has opened another file with the same descriptor.
     file: Option<c_int>,
     start: i64,
-    bytes: Vec<u8>,
+    buffer: Vec<u8>,
+    /// Where in `buffer` the bytes from `start` on are.
+    filled: Range<usize>,
     /// The offset of SQLite's last aligned read.
     last_offset: i64,
     drops_passed: bool,
@@ -104,7 +107,7 @@ impl Piece {
         let range = |piece: &Self| {
             let start = usize::try_from(at - piece.start).ok()?;
             let end = start.checked_add(length)?;
-            (piece.file == Some(file) && end <= piece.bytes.len()).then_some(start..end)
+            (piece.file == Some(file) && end <= piece.filled.len()).then_some(start..end)
         };
         let found = match range(self) {
             None if distance.abs() <= MAX_SCAN_GAP_BYTES => {
@@ -113,23 +116,23 @@ impl Piece {
             }
             found => found,
         };
-        self.bytes.get(found?)
+        self.buffer[self.filled.clone()].get(found?)
     }
 
     /// Reads the piece that contains `at`. In a backward scan, also asks the kernel to read an
     /// earlier piece ahead.
     fn read(&mut self, file: c_int, at: i64) {
-        if buffer::resize(&mut self.bytes, PIECE_BYTES).is_err() {
+        let Ok(room) = buffer::aligned(&mut self.buffer, PIECE_BYTES) else {
             return;
-        }
+        };
         let length = PIECE_BYTES as i64;
         let previous_start = std::mem::replace(&mut self.start, at - at % length);
-        // SAFETY: the buffer has `PIECE_BYTES` bytes.
+        // SAFETY: `room` has `PIECE_BYTES` bytes.
         let read = unsafe {
-            let buffer = self.bytes.as_mut_ptr().cast();
+            let buffer = self.buffer[room.clone()].as_mut_ptr().cast();
             libc::pread(file, buffer, PIECE_BYTES, self.start)
         };
-        self.bytes.truncate(usize::try_from(read).unwrap_or(0));
+        self.filled = room.start..room.start + usize::try_from(read).unwrap_or(0);
         self.file = Some(file);
         // SAFETY: SQLite has the file open.
         let file = unsafe { BorrowedFd::borrow_raw(file) };
@@ -164,7 +167,7 @@ mod tests {
             let database = rusqlite::Connection::open(&path).unwrap();
             let count = "SELECT count(*) FROM sqlite_schema";
             database.query_row(count, [], |_| Ok(())).unwrap();
-            PIECE.with_borrow(|piece| piece.as_ref().unwrap().bytes.len() as u64)
+            PIECE.with_borrow(|piece| piece.as_ref().unwrap().filled.len() as u64)
         });
         assert_eq!(read, path.metadata().unwrap().len());
     }
