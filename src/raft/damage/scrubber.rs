@@ -89,7 +89,9 @@ impl Scrubber {
         on_view_taken: &mut dyn FnMut(),
         accept: bool,
     ) -> Result<StateDigests, StorageError> {
-        let (began, damage, steps) = (Instant::now(), &self.damage, &self.steps);
+        let began = Instant::now();
+        let damage = &self.damage;
+        let steps = &self.steps;
         let known = damage.now();
         let has_checksum = self.machine.has_checksum();
         let result = has_checksum.and_then(|has_checksum| {
