@@ -53,9 +53,7 @@ impl Case {
     }
 }
 
-pub(crate) const CASES: [Case; 12] = [
-    Case::new("directory", source::with_raft_log, Work::Start),
-    Case::new("directory-all-memory", source::with_raft_log, Work::Start).on(Machine::Whole),
+pub(crate) const CASES: [Case; 10] = [
     Case::new("start", source::same, Work::Start),
     Case::new("all-memory", source::same, Work::Start).on(Machine::Whole),
     Case::new("slow-disk", source::same, Work::Start).on(Machine::SlowDisk),
@@ -94,7 +92,7 @@ pub(crate) fn measure(
         println!(
             "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {} | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
             case.name,
-            bytes(&source)? / 1_000_000,
+            source.metadata()?.len() / 1_000_000,
             measured.seconds.median(),
             part("check"),
             part("copy"),
@@ -134,7 +132,7 @@ fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
         _ => Machine::Whole,
     };
     let read = sample(Work::Read, Start::Cold, same_disk)?.seconds;
-    let warm = match memory::can_hold(bytes(source)?) {
+    let warm = match memory::can_hold(source.metadata()?.len()) {
         true => Some(sample(case.work, Start::Warm, Machine::Whole)?.seconds),
         false => None,
     };
@@ -155,10 +153,4 @@ fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
     cold.parts
         .extend(warm.map(|warm| ("warm".to_owned(), warm)));
     Ok(cold)
-}
-
-/// The length of the source and of its Raft log together.
-fn bytes(source: &Path) -> Result<u64> {
-    let lengths = source::files(source).map(|file| Ok(file.metadata()?.len()));
-    lengths.sum()
 }

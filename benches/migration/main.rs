@@ -192,7 +192,7 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
 /// Reads all of `source` into the page cache (warm), or empties the page cache (cold).
 fn set_page_cache(start: Start, source: &Path) -> Result<()> {
     match start {
-        Start::Warm => source::files(source).try_for_each(|file| read_through(&file)),
+        Start::Warm => read_through(source),
         Start::Cold => drop_caches(),
     }
 }
@@ -201,11 +201,9 @@ fn set_page_cache(start: Start, source: &Path) -> Result<()> {
 /// migration never writes to its source.
 fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
     if work.needs_data_dir() {
-        for (file, name) in source::files(source).zip([names::STATE_MACHINE_REDB, names::RAFT_LOG])
-        {
-            if std::fs::hard_link(&file, dir.join(name)).is_err() {
-                std::fs::copy(&file, dir.join(name))?;
-            }
+        let link = dir.join(names::STATE_MACHINE_REDB);
+        if std::fs::hard_link(source, &link).is_err() {
+            std::fs::copy(source, link)?;
         }
     }
     if work == Work::DecideSmall {

@@ -4,11 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use aspen::format::entry::{Change, Entry, Payload};
-use aspen::format::raft_metadata::LogId;
 use aspen::format::redb_tables;
 use aspen::fs::names;
-use aspen::statefile::reader::Source;
 
 use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};
@@ -139,58 +136,4 @@ pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
              INSERT INTO state_machine_kv SELECT * FROM migrated.state_machine_kv ORDER BY random();",
         )?)
     })
-}
-
-/// Returns `legacy` in a directory with a Raft log that writes each of its rows once: what a legacy
-/// node leaves, which keeps every entry.
-pub(crate) fn with_raft_log(legacy: &Path) -> Result<PathBuf> {
-    let migrated = migrated(legacy)?;
-    derived(legacy, "with-log", names::STATE_MACHINE_REDB, |path| {
-        std::fs::hard_link(legacy, path).or_else(|_| work::back_up(legacy, path))?;
-        let log = path.with_file_name(names::RAFT_LOG);
-        write_log(&migrated, &log)?;
-        leave_open(&log)
-    })
-}
-
-/// `source`, and the Raft log beside it if there is one.
-pub(crate) fn files(source: &Path) -> impl Iterator<Item = PathBuf> {
-    let log = Some(source.with_file_name(names::RAFT_LOG)).filter(|log| log.exists());
-    std::iter::once(source.to_owned()).chain(log)
-}
-
-/// Writes a legacy Raft log with one entry for each row of the SQLite file `migrated`, up to its
-/// last applied entry.
-fn write_log(migrated: &Path, path: &Path) -> Result<()> {
-    use redb2::TableDefinition;
-    const ENTRIES_PER_COMMIT: usize = 500;
-    let source = Source::open(migrated, std::sync::Arc::default())?;
-    let last = source
-        .metadata()?
-        .last_applied
-        .ok_or("nothing is applied")?;
-    let first = (last.index + 1).saturating_sub(source.rows()?);
-    drop(source);
-    let migrated = rusqlite::Connection::open(migrated)?;
-    let database = redb2::Database::create(path)?;
-    let mut select = migrated.prepare("SELECT key, value FROM state_machine_kv")?;
-    let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let mut rows = (first..).zip(rows).peekable();
-    while rows.peek().is_some() {
-        let write = database.begin_write()?;
-        write.open_table(TableDefinition::<&str, &[u8]>::new(redb_tables::RAFT_META))?;
-        let mut log =
-            write.open_table(TableDefinition::<u64, &[u8]>::new(redb_tables::RAFT_LOG))?;
-        for (index, row) in rows.by_ref().take(ENTRIES_PER_COMMIT) {
-            let (key, value) = row?;
-            let entry = Entry {
-                log_id: LogId { index, ..last },
-                payload: Payload::Normal(Change::Set { key, value }),
-            };
-            log.insert(index, entry.encode()?.as_slice())?;
-        }
-        drop(log);
-        write.commit()?;
-    }
-    Ok(())
 }

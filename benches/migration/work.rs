@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Result, read_through};
-use crate::source::files;
 
 const PROGRAM: &str = "bench 0";
 /// The file name of the target in measurements that do not run a node's start-up.
@@ -141,7 +140,7 @@ impl Work {
             Self::Forward => timed(|| copy(source, dir, Kind::Sqlite, Verified::Full, &mut parts))?,
             Self::Back => timed(|| copy(source, dir, Kind::Redb, Verified::Full, &mut parts))?,
             Self::DryRun => timed(|| dry_run(source, dir))?,
-            Self::Read => timed(|| files(source).try_for_each(|file| read_through(&file)))?,
+            Self::Read => timed(|| read_through(source))?,
             Self::StartOnRedb => start(dir, Backend::Redb, &mut parts)?,
             Self::Start | Self::Decide | Self::DecideSmall => {
                 start(dir, Backend::Sqlite, &mut parts)?
