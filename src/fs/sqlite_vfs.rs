@@ -234,10 +234,10 @@ unsafe extern "C" fn write_at(
 ) -> isize {
     // SAFETY: SQLite passes `length` bytes.
     let page = unsafe { std::slice::from_raw_parts(bytes.cast(), length) };
+    large_reads::forget_piece_of(file);
     normalize_errno(match large_writes::append(file, page, at.cast_unsigned()) {
         Ok(true) => length.cast_signed(),
         Ok(false) => {
-            large_reads::forget_piece_of(file);
             // SAFETY: the caller's arguments, unchanged.
             unsafe { libc::pwrite(file, bytes, length, at) }
         }

@@ -216,7 +216,7 @@ mod tests {
     }
 
     /// Rows in random order and a small cache make SQLite read and change pages that it has
-    /// written.
+    /// written. It reads in large pieces, as it does for a snapshot.
     #[test]
     fn sqlite_makes_the_same_database_with_large_writes_as_without() {
         const FILL: &str =
@@ -239,7 +239,7 @@ mod tests {
                 Ok(())
             };
             if joins {
-                with_large_writes(fill)
+                super::super::with_large_reads(|| with_large_writes(fill))
             } else {
                 fill()
             }
