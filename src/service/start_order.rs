@@ -47,11 +47,12 @@ use crate::migration::live::Begun;
 use crate::migration::planner::lone_file;
 use crate::os::blocking_pool::{MAX_THREADS, blocking};
 use crate::os::exit::Exit;
+use crate::os::system_resources::sigbus;
 use crate::os::systemd_notify::Notify;
 use crate::os::throttle::Throttle;
 use crate::os::{system_resources, threads};
-use crate::raft::{self, Node};
-use crate::storage::{self, LiveEngine, StateMachine};
+use crate::raft::{self, Node, StartError};
+use crate::storage::{self, LiveEngine, StateMachine, disk_reserve};
 use crate::telemetry::{self, Chain, TelemetryError, events};
 
 /// The number of threads that a node needs in addition to those of the event loop. They receive
@@ -159,7 +160,7 @@ impl Lifecycle {
         self.notify.status("Starting");
         threads::require(workers() + OTHER_THREADS)?;
         let signals = Signals::listen().map_err(system_error("listen for signals"))?;
-        system_resources::sigbus::end_waits_on_sigterm();
+        sigbus::end_waits_on_sigterm();
         self.watchdog.step("lock");
         durable::create_dir(dir.path()).map_err(NodeError::DataDir)?;
         let locked = Arc::new(LockedDir::take(dir.clone(), "aspen-node")?);
@@ -316,7 +317,8 @@ impl Lifecycle {
         let members = self.settings().cluster.initial_members.iter();
         let addresses = members.map(|(id, member)| (*id, member.http.clone()));
         self.app_state.set_addresses(addresses.collect());
-        let (state_machine, live) = self.open_storage(begun, locked.dir().clone()).await?;
+        let opening = self.open_storage(begun, locked.dir().clone());
+        let (state_machine, live) = unless_disk_full(locked.dir(), opening).await?;
         let backend = state_machine.backend();
         if self.settings().cluster.storage_backend == Backend::Redb {
             tracing::warn!(
@@ -327,10 +329,9 @@ impl Lifecycle {
                 self.configuration.loaded.setting_for_sqlite()
             );
         }
-        let Some(node) = self
-            .start_consensus(locked.dir(), Arc::clone(&state_machine), address, signals)
-            .await?
-        else {
+        let starting =
+            self.start_consensus(locked.dir(), Arc::clone(&state_machine), address, signals);
+        let Some(node) = unless_disk_full(locked.dir(), starting).await? else {
             return Ok(None);
         };
         self.start_live_migration(locked, (&node, &state_machine), live)
@@ -428,6 +429,24 @@ impl Lifecycle {
         result?;
         closed.map_err(|_| NodeError::Bug)??;
         Ok(None)
+    }
+}
+
+/// Runs a step that uses SQLite's mapped file. A write to that file cannot fail, and waits for space
+/// instead; but no client is served yet, so the node has no reason to wait.
+async fn unless_disk_full<T>(
+    dir: &DataDir,
+    step: impl Future<Output = Result<T, NodeError>>,
+) -> Result<T, NodeError> {
+    let mut step = std::pin::pin!(step);
+    loop {
+        if let Ok(done) = tokio::time::timeout(disk_reserve::POLL_INTERVAL, &mut step).await {
+            return done;
+        }
+        if sigbus::waiting_for_space().is_some() {
+            let why = format!("the disk or the quota of {} is full", dir.path().display());
+            return Err(StartError::Full(why).into());
+        }
     }
 }
 

@@ -191,6 +191,39 @@ fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_rest
     }
 }
 
+/// A start does not wait for space.
+fn assert_serves_or_fails(disk: &Disk, backend: &str) {
+    let mut node = launch(disk, backend);
+    if node.wait_for_notification("READY=1") {
+        node.stop();
+        return;
+    }
+    let ended = node.end().with(74);
+    let last = ended.notifications.last().unwrap();
+    assert!(last.starts_with("STATUS=Failed: "), "{last}");
+}
+
+/// Regression: the start hung if SQLite could extend its mapped file, but not fill it. A small ext4
+/// has four blocks in a page, and SQLite allocates only the last one.
+#[test]
+fn a_start_that_has_only_a_few_blocks_does_not_wait_for_more() {
+    if !is_root("a start with a few blocks") {
+        return;
+    }
+    let disk = Disk::ext4(DISK);
+    let (node, address) = start(&disk, "sqlite");
+    put(address, "before", "a value");
+    node.stop().with(0);
+    for kib in (4..=48).step_by(4) {
+        disk.leave_free(kib << 10);
+        assert_serves_or_fails(&disk, "sqlite");
+    }
+    disk.free_up();
+    let (node, address) = start(&disk, "sqlite");
+    assert_eq!(value(address, "before").as_deref(), Some("a value"));
+    node.stop().with(0);
+}
+
 /// How a node on a full disk ends.
 enum End {
     Killed,
@@ -216,15 +249,7 @@ fn ends_while_full(disk: &Disk, backend: &str, end: &End) {
             }
         }
     });
-    let mut node = launch(disk, backend);
-    match node.wait_for_notification("READY=1") {
-        true => drop(node.stop()),
-        false => {
-            let ended = node.end().with(74);
-            let last = ended.notifications.last().unwrap();
-            assert!(last.starts_with("STATUS=Failed: "), "{last}");
-        }
-    }
+    assert_serves_or_fails(disk, backend);
     disk.free_up();
     let (node, address) = start(disk, backend);
     check(&mut writers, address);
