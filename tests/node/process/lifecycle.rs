@@ -42,7 +42,10 @@ fn a_start_that_migrates_reports_its_progress_in_order() {
         after[0].starts_with("READY=1\nSTATUS=Ready: sqlite on http://127.0.0.1:"),
         "{notifications:#?}"
     );
-    assert_eq!(after[1..], ["STOPPING=1\nSTATUS=Stopping\n"]);
+    // The data names three voters. Whether the node says so before the signal comes is a race.
+    let is_waiting = |message: &&String| message.starts_with("STATUS=Waiting for a leader");
+    let later = Vec::from_iter(after[1..].iter().skip_while(is_waiting));
+    assert_eq!(later, ["STOPPING=1\nSTATUS=Stopping\n"]);
 
     let is_extension = |message: &&String| message.starts_with("EXTEND_TIMEOUT_USEC=");
     for (n, message) in before.iter().enumerate().skip(1) {
