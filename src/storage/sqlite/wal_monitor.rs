@@ -50,9 +50,10 @@ impl WalMonitor {
         self.commits.fetch_add(1, Ordering::Relaxed);
         let (before_bytes, bytes) = (bytes(pages_before), bytes(pages));
         let threshold = self.threshold_bytes;
-        let crossed_limit = match bytes < threshold {
-            true => before_bytes / STEP_BYTES < bytes / STEP_BYTES,
-            false => before_bytes < threshold,
+        let crossed_limit = if bytes < threshold {
+            before_bytes / STEP_BYTES < bytes / STEP_BYTES
+        } else {
+            before_bytes < threshold
         };
         if pages_before == 0 || crossed_limit {
             // Notify under the lock. Otherwise a thread that is between its check and its wait
