@@ -110,6 +110,11 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
         let answer = common::client::ask_with_retry(address, "GET", target, None);
         assert_eq!(answer.error_code(), "storage_failed");
     }
+    let export = ctl_at(address, &format!("export {}", good.join("all").display()));
+    assert!(
+        export.code == 65 && export.err.contains("salvage"),
+        "{export:?}"
+    );
     let if_absent = json!({"value": "wrong", "expect": null});
     for (method, body) in [("POST", Some(&if_absent)), ("DELETE", None)] {
         assert_eq!(
