@@ -8,6 +8,8 @@
 //! Invariants: no path has more than [`MAX_DEPTH`] pages; the keys of a scan are strictly ordered,
 //! so it visits no leaf twice; nothing is cached, so threads share a table without a lock.
 
+mod salvage;
+
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io;
@@ -152,72 +154,6 @@ impl CheckedTable {
         Ok(None)
     }
 
-    /// Hands the rows of all sound pages to `sink`, until it ends the scan. Returns the keys between
-    /// which each other page lies; `None` is an end of the table.
-    pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Vec<[Option<Vec<u8>>; 2]> {
-        let mut lost = Vec::new();
-        if let Some((root, tree)) = &self.root {
-            let reference = read_u64(root, 0).zip(read_checksum(root, 8));
-            let subtree = Subtree {
-                reference: reference.unwrap_or_default(),
-                tree: *tree,
-                depth: 1,
-                bounds: [None, None],
-                has_sound_parent: true,
-            };
-            let _ = self.salvage_subtree(&subtree, sink, &mut lost);
-        }
-        lost.dedup();
-        lost
-    }
-
-    fn salvage_subtree(
-        &self,
-        subtree: &Subtree<'_>,
-        sink: BytesSink<'_, ()>,
-        lost: &mut Vec<[Option<Vec<u8>>; 2]>,
-    ) -> ControlFlow<()> {
-        let all_keys = || subtree.bounds.map(|key| key.map(<[u8]>::to_vec));
-        let sound = self.read(subtree.reference, subtree.tree, subtree.depth);
-        let is_sound = sound.is_ok();
-        let Some(page) = sound.ok().or_else(|| self.read_damaged_branch(subtree)) else {
-            lost.push(all_keys());
-            return ControlFlow::Continue(());
-        };
-        for n in 0..page.slots() {
-            if !page.is_branch() {
-                match (page.key(n), page.value(n)) {
-                    (Ok(key), Ok(value)) => sink(key, value)?,
-                    _ => lost.push(all_keys()),
-                }
-                continue;
-            }
-            let key = |n: usize| {
-                page.key(n)
-                    .ok()
-                    .filter(|_| is_sound && n + 1 < page.slots())
-            };
-            let [low, high] = subtree.bounds;
-            let child = Subtree {
-                reference: page::child(&page.bytes, n).unwrap_or_default(),
-                tree: subtree.tree,
-                depth: subtree.depth + 1,
-                bounds: [n.checked_sub(1).and_then(key).or(low), key(n).or(high)],
-                has_sound_parent: is_sound,
-            };
-            self.salvage_subtree(&child, sink, lost)?;
-        }
-        ControlFlow::Continue(())
-    }
-
-    /// A branch that fails its checksum still leads to each child that matches the checksum which it
-    /// has for it.
-    fn read_damaged_branch(&self, subtree: &Subtree<'_>) -> Option<CheckedPage> {
-        let page = self.read_unchecked(subtree.reference.0, subtree.tree, subtree.depth);
-        page.ok()
-            .filter(|it| subtree.has_sound_parent && it.is_branch())
-    }
-
     fn read_root(&self) -> Result<Option<CheckedPage>, TreeError> {
         let read = |(root, tree): &([u8; ROOT_BYTES], Tree)| {
             let reference = read_u64(root, 0).zip(read_checksum(root, 8));
@@ -262,17 +198,6 @@ impl CheckedTable {
             depth,
         })
     }
-}
-
-/// A part of a table that is still to be salvaged.
-struct Subtree<'a> {
-    /// The number and the checksum of its root.
-    reference: (u64, u128),
-    tree: Tree,
-    depth: u8,
-    /// Its keys lie between these.
-    bounds: [Option<&'a [u8]>; 2],
-    has_sound_parent: bool,
 }
 
 /// The part of a page that has matched its checksum.

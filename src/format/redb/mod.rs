@@ -5,6 +5,7 @@ pub(crate) mod cursor;
 pub mod header;
 pub(crate) mod last_commit;
 pub mod leaves;
+pub(crate) mod orphans;
 pub(crate) mod page;
 pub mod tables;
 pub mod tree;

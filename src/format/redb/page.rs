@@ -152,7 +152,7 @@ pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
 }
 
 /// The length of [`checksummed_part`]. `page` may end after its offsets.
-fn checksummed_bytes(page: &[u8], tree: Tree) -> Option<usize> {
+pub(super) fn checksummed_bytes(page: &[u8], tree: Tree) -> Option<usize> {
     match (*page.first()?, count(page)) {
         (LEAF, rows @ 1..) => values_end(page, tree, rows),
         (BRANCH, keys @ 1..) => separators_end(page, tree, keys),

@@ -115,8 +115,10 @@ impl RedbReader {
             Err(StopScan) => ControlFlow::Break(()),
         };
         let lost = self.table(table, ["&str", "&str"])?.salvage(&mut take);
-        let as_text = |range: [Option<Vec<u8>>; 2]| range.map(|key| key.as_deref().map(text));
-        Ok(lost.into_iter().map(as_text).collect())
+        let bounds = lost.into_iter().map(|gap| [gap.after, gap.before]);
+        Ok(bounds
+            .map(|keys| keys.map(|key| key.as_deref().map(text)))
+            .collect())
     }
 
     pub(super) fn tables(&self) -> Result<Vec<Table>, EngineError> {

@@ -3,11 +3,15 @@
 mod sqlite;
 
 use std::fmt;
+use std::fs::File;
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::redb::RedbReader;
 use super::{Engine, FileRole, Metadata, Source, SourceError, StopScan};
 use crate::format::checksum::{Coverage, RowSum};
+use crate::format::redb::orphans::{self, Gap};
 use crate::format::redb::tables;
 use crate::format::sqlite::OpenError;
 use crate::format::sqlite::pages::PageFile;
@@ -68,9 +72,36 @@ pub(crate) fn salvage(
     let [wal, ..] = names::sqlite_companions(path);
     let wal = durable::open(&wal).ok();
     let Some(file) = PageFile::new(&database, wal.as_ref()) else {
-        return Err(failure.unwrap_or_else(|| SourceError::wrong_rows(path, "it has no tree")));
+        let no_tree = || SourceError::wrong_rows(path, "it has no tree");
+        return salvage_redb_leaves(&database, sink).ok_or_else(|| failure.unwrap_or_else(no_tree));
     };
     sqlite::salvage(&file, sink).map_err(|StopScan| SourceError::Stopped)
+}
+
+/// For a redb file that has lost its header, its end or its list of tables. `None` if it has no row.
+fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> {
+    let pages = orphans::Pages {
+        read: &|at, page| file.read_exact_at(page, at),
+        file_bytes: file.metadata().ok()?.len(),
+    };
+    let mut has_rows = false;
+    pages.save_undisputed_rows(&[&Gap::default()], &mut |key, value| {
+        has_rows = true;
+        let [key, value] = [key, value].map(String::from_utf8_lossy);
+        match sink(&key, &value, None) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(StopScan) => ControlFlow::Break(()),
+        }
+    });
+    let all_keys = LostKeys {
+        from: None,
+        to: None,
+    };
+    has_rows.then(|| Salvaged {
+        lost: vec![all_keys],
+        has_all_ttls: false,
+        matches_checksum: None,
+    })
 }
 
 /// Whether the content of the file is the cause, and not its kind, or a file beside it.
@@ -104,18 +135,23 @@ impl Source {
             let expiry = expiries.as_ref().and_then(|it| it.get(key));
             sink(key, value, expiry.map(|(_, ttl)| *ttl))
         });
-        let ranges = ranges.map_err(|error| self.damaged(error))?;
+        let mut ranges = ranges.map_err(|error| self.damaged(error))?;
         // Rows that cannot be read are missing in the sum, which the comparison then shows.
         let _ = self.scan_idempotency(&mut |index, key, record| {
             sum += RowSum::idempotent(index, key, record);
             Ok(())
         });
         let metadata = self.metadata().ok();
+        let matches_checksum = metadata.and_then(|it| compare_with_checksum(&it, sum));
+        if matches_checksum == Some(true) {
+            // The leaves below a lost branch have given every row.
+            ranges.clear();
+        }
         let lost = ranges.into_iter().map(|[from, to]| LostKeys { from, to });
         Ok(Salvaged {
             lost: lost.collect(),
             has_all_ttls: expiries.is_some(),
-            matches_checksum: metadata.and_then(|it| compare_with_checksum(&it, sum)),
+            matches_checksum,
         })
     }
 }

@@ -47,14 +47,22 @@ fn check(path: &Path, rows: &Rows, fault: &str) -> Option<usize> {
         Ok(())
     });
     let salvaged = salvaged.ok()?;
+    let is_named = |key: &String| {
+        let mut ranges = salvaged.lost.iter();
+        ranges.any(|it| it.from.as_ref() <= Some(key) && it.to.as_ref().is_none_or(|to| key <= to))
+    };
     let missing: Vec<_> = rows.keys().filter(|it| !saved.contains_key(*it)).collect();
     for key in &missing {
-        let mut ranges = salvaged.lost.iter();
-        let is_named = ranges
-            .any(|it| it.from.as_ref() <= Some(*key) && it.to.as_ref().is_none_or(|to| *key <= to));
-        assert!(is_named, "{fault}: {key:?} is not in {:?}", salvaged.lost);
+        assert!(
+            is_named(key),
+            "{fault}: {key:?} is not in {:?}",
+            salvaged.lost
+        );
     }
     let wrong = saved.iter().filter(|(key, it)| rows.get(*key) != Some(*it));
+    // A redb file that is cut off may have only the former version of a leaf.
+    let may_be_outdated = fault.contains("end at") && fault.contains(".redb");
+    let wrong = wrong.filter(|(key, _)| !(may_be_outdated && is_named(key)));
     assert!(wrong.count() <= 1, "{fault}");
     assert!(
         saved == *rows || salvaged.matches_checksum != Some(true),
@@ -93,16 +101,37 @@ fn a_fault_in_any_page_costs_at_most_the_keys_of_that_page_and_these_are_named()
                 std::fs::write(&path, bytes).unwrap();
                 let fault = format!("seed {seed}, {kind} at {at} of {path:?}");
                 let lost = check(&path, &rows, &fault);
-                // Only its parent tells a leaf of redb from its former versions.
-                if is_sqlite && kind != "end" {
-                    assert!(
-                        lost.is_some_and(|it| it <= ROWS_OF_A_PAGE),
-                        "{fault}: {lost:?}"
-                    );
+                // Without their parent, leaves of redb do not tell which of two versions of a row is
+                // current. `fill` leaves two versions of many.
+                let most = if is_sqlite {
+                    ROWS_OF_A_PAGE
+                } else {
+                    rows.len() / 4
+                };
+                if kind != "end" {
+                    assert!(lost.is_some_and(|it| it <= most), "{fault}: {lost:?}");
                 }
             }
         }
     }
+}
+
+#[test]
+fn leaves_of_redb_that_have_one_version_are_saved_whole_without_the_page_above_them() {
+    let mut fixtures = Fixture::on_disk().into_iter();
+    let fixture = fixtures.find(|it| it.store.backend() == "redb").unwrap();
+    fixture.store.apply(&entries()).unwrap();
+    let rows = contents(fixture.store.as_ref());
+    fixture.store.close().unwrap();
+    let path = file(fixture.engine, fixture.dir.path());
+    let mut bytes = std::fs::read(&path).unwrap();
+    let branches = bytes.chunks_mut(PAGE_BYTES).filter(|page| page[0] == 2);
+    assert!(branches.map(|page| page.fill(0)).count() > 0);
+    std::fs::write(&path, &bytes).unwrap();
+    assert_eq!(check(&path, &rows, "the branches"), Some(0));
+    bytes[..PAGE_BYTES].fill(0);
+    std::fs::write(&path, &bytes).unwrap();
+    assert_eq!(check(&path, &rows, "the header too"), Some(0));
 }
 
 #[test]

@@ -1,0 +1,135 @@
+//! Reads a table around its damaged pages.
+
+use std::ops::ControlFlow;
+
+use super::{BytesSink, CheckedPage, CheckedTable};
+use crate::format::redb::orphans::{self, Gap};
+use crate::format::redb::page::{self, Tree, read_checksum, read_u64};
+
+impl CheckedTable {
+    /// Hands rows to `sink`, until it ends the scan: first those of all leaves that the tree leads
+    /// to, then what [`orphans`] finds. Returns the gaps between the former. A row in a gap may be
+    /// missing or outdated.
+    pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Vec<Gap> {
+        let Some((root, tree)) = &self.root else {
+            return Vec::new();
+        };
+        let reference = read_u64(root, 0).zip(read_checksum(root, 8));
+        let mut walk = Walk {
+            table: self,
+            tree: *tree,
+            sink,
+            last_key: None,
+            leaf_depth: None,
+            lost: Vec::new(),
+        };
+        let walked = walk.visit(reference.unwrap_or_default(), 1, true);
+        if walked.is_continue() {
+            walk.adopt_orphans();
+        }
+        walk.lost.into_iter().map(|lost| lost.gap).collect()
+    }
+}
+
+/// A walk through all pages of a table, in the order of their keys.
+struct Walk<'a, 'b> {
+    table: &'a CheckedTable,
+    tree: Tree,
+    sink: BytesSink<'b, ()>,
+    /// The last key that the sink has got.
+    last_key: Option<Vec<u8>>,
+    /// All leaves have the same depth. `None` until one is read.
+    leaf_depth: Option<u8>,
+    lost: Vec<LostPages>,
+}
+
+/// Neighbouring pages that the tree does not lead to.
+struct LostPages {
+    gap: Gap,
+    /// The depth of the highest damaged page that is to blame.
+    depth: u8,
+}
+
+impl Walk<'_, '_> {
+    /// `reference` is the number and the checksum of a page.
+    fn visit(
+        &mut self,
+        reference: (u64, u128),
+        depth: u8,
+        has_sound_parent: bool,
+    ) -> ControlFlow<()> {
+        if let Ok(page) = self.table.read(reference, self.tree, depth) {
+            if page.is_branch() {
+                return self.visit_children(&page, true);
+            }
+            return self.save_rows(&page);
+        }
+        if !has_sound_parent {
+            self.note_loss(depth - 1);
+            return ControlFlow::Continue(());
+        }
+        // A branch that fails its checksum still leads to each child that matches the checksum
+        // which it has for it.
+        let damaged = self.table.read_unchecked(reference.0, self.tree, depth);
+        if let Some(branch) = damaged.ok().filter(CheckedPage::is_branch) {
+            return self.visit_children(&branch, false);
+        }
+        self.note_loss(depth);
+        ControlFlow::Continue(())
+    }
+
+    fn visit_children(&mut self, branch: &CheckedPage, is_sound: bool) -> ControlFlow<()> {
+        for n in 0..branch.slots() {
+            let child = page::child(&branch.bytes, n).unwrap_or_default();
+            self.visit(child, branch.depth + 1, is_sound)?;
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn save_rows(&mut self, leaf: &CheckedPage) -> ControlFlow<()> {
+        self.leaf_depth = Some(leaf.depth);
+        for n in 0..leaf.slots() {
+            let (Ok(key), Ok(value)) = (leaf.key(n), leaf.value(n)) else {
+                self.note_loss(leaf.depth);
+                continue;
+            };
+            if let Some(lost) = self.current_loss() {
+                lost.gap.before = Some(key.to_vec());
+            }
+            key.clone_into(self.last_key.get_or_insert_default());
+            (self.sink)(key, value)?;
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The pages that were lost since the last key.
+    fn current_loss(&mut self) -> Option<&mut LostPages> {
+        self.lost.last_mut().filter(|it| it.gap.before.is_none())
+    }
+
+    fn note_loss(&mut self, depth: u8) {
+        if let Some(lost) = self.current_loss() {
+            lost.depth = lost.depth.min(depth);
+            return;
+        }
+        let gap = Gap {
+            after: self.last_key.clone(),
+            before: None,
+        };
+        self.lost.push(LostPages { gap, depth });
+    }
+
+    /// Where a leaf itself is damaged, only its former versions could be found.
+    fn adopt_orphans(&mut self) {
+        let is_of_branch = |lost: &&LostPages| self.leaf_depth.is_none_or(|it| lost.depth < it);
+        let below_branches = self.lost.iter().filter(is_of_branch);
+        let gaps = Vec::from_iter(below_branches.map(|lost| &lost.gap));
+        if !gaps.is_empty() {
+            let file = orphans::Pages {
+                read: &*self.table.read_page,
+                file_bytes: self.table.layout.file_bytes,
+            };
+            file.save_undisputed_rows(&gaps, self.sink);
+        }
+    }
+}
