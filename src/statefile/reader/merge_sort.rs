@@ -89,7 +89,7 @@ impl Sorter {
         Self {
             file: Arc::new(file),
             run_bytes,
-            buffered: Groups::default(),
+            buffered: Groups::for_run(run_bytes),
             runs: Vec::new(),
             writer: None,
         }
@@ -124,7 +124,7 @@ impl Sorter {
     /// Waits until the last run is written. Returns an empty buffer for the next groups.
     fn join_writer(&mut self) -> io::Result<Groups> {
         let Some(writer) = self.writer.take() else {
-            return Ok(Groups::default());
+            return Ok(Groups::for_run(self.run_bytes));
         };
         let written = writer.join();
         written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -146,7 +146,6 @@ impl Sorter {
 }
 
 /// Groups in memory, one after the other.
-#[derive(Default)]
 struct Groups {
     bytes: Vec<u8>,
     /// Where in `bytes` each group begins and ends.
@@ -154,6 +153,15 @@ struct Groups {
 }
 
 impl Groups {
+    /// Has room for a run and for the group that ends it. A buffer that grows step by step leaves
+    /// memory with the allocator, which the merge would not get.
+    fn for_run(run_bytes: usize) -> Self {
+        Self {
+            bytes: Vec::with_capacity(2 * run_bytes),
+            ranges: Vec::new(),
+        }
+    }
+
     fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if self.bytes.len() == self.end() {
             self.bytes.extend_from_slice(&[0; HEADER_BYTES]);
