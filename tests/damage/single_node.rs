@@ -299,3 +299,18 @@ fn a_salvage_admits_a_wrong_value_in_a_backup() {
         "{salvage:?}"
     );
 }
+
+#[test]
+fn a_salvage_of_redb_without_its_header_says_how_far_to_trust_the_rows() {
+    let dir = filled("redb");
+    let file = dir.join("data/state-machine.redb");
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[..4096].fill(0);
+    std::fs::write(&file, bytes).unwrap();
+    let salvage = offline(&dir, &["salvage", file.to_str().unwrap(), "rest.jsonl"]);
+    assert_eq!(salvage.code, 1, "{salvage:?}");
+    assert!(salvage.out.contains("lost: an unknown"), "{salvage:?}");
+    assert!(salvage.err.contains("been deleted"), "{salvage:?}");
+    let saved = std::fs::read_to_string(dir.join("rest.jsonl")).unwrap();
+    assert!((KEYS - 60..=KEYS).contains(&saved.lines().count()));
+}

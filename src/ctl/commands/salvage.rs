@@ -63,6 +63,12 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             output::line(&format!("lost: {keys}"))?;
         }
     }
+    if salvaged.has_orphans {
+        output::stderr_line(
+            "aspenctl: not all keys of a lost range are missing. One that is saved there may have \
+             been deleted, or have a former value",
+        );
+    }
     if !salvaged.has_all_ttls {
         output::stderr_line("aspenctl: not all ttls can be read, so keys may be saved without one");
     }

@@ -8,7 +8,7 @@
 //! Invariants: no path has more than [`MAX_DEPTH`] pages; the keys of a scan are strictly ordered,
 //! so it visits no leaf twice; nothing is cached, so threads share a table without a lock.
 
-mod salvage;
+pub(crate) mod salvage;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

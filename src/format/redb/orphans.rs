@@ -63,7 +63,8 @@ pub(crate) struct Pages<'a> {
 
 impl Pages<'_> {
     /// Hands each row in the `gaps` on which the leaves agree to `sink`, until it ends the scan.
-    pub(crate) fn save_undisputed_rows(&self, gaps: &[&Gap], sink: BytesSink<'_, ()>) {
+    /// Returns whether there was one.
+    pub(crate) fn save_undisputed_rows(&self, gaps: &[&Gap], sink: BytesSink<'_, ()>) -> bool {
         let mut leaves = Vec::new();
         let mut leaves_with_row = HashMap::<u128, usize>::new();
         for at in (PAGE_BYTES..self.file_bytes).step_by(PAGE_BYTES as usize) {
@@ -87,6 +88,7 @@ impl Pages<'_> {
         let mut lasts = Vec::from_iter(leaves.iter().map(|leaf| &leaf.last));
         firsts.sort();
         lasts.sort();
+        let mut has_saved = false;
         for leaf in &leaves {
             let begun = firsts.partition_point(|first| **first <= leaf.last);
             let ended = lasts.partition_point(|last| **last < leaf.first);
@@ -97,11 +99,13 @@ impl Pages<'_> {
                     continue;
                 }
                 leaves_with_row.remove(&row.hash());
+                has_saved = true;
                 if sink(row.key.as_bytes(), row.value.as_bytes()).is_break() {
-                    return;
+                    return true;
                 }
             }
         }
+        has_saved
     }
 
     /// The rows of the page at the offset `at`, if it is a leaf with ordered keys and text values. A

@@ -17,6 +17,7 @@ use super::error::EngineError;
 use super::{EntrySink, IdempotentSink, RowSink, SourceError, StopScan};
 use crate::format::expiry::{Expiries, Expiry};
 use crate::format::raft_metadata::MetadataSize;
+use crate::format::redb::cursor::salvage::Loss;
 use crate::format::redb::cursor::{self, CheckedTable, Direction, ReadPage};
 use crate::os::panics;
 
@@ -103,22 +104,14 @@ impl RedbReader {
         })
     }
 
-    /// Reads around damaged pages. Returns the bounds of each lost range.
-    pub(super) fn salvage(
-        &self,
-        table: &str,
-        sink: RowSink<'_>,
-    ) -> Result<Vec<[Option<String>; 2]>, EngineError> {
+    /// Reads around damaged pages.
+    pub(super) fn salvage(&self, table: &str, sink: RowSink<'_>) -> Result<Loss, EngineError> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut take = |key: &[u8], value: &[u8]| match sink(&text(key), &text(value)) {
             Ok(()) => ControlFlow::Continue(()),
             Err(StopScan) => ControlFlow::Break(()),
         };
-        let lost = self.table(table, ["&str", "&str"])?.salvage(&mut take);
-        let bounds = lost.into_iter().map(|gap| [gap.after, gap.before]);
-        Ok(bounds
-            .map(|keys| keys.map(|key| key.as_deref().map(text)))
-            .collect())
+        Ok(self.table(table, ["&str", "&str"])?.salvage(&mut take))
     }
 
     pub(super) fn tables(&self) -> Result<Vec<Table>, EngineError> {

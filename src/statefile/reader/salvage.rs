@@ -11,6 +11,7 @@ use std::path::Path;
 use super::redb::RedbReader;
 use super::{Engine, FileRole, Metadata, Source, SourceError, StopScan};
 use crate::format::checksum::{Coverage, RowSum};
+use crate::format::redb::cursor::salvage::Loss;
 use crate::format::redb::orphans::{self, Gap};
 use crate::format::redb::tables;
 use crate::format::sqlite::OpenError;
@@ -26,6 +27,8 @@ pub(crate) type SalvagedSink<'a> =
 #[derive(Debug)]
 pub(crate) struct Salvaged {
     pub(crate) lost: Vec<LostKeys>,
+    /// Whether keys within the lost ranges were saved, from leaves of redb that may be outdated.
+    pub(crate) has_orphans: bool,
     pub(crate) has_all_ttls: bool,
     /// Whether the saved rows match the file's running checksum; `None` if it has none that can be read.
     pub(crate) matches_checksum: Option<bool>,
@@ -45,7 +48,7 @@ impl fmt::Display for LostKeys {
             (Some(from), Some(to)) => write!(f, "the keys from {from:?} to {to:?}"),
             (Some(from), None) => write!(f, "keys from {from:?} on"),
             (None, Some(to)) => write!(f, "the keys up to {to:?}"),
-            (None, None) => f.write_str("keys that the file no longer names"),
+            (None, None) => f.write_str("an unknown number of keys, which may be any"),
         }
     }
 }
@@ -84,9 +87,7 @@ fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> 
         read: &|at, page| file.read_exact_at(page, at),
         file_bytes: file.metadata().ok()?.len(),
     };
-    let mut has_rows = false;
-    pages.save_undisputed_rows(&[&Gap::default()], &mut |key, value| {
-        has_rows = true;
+    let has_orphans = pages.save_undisputed_rows(&[&Gap::default()], &mut |key, value| {
         let [key, value] = [key, value].map(String::from_utf8_lossy);
         match sink(&key, &value, None) {
             Ok(()) => ControlFlow::Continue(()),
@@ -97,8 +98,9 @@ fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> 
         from: None,
         to: None,
     };
-    has_rows.then(|| Salvaged {
+    has_orphans.then(|| Salvaged {
         lost: vec![all_keys],
+        has_orphans,
         has_all_ttls: false,
         matches_checksum: None,
     })
@@ -130,12 +132,12 @@ impl Source {
         self.require_role(FileRole::StateMachine)?;
         let expiries = self.expiries().ok();
         let mut sum = RowSum::default();
-        let ranges = reader.salvage(tables::KV, &mut |key, value| {
+        let loss = reader.salvage(tables::KV, &mut |key, value| {
             sum += RowSum::pair(key, value);
             let expiry = expiries.as_ref().and_then(|it| it.get(key));
             sink(key, value, expiry.map(|(_, ttl)| *ttl))
         });
-        let mut ranges = ranges.map_err(|error| self.damaged(error))?;
+        let mut loss = loss.map_err(|error| self.damaged(error))?;
         // Rows that cannot be read are missing in the sum, which the comparison then shows.
         let _ = self.scan_idempotency(&mut |index, key, record| {
             sum += RowSum::idempotent(index, key, record);
@@ -145,11 +147,16 @@ impl Source {
         let matches_checksum = metadata.and_then(|it| compare_with_checksum(&it, sum));
         if matches_checksum == Some(true) {
             // The leaves below a lost branch have given every row.
-            ranges.clear();
+            loss = Loss::default();
         }
-        let lost = ranges.into_iter().map(|[from, to]| LostKeys { from, to });
+        let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
+        let lost = loss.gaps.into_iter().map(|gap| LostKeys {
+            from: gap.after.map(text),
+            to: gap.before.map(text),
+        });
         Ok(Salvaged {
             lost: lost.collect(),
+            has_orphans: loss.has_orphans,
             has_all_ttls: expiries.is_some(),
             matches_checksum,
         })

@@ -6,13 +6,20 @@ use super::{BytesSink, CheckedPage, CheckedTable};
 use crate::format::redb::orphans::{self, Gap};
 use crate::format::redb::page::{self, Tree, read_checksum, read_u64};
 
+/// What the tree of a table no longer leads to.
+#[derive(Default)]
+pub(crate) struct Loss {
+    pub(crate) gaps: Vec<Gap>,
+    /// Whether [`orphans`] has found rows in the gaps.
+    pub(crate) has_orphans: bool,
+}
+
 impl CheckedTable {
     /// Hands rows to `sink`, until it ends the scan: first those of all leaves that the tree leads
-    /// to, then what [`orphans`] finds. Returns the gaps between the former. A row in a gap may be
-    /// missing or outdated.
-    pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Vec<Gap> {
+    /// to, then those of orphans.
+    pub(crate) fn salvage(&self, sink: BytesSink<'_, ()>) -> Loss {
         let Some((root, tree)) = &self.root else {
-            return Vec::new();
+            return Loss::default();
         };
         let reference = read_u64(root, 0).zip(read_checksum(root, 8));
         let mut walk = Walk {
@@ -24,10 +31,9 @@ impl CheckedTable {
             lost: Vec::new(),
         };
         let walked = walk.visit(reference.unwrap_or_default(), 1, true);
-        if walked.is_continue() {
-            walk.adopt_orphans();
-        }
-        walk.lost.into_iter().map(|lost| lost.gap).collect()
+        let has_orphans = walked.is_continue() && walk.save_orphans();
+        let gaps = walk.lost.into_iter().map(|lost| lost.gap).collect();
+        Loss { gaps, has_orphans }
     }
 }
 
@@ -119,17 +125,16 @@ impl Walk<'_, '_> {
         self.lost.push(LostPages { gap, depth });
     }
 
-    /// Where a leaf itself is damaged, only its former versions could be found.
-    fn adopt_orphans(&mut self) {
+    /// Returns whether there were any. Where a leaf itself is damaged, only its former versions could
+    /// be found.
+    fn save_orphans(&mut self) -> bool {
         let is_of_branch = |lost: &&LostPages| self.leaf_depth.is_none_or(|it| lost.depth < it);
         let below_branches = self.lost.iter().filter(is_of_branch);
         let gaps = Vec::from_iter(below_branches.map(|lost| &lost.gap));
-        if !gaps.is_empty() {
-            let file = orphans::Pages {
-                read: &*self.table.read_page,
-                file_bytes: self.table.layout.file_bytes,
-            };
-            file.save_undisputed_rows(&gaps, self.sink);
-        }
+        let file = orphans::Pages {
+            read: &*self.table.read_page,
+            file_bytes: self.table.layout.file_bytes,
+        };
+        !gaps.is_empty() && file.save_undisputed_rows(&gaps, self.sink)
     }
 }

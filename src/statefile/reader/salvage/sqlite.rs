@@ -50,6 +50,7 @@ pub(super) fn salvage(file: &PageFile<'_>, sink: SalvagedSink<'_>) -> Result<Sal
     }
     Ok(Salvaged {
         lost,
+        has_orphans: false,
         has_all_ttls,
         matches_checksum,
     })
