@@ -12,7 +12,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cursor::BytesSink;
 use super::page::{self, LEAF, PAGE_BYTES, Tree, ValueKind};
-use crate::os::buffer;
+
+/// A longer leaf is not read. It is nearly always a legacy snapshot, which may have gigabytes.
+const MAX_LEAF_BYTES: usize = 16 << 20;
 
 /// The layout of the table of keys and values.
 const TEXTS: Tree = Tree {
@@ -67,7 +69,8 @@ impl Pages<'_> {
     pub(crate) fn save_undisputed_rows(&self, gaps: &[&Gap], sink: BytesSink<'_, ()>) -> bool {
         let mut leaves = Vec::new();
         let mut leaves_with_row = HashMap::<u128, usize>::new();
-        for at in (PAGE_BYTES..self.file_bytes).step_by(PAGE_BYTES as usize) {
+        for page in 1..self.file_bytes / PAGE_BYTES {
+            let at = page * PAGE_BYTES;
             let rows = self.read_rows(at).unwrap_or_default();
             let (Some(first), Some(last)) = (rows.first(), rows.last()) else {
                 continue;
@@ -111,14 +114,17 @@ impl Pages<'_> {
     /// The rows of the page at the offset `at`, if it is a leaf with ordered keys and text values. A
     /// leaf does not name its table, but those of all other tables have a zero byte in a value.
     fn read_rows(&self, at: u64) -> Option<Vec<Row>> {
-        let mut bytes = vec![0; PAGE_BYTES as usize];
+        let mut bytes = vec![0; usize::try_from(PAGE_BYTES).ok()?];
         (self.read)(at, &mut bytes).ok()?;
         if bytes[0] != LEAF {
             return None;
         }
         let length = page::checksummed_bytes(&bytes, TEXTS)?;
-        if length > bytes.len() && at + length as u64 <= self.file_bytes {
-            buffer::resize(&mut bytes, length).ok()?;
+        if length > MAX_LEAF_BYTES {
+            return None;
+        }
+        if length > bytes.len() {
+            bytes.resize(length, 0);
             (self.read)(at, &mut bytes).ok()?;
         }
         let mut rows = Vec::<Row>::new();
