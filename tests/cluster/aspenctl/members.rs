@@ -1,6 +1,6 @@
 //! What `aspenctl` reports about the members, for any endpoint and any token.
 
-use common::client::{ask, put, until};
+use common::client::{ask, put, until, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 
@@ -64,6 +64,8 @@ fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     let mut cluster = ready_cluster();
     let left = cluster.leader();
     put(cluster.address(left), "key", "value");
+    // It may have been deposed, and a follower confirms a write before it applies it.
+    assert!(value(cluster.address(left), "key").is_some());
     for id in cluster.others(left) {
         cluster.kill(id);
     }

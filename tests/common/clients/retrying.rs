@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rand::RngExt as _;
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::{Client, eventually};
 use crate::node::Answer;
 use crate::seed::rng;
 
@@ -119,8 +119,7 @@ impl Retrying {
         panic!("{method} {key} failed on {} nodes: {failed:#?}", self.tries);
     }
 
-    /// Fails unless `node` holds exactly what this client wrote. The read is stale on purpose: it
-    /// shows the data of this node.
+    /// Fails unless `node` itself holds exactly what this client wrote.
     pub fn check(&self, node: SocketAddr) {
         let mut expected = vec![(format!("{}/count", self.prefix), self.count.to_string())];
         let each =
@@ -150,6 +149,11 @@ fn authorization(token: Option<&str>) -> String {
 
 fn pairs_for(token: Option<&str>, node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
     let (mut client, headers) = (Client::new(node), authorization(token));
+    // A follower may be behind. After a linearizable read, it has applied all confirmed writes.
+    eventually("a linearizable read", || {
+        let answer = client.ask_with("GET", "/api/kv?limit=1", &headers, None);
+        answer.is_ok_and(|answer| answer.status == 200)
+    });
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let target = format!("/api/kv?prefix={prefix}&limit=1000&consistency=stale{after}");

@@ -110,8 +110,6 @@ fn no_client_notices_a_rolling_restart(cluster: &mut Cluster, proxy: SocketAddr)
         }
     });
     let leader = cluster.address(cluster.leader());
-    // After this linearizable read, the leader has applied all acknowledged writes.
-    ask_with_retry(leader, "GET", "/api/kv?limit=1", None);
     for client in &clients {
         assert!(client.count() > 0);
         client.check(leader);
