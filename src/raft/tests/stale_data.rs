@@ -11,13 +11,21 @@ use crate::raft::network::{Peers, append};
 use crate::raft::types::{from_log_id, to_vote};
 use crate::storage::log::Log;
 
-fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
-    let copy = quick_dir();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+impl Cluster {
+    /// Stops node `id`, and returns a copy of its directory.
+    async fn stop_and_copy(&mut self, id: u64) -> tempfile::TempDir {
+        // The other nodes suffice for a write, so this one may have no entry yet. A copy of it
+        // would be that of a new node. A read waits until it has caught up.
+        assert!(get(self.node(id), "key").await.is_some());
+        self.stop(id).await;
+        let from = self.dirs[usize::try_from(id).unwrap() - 1].path();
+        let copy = quick_dir();
+        for entry in std::fs::read_dir(from).unwrap() {
+            let entry = entry.unwrap();
+            std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+        }
+        copy
     }
-    copy
 }
 
 /// Regression test: a follower that was restored from a copy lacked entries that it had
@@ -28,8 +36,7 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     set(cluster.node(1), "key", "old").await.unwrap();
     let restored = cluster.follower().await;
     let at = usize::try_from(restored).unwrap() - 1;
-    cluster.stop(restored).await;
-    let copy = copy_of(cluster.dirs[at].path());
+    let copy = cluster.stop_and_copy(restored).await;
     cluster.start(restored).await;
     let leader = cluster.leader().await;
     let written = set(cluster.node(leader), "key", "new").await.unwrap().index;
@@ -66,8 +73,7 @@ async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {
     cluster.until_all_have_met().await;
     // A copy that does not have it would be of another cluster.
     cluster.id().await;
-    cluster.stop(3).await;
-    let copy = copy_of(cluster.dirs[2].path());
+    let copy = cluster.stop_and_copy(3).await;
     // It does not hear that node 3 was started again.
     cluster.stop(2).await;
     cluster.start(3).await;
@@ -110,8 +116,7 @@ async fn an_older_copy_of_a_member_does_not_elect_a_node_that_lacks_confirmed_en
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     cluster.id().await;
-    cluster.stop(3).await;
-    let copy = copy_of(cluster.dirs[2].path());
+    let copy = cluster.stop_and_copy(3).await;
     cluster.start(3).await;
     cluster.until_all_have_met().await;
     cluster.stop(2).await;
@@ -157,8 +162,7 @@ async fn an_older_copy_is_barred_although_it_has_heard_from_a_deposed_leader() {
     set(cluster.node(1), "key", "old").await.unwrap();
     // It plays node 1 as a leader that has no majority, and has missed the restart of node 3.
     let deposed = impostor(&cluster, 1, &cluster.id().await, SECRET);
-    cluster.stop(3).await;
-    let copy = copy_of(cluster.dirs[2].path());
+    let copy = cluster.stop_and_copy(3).await;
     cluster.start(3).await;
     cluster.until_all_have_met().await;
     for id in 1..=3 {
@@ -192,9 +196,7 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_barred() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let twice = cluster.leader().await;
-    let at = usize::try_from(twice).unwrap() - 1;
-    cluster.stop(twice).await;
-    let copy = copy_of(cluster.dirs[at].path());
+    let copy = cluster.stop_and_copy(twice).await;
     cluster.start(twice).await;
     let leader = cluster.leader().await;
     if leader != twice {
