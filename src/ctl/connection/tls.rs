@@ -10,7 +10,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -35,9 +35,18 @@ use crate::typed::standard_stream::or_standard_input;
 /// Adds TLS to the connections whose URL begins with `https`.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientTls {
-    /// For all nodes but the local one.
-    remote_config: Arc<ClientConfig>,
+    remote: Arc<RemoteTrust>,
     local: Option<LocalCertificate>,
+}
+
+/// What all nodes but the local one are checked against.
+#[derive(Debug)]
+struct RemoteTrust {
+    roots: RootCertStore,
+    trusts_system: bool,
+    own_certificate: Option<CertificateDer<'static>>,
+    /// Made at the first use: the system's CAs are hundreds of files, and most commands need none.
+    config: OnceLock<Result<Arc<ClientConfig>, rustls::Error>>,
 }
 
 /// The address of the node on this machine, and the certificate that this node must present.
@@ -58,40 +67,27 @@ impl ClientTls {
         own_authority: Option<CertificateDer<'static>>,
     ) -> Result<Self, CtlError> {
         let mut roots = RootCertStore::empty();
-        match authorities {
-            Some(path) => read_authorities(path, &mut roots)?,
-            // Unreadable certificates are skipped: a connection that needs one fails with an error.
-            None => {
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
+        if let Some(path) = authorities {
+            read_authorities(path, &mut roots)?;
         }
         // If the file cannot be read, the connection to the local node says so.
         let chain = local.as_ref().and_then(|local| local.chain().ok());
         let mut chain = chain.unwrap_or_default().into_iter();
         let own_certificate = chain.next();
         roots.add_parsable_certificates(chain.chain(own_authority));
-        let provider = certificate::crypto_provider();
-        let verifier = PinnedCertificate {
-            certificate: own_certificate,
-            algorithms: provider.signature_verification_algorithms,
-            // It cannot be built without a CA.
-            otherwise: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
-                .build()
-                .ok(),
-            mismatch: CertificateError::UnknownIssuer,
-        };
-        let remote_config = verifier
-            .into_config()
-            .map_err(|error| CtlError::Transient(error.to_string()))?;
-        Ok(Self {
-            remote_config,
-            local,
-        })
+        let remote = Arc::new(RemoteTrust {
+            roots,
+            trusts_system: authorities.is_none(),
+            own_certificate,
+            config: OnceLock::new(),
+        });
+        Ok(Self { remote, local })
     }
 
     fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
         let Some(local) = self.local.as_ref().filter(|local| local.address == address) else {
-            return Ok(Arc::clone(&self.remote_config));
+            let config = self.remote.config.get_or_init(|| self.remote.make_config());
+            return config.clone().map_err(to_ureq_error);
         };
         // Read the certificate each time: it may be renewed while a command runs.
         let mut chain = local
@@ -104,6 +100,27 @@ impl ClientTls {
             mismatch: CertificateError::ApplicationVerificationFailure,
         };
         verifier.into_config().map_err(to_ureq_error)
+    }
+}
+
+impl RemoteTrust {
+    fn make_config(&self) -> Result<Arc<ClientConfig>, rustls::Error> {
+        let mut roots = self.roots.clone();
+        if self.trusts_system {
+            // Unreadable certificates are skipped: a connection that needs one fails with an error.
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let provider = certificate::crypto_provider();
+        let verifier = PinnedCertificate {
+            certificate: self.own_certificate.clone(),
+            algorithms: provider.signature_verification_algorithms,
+            // It cannot be built without a CA.
+            otherwise: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)
+                .build()
+                .ok(),
+            mismatch: CertificateError::UnknownIssuer,
+        };
+        verifier.into_config()
     }
 }
 

@@ -30,6 +30,33 @@ fn assert_refused(output: &Output, why: &str) {
 }
 
 #[test]
+fn the_authorities_of_the_system_are_trusted_unless_others_are_named() {
+    let [dir, other] = [scratch(), scratch()];
+    let address = reserved_address();
+    let certified = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| dir.join(name));
+    std::fs::write(&certificate, certified.cert.pem()).unwrap();
+    std::fs::write(&key, certified.signing_key.serialize_pem()).unwrap();
+    let mut node = bare_node()
+        .env("ASPEN_DATA_DIR", dir.join("data"))
+        .env("ASPEN_HTTP_ADDR", address.to_string())
+        .env("ASPEN_HTTP__TLS_CERTIFICATE", &certificate)
+        .env("ASPEN_HTTP__TLS_KEY", &key)
+        .start();
+    node.ready();
+    let put = |options: &[&str]| {
+        let mut command = Command::new(ctl_program());
+        command.env("SSL_CERT_FILE", &certificate);
+        command.arg(format!("--endpoint=https://{address}"));
+        run_with_input(command.args(options).args(["put", "key", "value"]), "")
+    };
+    printed(&put(&[]), 0);
+    write_certificate(&other, IsCa::Ca(BasicConstraints::Unconstrained));
+    let named = format!("--cacert={}", other.join("tls.crt").display());
+    assert_refused(&put(&[&named]), "--cacert");
+}
+
+#[test]
 fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration_names() {
     let dir = scratch();
     let (config, address) = (dir.join("config.toml"), reserved_address());
