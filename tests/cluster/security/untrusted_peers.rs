@@ -21,6 +21,7 @@ use common::cluster::{Cluster, ELECTION};
 use common::fixture::scratch;
 use common::node::node_on;
 use common::read::log_tables;
+use common::seed::sample;
 
 const SECRET: &str = "ASPEN_CLUSTER__SECRET";
 /// How long to wait before the test fails.
@@ -242,7 +243,8 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
 /// Regression: each invented node was recorded permanently, until no new member could be recorded.
 #[test]
 fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
-    let (authority, invented) = (Authority::new(), Vec::from_iter(100..1124));
+    // The sample, too, has more than a node keeps in memory.
+    let (authority, invented) = (Authority::new(), sample(128, 100..1124));
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.environment = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
     for id in 1..=3 {

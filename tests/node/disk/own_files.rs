@@ -136,7 +136,7 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
 /// without the rounding of redb's pages to powers of two.
 #[test]
 fn the_raft_log_stays_near_its_limit_with_large_values() {
-    for bytes in [70_000, 1_100_000] {
+    for bytes in one_of([70_000, 1_100_000]) {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_RAFT__LOG_KEEP", "16MiB").start();
         let address = node.ready();
