@@ -71,7 +71,9 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
             let refused = repair(&data, &["--from", &format!("{backups}/{name}")]);
             assert_eq!(refused.code, code, "{refused:?}");
         }
-        assert!(repair(&data, &[]).err.contains("Nothing was changed"));
+        let refusal = repair(&data, &[]).err;
+        assert!(refusal.contains("Nothing was changed"), "{refusal}");
+        assert!(refusal.contains("and /var/backups/aspen"), "{refusal}");
         assert_eq!(repair(&data, &["--from", &backups, "--dry-run"]).code, 0);
         assert_eq!(contents(&data), before);
 

@@ -223,6 +223,10 @@ fn choose_backup(
     let from = from.map(|it| durable::follow(&it).map_err(CtlError::file("read", &it)));
     let from = from.transpose()?;
     let is_named = from.as_ref().is_some_and(|it| !durable::is_dir(it));
+    let searched = match &from {
+        Some(from) => from.display().to_string(),
+        None => format!("{} and {NIGHTLY_BACKUPS}", dir.path().display()),
+    };
     let candidates = match from {
         Some(file) if is_named => vec![verify_backup::resolve_path(&file)?],
         Some(directory) => files_in(&directory),
@@ -253,7 +257,7 @@ fn choose_backup(
             Err(error) => rejected.push(finding_in(&error)),
         }
     }
-    Err(no_backup_fits(log, &rejected))
+    Err(no_backup_fits(log, &searched, &rejected))
 }
 
 /// The files that may be backups.
@@ -270,18 +274,19 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn no_backup_fits(log: &RepairLog, rejected: &[String]) -> CtlError {
+fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlError {
     let mut lines = vec![match log.purged() {
         Some(purged) => format!(
             "no sound backup meets the Raft log, which begins after entry {purged}. Nothing was changed."
         ),
         None => "no sound backup meets the Raft log. Nothing was changed.".to_owned(),
     }];
+    lines.push(format!("  looked at {searched}"));
     lines.extend(rejected.iter().map(|why| format!("  {why}")));
     let advice = if log.is_whole() {
         "The log has every entry, so no backup is needed: leave out --from"
     } else {
-        "If you have another backup, name it with --from. A member whose cluster serves comes back \
+        "If you have a backup elsewhere, name it with --from. A member whose cluster serves comes back \
          with aspenctl join --replace. Otherwise restore a backup (aspenctl restore), or save all that \
          is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
     };
