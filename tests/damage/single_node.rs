@@ -75,6 +75,7 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         assert_eq!(offline(&dir, &["verify", file.to_str().unwrap()]).code, 65);
         let salvage = offline(&dir, &["salvage", file.to_str().unwrap(), "all.jsonl"]);
         assert_eq!(salvage.code, 1, "{salvage:?}");
+        assert!(salvage.err.contains("aspenctl repair"), "{salvage:?}");
         let other = dir.join(if backend == "redb" {
             "other.db"
         } else {
@@ -298,6 +299,30 @@ fn a_salvage_admits_a_wrong_value_in_a_backup() {
         salvage.code == 1 && salvage.err.contains("checksum"),
         "{salvage:?}"
     );
+    assert!(!salvage.err.contains("repair"), "{salvage:?}");
+}
+
+#[test]
+fn the_advice_for_a_damaged_backup_is_another_backup() {
+    let dir = filled("sqlite");
+    let backup = dir.join("backups").join(&listing(&dir.join("backups"))[0]);
+    let sound = std::fs::read(&backup).unwrap();
+    let lose_header = |path: &Path| {
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(&[0; 100], 0).unwrap();
+    };
+    let faults: [&dyn Fn(&Path); 3] = [&flip_bit, &zero_page, &lose_header];
+    for fault in faults {
+        std::fs::write(&backup, &sound).unwrap();
+        fault(&backup);
+        let backup = backup.to_str().unwrap();
+        let restore = ["restore", "--data-dir=new", "--node-id=1", "--from", backup];
+        for command in [&["verify", backup][..], &restore] {
+            let run = offline(&dir, command);
+            assert_eq!(run.code, 65, "{run:?}");
+            assert!(run.err.contains("use another backup"), "{run:?}");
+        }
+    }
 }
 
 #[test]

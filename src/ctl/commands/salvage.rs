@@ -12,6 +12,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::KeyValue;
+use crate::migration::planner::wording::damage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};
 
@@ -78,7 +79,11 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             "aspenctl: {doubt}, so some of the saved data may be wrong; compare it with a backup"
         ));
     }
-    Ok(lost.is_empty() && doubt.is_none())
+    let is_complete = lost.is_empty() && doubt.is_none();
+    if !is_complete && let Some(way) = damage::way_out(&source) {
+        output::stderr_line(&format!("aspenctl: another way may lose less. {way}"));
+    }
+    Ok(is_complete)
 }
 
 /// Why the saved rows may not be those that were written.

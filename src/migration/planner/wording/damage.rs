@@ -45,15 +45,7 @@ pub(crate) fn with_way_out(text: String, path: &Path, general_advice: &str) -> S
         }
         return text;
     }
-    let file = dir.path().join(path.file_name().unwrap_or_default());
-    let way = if [dir.redb(), dir.sqlite()].contains(&file) {
-        without_state(&dir, &file)
-    } else if [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file) {
-        without_log(&dir, &file)
-    } else {
-        None
-    };
-    let Some(way) = way else {
+    let Some(way) = way_out(path) else {
         return text;
     };
     let mut finding = text.replace(
@@ -67,6 +59,27 @@ pub(crate) fn with_way_out(text: String, path: &Path, general_advice: &str) -> S
         }
     }
     format!("{finding}. Check its disk (journalctl -k). {way}")
+}
+
+/// The way out of damage in `path`, if that is a node's file and its other files allow one.
+pub(crate) fn way_out(path: &Path) -> Option<String> {
+    let dir = DataDir::new(durable::parent(path)).absolute();
+    if durable::exists(&dir.live_migration_unfinished()) {
+        return None;
+    }
+    let file = dir.path().join(path.file_name()?);
+    if [dir.redb(), dir.sqlite()].contains(&file) {
+        return without_state(&dir, &file);
+    }
+    if [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file) {
+        return without_log(&dir, &file);
+    }
+    None
+}
+
+/// `text` says that a backup is damaged.
+pub(crate) fn in_backup(text: &str) -> String {
+    text.replace(RESTORE, "use another backup")
 }
 
 /// `text` says that the source of an unfinished live migration is damaged.
@@ -135,13 +148,13 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
     let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
     if has_other_members(&log, id) {
         return Some(format!(
-            "If you have a backup that has entry {}, or if no other member is sound, run `{repair}`. {}",
+            "If you have a backup of entry {} or later, or if no other member is sound, run `{repair}`. {}",
             purged.index,
             replace_member(dir, id)
         ));
     }
     Some(format!(
-        "With a backup that has entry {}, a repair loses nothing. It looks for one, and names the \
+        "With a backup of entry {} or later, a repair loses nothing. It looks for one, and names the \
          other ways if there is none. Run this, and start the node: {repair}",
         purged.index
     ))
