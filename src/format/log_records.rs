@@ -14,6 +14,10 @@ pub(crate) const INSTALLING: &str = "installing_snapshot";
 /// Key of the incarnations of other nodes by id: JSON.
 pub(crate) const PEER_INCARNATIONS: &str = "met";
 
+/// Key of the last committed membership, encoded as in a state machine. It outlasts the purge of its
+/// entry, so that a start can check the state machine's record. It may be missing or out of date.
+pub(crate) const COMMITTED_MEMBERSHIP: &str = "committed_membership";
+
 /// Key of the cause of damage in the state machine: text, empty while the node is sound.
 pub(crate) const DAMAGE: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.

@@ -124,6 +124,13 @@ fn from_membership(members: &Membership) -> io::Result<RaftMembership> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
+pub(super) fn to_stored(stored: &RaftStoredMembership) -> StoredMembership {
+    StoredMembership {
+        log_id: stored.log_id().as_ref().map(to_log_id),
+        membership: to_membership(stored.membership()),
+    }
+}
+
 pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMembership> {
     let log_id = stored.log_id.map(from_log_id);
     let members = from_membership(&stored.membership)?;
@@ -134,13 +141,6 @@ pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMem
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    fn to_stored(stored: &RaftStoredMembership) -> StoredMembership {
-        StoredMembership {
-            log_id: stored.log_id().as_ref().map(to_log_id),
-            membership: to_membership(stored.membership()),
-        }
-    }
 
     fn entry(payload: Payload) -> Entry {
         let log_id = LogId::of(5, 2, 7);

@@ -3,6 +3,7 @@
 mod accepted_rows;
 mod disk_errors;
 mod members;
+mod records;
 mod repair_command;
 mod seeded;
 mod single_node;
@@ -52,4 +53,14 @@ fn outgrow_log(address: SocketAddr) {
 fn repair(dir: &Path, options: &[&str]) -> Run {
     let command = ["repair", "--yes", "--data-dir", dir.to_str().unwrap()];
     ctl(&[&command, options].concat())
+}
+
+/// Runs the repair that `message` names.
+fn follow(message: &str) {
+    let (_, rest) = message
+        .split_once("aspenctl repair --data-dir ")
+        .expect(message);
+    let dir = rest.split(['`', ' ']).next().unwrap();
+    let repaired = ctl(&["repair", "--data-dir", dir, "--yes"]);
+    assert_eq!(repaired.code, 0, "{repaired:?}");
 }

@@ -6,15 +6,15 @@ use std::path::Path;
 
 use common::client::{ask_with_retry, healthy, put, value};
 use common::cluster::Cluster;
+use common::ctl_at;
 use common::load::times;
 use common::node::{Node, get};
 use common::seed::rng;
 use common::seed::sample;
-use common::{ctl, ctl_at};
 use rand::RngExt as _;
 use serde_json::json;
 
-use super::{outgrow_log, scrub, state_machine, with_short_logs};
+use super::{follow, outgrow_log, scrub, state_machine, with_short_logs};
 
 const PAGE: usize = 4096;
 const KEYS: usize = 300;
@@ -50,16 +50,6 @@ fn inject(file: &Path, fault: &str) {
         _ => bytes.truncate(at),
     }
     std::fs::write(file, bytes).unwrap();
-}
-
-/// Runs the repair that `message` names.
-fn follow(message: &str) {
-    let (_, rest) = message
-        .split_once("aspenctl repair --data-dir ")
-        .expect(message);
-    let dir = rest.split(['`', ' ']).next().unwrap();
-    let repaired = ctl(&["repair", "--data-dir", dir, "--yes"]);
-    assert_eq!(repaired.code, 0, "{repaired:?}");
 }
 
 /// A damaged row may have any value, but no row has its former one.

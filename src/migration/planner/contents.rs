@@ -1,11 +1,11 @@
 //! Reads a few records of a node's state machine and Raft log. The time that this takes does not
-//! grow with the amount of data, unless a key differs from the log.
+//! grow with the amount of data, unless a key or a record differs from the log.
 
 use std::cell::OnceCell;
 use std::path::Path;
 
+use super::damaged_records;
 use super::data_files::DataFiles;
-use super::decide::plan::Decision;
 use super::fit::LogAndState;
 use super::last_writes;
 use super::obstacle::StartObstacle;
@@ -13,7 +13,6 @@ use super::request::{PlanCaller, ReadWal, StartRequest};
 use super::stale_ttls;
 use super::stored_log::{Disorder, StoredLog};
 use crate::format::Kind;
-use crate::format::checksum::RowSum;
 use crate::format::entry::Entry;
 use crate::format::log_records::{self, ACCEPTED, DAMAGE, IDENTITY, INSTALLING, NodeIdentity};
 use crate::format::raft_metadata::{self, LogId, Membership};
@@ -65,6 +64,9 @@ impl FileContents {
         let mut contents = reader.read(node.map(|node| node.read_wal))?;
         if node.is_some() {
             reader.compare_last_writes(&mut contents, files)?;
+            if files.can_be_repaired() {
+                reader.check_records(&contents)?;
+            }
         }
         Ok(contents)
     }
@@ -197,7 +199,7 @@ impl ContentsReader {
     /// Looks for a recent entry whose write the state machine lacks. If the rows are damaged, that
     /// explains it: such a node must start, to be repaired. A damaged source is never converted.
     fn compare_last_writes(
-        self,
+        &mut self,
         contents: &mut FileContents,
         files: &DataFiles,
     ) -> Result<(), StartObstacle> {
@@ -210,7 +212,7 @@ impl ContentsReader {
             contents.has_damaged_rows = true;
             return Ok(());
         }
-        let can_be_repaired = !files.converts() && files.decision != Decision::Memory;
+        let can_be_repaired = files.can_be_repaired();
         let differs = |key: &str, value: Option<&str>| match state.get(key) {
             Ok(found) => Ok(found.as_deref() != value),
             Err(error) if can_be_repaired && error.exit() == Exit::Data => Ok(true),
@@ -222,28 +224,44 @@ impl ContentsReader {
             &|index| self.entry(index),
             &differs,
         )?;
-        if differing.is_some() && can_be_repaired && self.state.map_or(Ok(false), is_damaged)? {
+        if differing.is_some()
+            && can_be_repaired
+            && self.state.as_mut().map_or(Ok(false), is_damaged)?
+        {
             contents.has_damaged_rows = true;
         } else {
             facts.with_state.differing_entry = differing;
         }
         Ok(())
     }
+
+    /// Fails if a record of the state machine is damaged: see [`damaged_records`].
+    fn check_records(&mut self, contents: &FileContents) -> Result<(), StartObstacle> {
+        let Some(state) = &self.state else {
+            return Ok(());
+        };
+        damaged_records::require_usable_membership(state, &contents.state)?;
+        let (Some(log), Some(facts)) = (&self.log, &contents.log) else {
+            return Ok(());
+        };
+        let fit = &facts.with_state;
+        if let Some(position) = damaged_records::disputed_position(&contents.state, fit) {
+            let in_log = self.entry(position.index)?.map(|entry| entry.log_id);
+            if in_log.or(log.purged) == Some(position) {
+                damaged_records::require_rows_changed_since(state, position)?;
+            }
+        }
+        if damaged_records::is_contradicted(&contents.state, log, fit)
+            && let Some(state) = &mut self.state
+        {
+            damaged_records::require_sound_rows(state)?;
+        }
+        Ok(())
+    }
 }
 
-/// Reads all rows, and compares them with their checksum.
-fn is_damaged(mut state: Source) -> Result<bool, SourceError> {
-    let checked = if state.identity().kind == Kind::Sqlite {
-        state.check_integrity(FileRole::StateMachine)
-    } else {
-        let mut sum = RowSum::default();
-        let scanned = state.scan(&mut |key, value| {
-            sum += RowSum::pair(key, value);
-            Ok(())
-        });
-        scanned.and_then(|()| state.require_checksum(sum).map(drop))
-    };
-    match checked {
+fn is_damaged(state: &mut Source) -> Result<bool, SourceError> {
+    match damaged_records::require_sound_rows(state) {
         Ok(()) => Ok(false),
         Err(error) if error.exit() == Exit::Data => Ok(true),
         Err(error) => Err(error),

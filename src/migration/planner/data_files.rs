@@ -74,6 +74,11 @@ impl DataFiles {
         matches!(self.decision, Decision::Migrate | Decision::UpgradeRedb)
     }
 
+    /// Whether the node runs on the state machine's file as it is, so that a repair can replace that.
+    pub(super) fn can_be_repaired(&self) -> bool {
+        !self.converts() && self.decision != Decision::Memory
+    }
+
     /// The SQLite state machine, if that holds the data.
     pub(super) fn database(&self) -> Option<&Path> {
         let is_sqlite = matches!(

@@ -79,7 +79,7 @@ impl LogAndState {
 
     /// The clusters may differ while either id is unknown, and while the state machine has yet to
     /// apply the entry that renames its cluster (see [`NodeIdentity::since`]).
-    fn misfit_of_clusters(&self) -> Option<Misfit> {
+    pub(super) fn misfit_of_clusters(&self) -> Option<Misfit> {
         let identity = self.identity.as_ref().filter(|it| !it.provisional)?;
         let found = self.cluster.as_ref()?;
         let applied_index = self.applied.map(|last| last.index);

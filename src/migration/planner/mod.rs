@@ -2,7 +2,8 @@
 //! in this folder.
 //!
 //! 1. `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
-//!    a few records of each, and `signs_of_data` looks around if there are none.
+//!    a few records of each, `damaged_records` checks those, and `signs_of_data` looks around if there
+//!    are no files.
 //! 2. `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!    obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
 //!    and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
@@ -16,6 +17,7 @@
 //! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
 
 mod contents;
+pub(crate) mod damaged_records;
 mod data_files;
 pub(crate) mod decide;
 mod facts;

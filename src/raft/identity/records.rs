@@ -6,8 +6,8 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 
 pub(crate) use crate::format::log_records::NodeIdentity;
-use crate::format::log_records::{IDENTITY, INSTALLING, PEER_INCARNATIONS};
-use crate::format::raft_metadata::{self, LogId};
+use crate::format::log_records::{COMMITTED_MEMBERSHIP, IDENTITY, INSTALLING, PEER_INCARNATIONS};
+use crate::format::raft_metadata::{self, LogId, StoredMembership};
 use crate::format::wire::peer::Process;
 use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log};
@@ -122,6 +122,19 @@ pub(crate) fn last_backup(log: &Log) -> Result<Option<u64>, StartError> {
 /// or with the error if it cannot be saved.
 pub(crate) fn save_last_backup(log: &Log, at: u64, done: Done) {
     log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
+}
+
+/// The membership that [`save_committed_membership`] has saved, if it can be read.
+pub(crate) fn committed_membership(log: &Log) -> Option<StoredMembership> {
+    let record = log.meta(COMMITTED_MEMBERSHIP).ok()??;
+    raft_metadata::membership(&record).ok()
+}
+
+/// Does not wait for the disk: without the record, a start only takes longer or checks less.
+pub(crate) fn save_committed_membership(log: &Log, membership: &StoredMembership) {
+    if let Ok(record) = raft_metadata::encode_membership(membership) {
+        log.save_meta(COMMITTED_MEMBERSHIP, &record, Box::new(drop));
+    }
 }
 
 fn read_json<T: DeserializeOwned>(

@@ -11,10 +11,13 @@ use tokio::time::{sleep, timeout};
 
 use super::{announce_feature_level, cluster_id};
 use crate::format::wire::peer::{Answer, Call};
+use crate::os::blocking_pool::blocking;
 use crate::raft::client::LeaderClient;
+use crate::raft::context::Context;
+use crate::raft::identity::records;
 use crate::raft::leader::leadership_transfer;
 use crate::raft::network::{CONNECT_TIME, Peers};
-use crate::raft::types::addresses;
+use crate::raft::types::{addresses, to_stored};
 use crate::telemetry::events;
 
 /// The pause before a failed handshake with a member is retried.
@@ -33,6 +36,7 @@ pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
     let task = tokio::spawn(async move {
         tokio::join!(
             watch_membership(&leader),
+            record_committed(&leader.context),
             notice_removal(&leader),
             cluster_id::agree(&leader, machine.as_ref()),
             announce_feature_level::run(leader.context.peers.local(), machine.as_ref()),
@@ -91,6 +95,25 @@ async fn watch_membership(leader: &LeaderClient) {
                     _ => continue,
                 }
             }
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Keeps the last committed membership in the log's metadata, for the checks of the next start.
+async fn record_committed(context: &Context) {
+    let log = context.log.clone();
+    let Ok(mut recorded) = blocking(move || records::committed_membership(&log)).await else {
+        return;
+    };
+    let mut changes = context.raft.server_metrics();
+    loop {
+        let committed = to_stored(&changes.borrow_watched().committed_membership_config);
+        if committed.log_id.is_some() && recorded.as_ref() != Some(&committed) {
+            records::save_committed_membership(&context.log, &committed);
+            recorded = Some(committed);
         }
         if changes.changed().await.is_err() {
             return;
