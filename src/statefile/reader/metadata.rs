@@ -168,7 +168,7 @@ impl Metadata {
         Err(SourceError::SqliteDamaged {
             path: path.to_owned(),
             complaint: format!(
-                "its contents have changed since it was made, at {}",
+                "it was made at {}, and its contents have changed since",
                 saved.made_at
             ),
         })

@@ -181,13 +181,12 @@ fn plan_rebuild(
         backup = Some(chosen.path);
     }
     let entries = log.last().map_or(0, |last| last.index + 1 - first);
-    let text = match backup {
-        Some(_) => format!(
-            "has all {} entries since, so no write is lost",
-            HumanCount(entries)
-        ),
-        None => format!(
-            "has all {} entries, so no write is lost",
+    let since = if backup.is_some() { " since" } else { "" };
+    let text = match entries {
+        0 => format!("has no entry{since}, so no write is lost"),
+        1 => format!("has the one entry{since}, so no write is lost"),
+        _ => format!(
+            "has all {} entries{since}, so no write is lost",
             HumanCount(entries)
         ),
     };

@@ -124,7 +124,12 @@ impl SqliteReader {
     fn run_check(&self, check: &str) -> Result<Option<String>, SqliteError> {
         let check = format!("PRAGMA {check}");
         let verdict = self.connection.query_row(&check, [], |row| row.get(0));
-        Ok(Some(self.context(verdict)?).filter(|verdict: &String| verdict != "ok"))
+        let verdict: String = self.context(verdict)?;
+        if verdict == "ok" {
+            return Ok(None);
+        }
+        let finding = verdict.trim_start_matches("*** in database main ***\n");
+        Ok(Some(finding.to_owned()))
     }
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also
