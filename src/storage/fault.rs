@@ -1,7 +1,7 @@
 //! What an error of an engine means for the node. SQLite and redb get the same answers.
 
 use nix::libc;
-use rusqlite::{ErrorCode, ffi};
+use rusqlite::ffi;
 
 use super::StorageError;
 use crate::format::raft_metadata::RecordError;
@@ -12,16 +12,6 @@ use crate::statefile::reader::SourceError;
 use crate::statefile::reader::sqlite::SqliteError;
 use crate::statefile::writer::TargetError;
 use crate::storage::redb::check_and_open;
-
-/// The node's statements never change, so with one of these complaints the file's schema has.
-const COMPLAINTS_ABOUT_SCHEMA: [&str; 6] = [
-    "no such table",
-    "no such column",
-    "no such index",
-    "has no column",
-    "ON CONFLICT clause",
-    "unsupported file format",
-];
 
 /// The meaning of an error, with its cause.
 #[derive(Debug, PartialEq, Eq)]
@@ -92,10 +82,6 @@ impl StorageError {
 }
 
 fn of_sqlite(error: &rusqlite::Error) -> Option<Fault> {
-    use ErrorCode::{DatabaseCorrupt, NotADatabase, TooBig};
-    use rusqlite::Error::{
-        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
-    };
     if sqlite::is_full(error) {
         return Some(Fault::Full);
     }
@@ -103,19 +89,7 @@ fn of_sqlite(error: &rusqlite::Error) -> Option<Fault> {
     if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_READ) {
         return Some(Fault::MayPass(cause));
     }
-    let has_wrong_value = matches!(
-        error,
-        FromSqlConversionFailure(..)
-            | IntegralValueOutOfRange(..)
-            | InvalidColumnType(..)
-            | Utf8Error(..)
-    );
-    let has_wrong_page = matches!(
-        error.sqlite_error_code(),
-        Some(DatabaseCorrupt | NotADatabase | TooBig)
-    );
-    let has_wrong_schema = COMPLAINTS_ABOUT_SCHEMA.iter().any(|it| cause.contains(it));
-    (has_wrong_value || has_wrong_page || has_wrong_schema).then_some(Fault::Damage(cause))
+    sqlite::shows_damage(error).then_some(Fault::Damage(cause))
 }
 
 fn of_redb(error: &redb::Error) -> Option<Fault> {

@@ -1,9 +1,9 @@
 //! Damage of a state machine is found, and ends well.
 
 mod accepted_rows;
+mod at_the_start;
 mod disk_errors;
 mod members;
-mod records;
 mod repair_command;
 mod seeded;
 mod single_node;

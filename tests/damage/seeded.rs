@@ -41,7 +41,12 @@ fn inject(file: &Path, fault: &str) {
     let mut used: Vec<_> = (0..bytes.len()).step_by(PAGE).collect();
     used.retain(|at| bytes[*at..][..PAGE].iter().any(|byte| *byte != 0));
     let page = used[rng().random_range(0..used.len())];
-    let at = page + rng().random_range(0..PAGE);
+    let mut at = page + rng().random_range(0..PAGE);
+    if fault == "bit" && rng().random_bool(0.5) {
+        // Few bytes, but each start reads them: the header, the schema and the metadata.
+        let first = Vec::from_iter((0..5 * PAGE).filter(|at| bytes[*at] != 0));
+        at = first[rng().random_range(0..first.len())];
+    }
     println!("{fault} at {at} of {}", file.display());
     match fault {
         "bit" => bytes[at] ^= 1 << rng().random_range(0..8),

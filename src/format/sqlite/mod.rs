@@ -49,6 +49,11 @@ pub const MAX_ROW_BYTES: u64 = 1_000_000_000;
 /// Bytes that a row may need in addition to its key and value.
 pub const ROW_OVERHEAD_BYTES: u64 = 32;
 
+/// The byte of the header that says how the file is written: with a rollback journal, or in WAL mode.
+pub(crate) const WRITE_VERSION_AT: usize = 18;
+pub(crate) const ROLLBACK_MODE: u8 = 1;
+pub(crate) const WAL_MODE: u8 = 2;
+
 /// How long a statement waits for another connection's lock: longer than any
 /// checkpoint, shorter than a client's timeout.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -184,6 +189,38 @@ pub fn is_full(error: &rusqlite::Error) -> bool {
     })
 }
 
+/// The node's statements never change, so with one of these complaints the file's schema has.
+const COMPLAINTS_ABOUT_SCHEMA: [&str; 6] = [
+    "no such table",
+    "no such column",
+    "no such index",
+    "has no column",
+    "ON CONFLICT clause",
+    "unsupported file format",
+];
+
+/// Whether the error means that the file does not hold what a node has written.
+pub(crate) fn shows_damage(error: &rusqlite::Error) -> bool {
+    use rusqlite::Error::{
+        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
+    };
+    use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, TooBig};
+    let has_wrong_value = matches!(
+        error,
+        FromSqlConversionFailure(..)
+            | IntegralValueOutOfRange(..)
+            | InvalidColumnType(..)
+            | Utf8Error(..)
+    );
+    let has_wrong_page = matches!(
+        error.sqlite_error_code(),
+        Some(DatabaseCorrupt | NotADatabase | TooBig)
+    );
+    let cause = error.to_string();
+    let has_wrong_schema = COMPLAINTS_ABOUT_SCHEMA.iter().any(|it| cause.contains(it));
+    has_wrong_value || has_wrong_page || has_wrong_schema
+}
+
 impl OpenError {
     /// Adds the file to a SQLite error.
     pub(crate) fn sqlite(path: &Path) -> impl Fn(rusqlite::Error) -> Self + Copy {
@@ -205,9 +242,7 @@ impl OpenError {
                 Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => {
                     Exit::TemporaryFailure
                 }
-                Some(rusqlite::ErrorCode::DatabaseCorrupt | rusqlite::ErrorCode::NotADatabase) => {
-                    Exit::Data
-                }
+                _ if shows_damage(source) => Exit::Data,
                 _ => Exit::Io,
             },
             Self::Empty(_)

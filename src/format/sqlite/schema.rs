@@ -71,7 +71,9 @@ impl SchemaObject {
         let is_ours = ASPEN_TABLES
             .iter()
             .any(|name| name.eq_ignore_ascii_case(&self.name));
-        let is_kept = is_ours && self.kind == "table" || self.name.starts_with("sqlite_");
+        // SQLite ignores case, and one flipped bit changes it.
+        let is_our_table = is_ours && self.kind.eq_ignore_ascii_case("table");
+        let is_kept = is_our_table || self.name.to_ascii_lowercase().starts_with("sqlite_");
         !is_kept && !self.name.contains(char::is_control)
     }
 

@@ -30,6 +30,7 @@ use std::os::unix::fs::FileExt as _;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _};
 
+use super::{WAL_MODE, WRITE_VERSION_AT};
 use crate::format::raft_metadata::{self, LogId};
 
 /// Where the count is in a database file: 4 bytes, big-endian.
@@ -65,12 +66,10 @@ pub fn count_at_wal_start(wal: &File) -> io::Result<Option<u32>> {
 /// # Errors
 /// When the file cannot be read, or is too short to have a count.
 pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
-    /// The offset of the file format's write version, and its value in WAL mode.
-    const WAL_MODE: (usize, u8) = (18, 2);
     let mut header = [0; OFFSET + 4];
     database.read_exact_at(&mut header, 0)?;
     let count = header.last_chunk().copied().map(u32::from_be_bytes);
-    Ok(count.filter(|_| header[WAL_MODE.0] == WAL_MODE.1))
+    Ok(count.filter(|_| header[WRITE_VERSION_AT] == WAL_MODE))
 }
 
 /// The last applied entry as a connection sees it.

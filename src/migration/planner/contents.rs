@@ -240,7 +240,7 @@ impl ContentsReader {
         let Some(state) = &self.state else {
             return Ok(());
         };
-        damaged_records::require_usable_membership(state, &contents.state)?;
+        damaged_records::require_usable(state, &contents.state)?;
         let (Some(log), Some(facts)) = (&self.log, &contents.log) else {
             return Ok(());
         };

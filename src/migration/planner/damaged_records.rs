@@ -4,19 +4,41 @@
 //! serves as a witness, and all rows are read only if it contradicts a record. That has harmless
 //! causes, too: the checksum decides.
 
+use std::os::unix::fs::FileExt as _;
+
 use super::fit::LogAndState;
 use super::stored_log::StoredLog;
 use crate::format::Kind;
 use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
 use crate::format::log_records::COMMITTED_MEMBERSHIP;
 use crate::format::raft_metadata::{self, LogId};
+use crate::format::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
 
-/// Fails if consensus could not run on the membership in `metadata`. This needs no checksum.
-pub(crate) fn require_usable_membership(
-    state: &Source,
-    metadata: &Metadata,
-) -> Result<(), SourceError> {
+/// Fails if `state` can be read, but no node could run on it. This needs no checksum.
+pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
+    require_write_version(state)?;
+    require_all_voters(state, metadata)
+}
+
+/// SQLite reads a file whatever this byte of its header says.
+fn require_write_version(state: &Source) -> Result<(), SourceError> {
+    if state.identity().kind != Kind::Sqlite {
+        return Ok(());
+    }
+    let mut header = [0; WRITE_VERSION_AT + 1];
+    let read = state.file().read_exact_at(&mut header, 0);
+    read.map_err(SourceError::read(state.path()))?;
+    match header[WRITE_VERSION_AT] {
+        ROLLBACK_MODE | WAL_MODE => Ok(()),
+        other => {
+            let complaint = format!("its header has the unknown write version {other}");
+            Err(SourceError::wrong_rows(state.path(), complaint))
+        }
+    }
+}
+
+fn require_all_voters(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
     let Some(stored) = &metadata.membership else {
         return Ok(());
     };

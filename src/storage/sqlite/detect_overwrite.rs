@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use crate::format::raft_metadata::LogId;
-use crate::format::sqlite::wal_matches_database;
+use crate::format::sqlite::{self, wal_matches_database};
+use crate::statefile::reader::{Metadata, SourceError};
 use crate::storage::StorageError;
 
 /// What the open database may contain.
@@ -74,8 +75,8 @@ impl ExpectedContents {
         Err(StorageError::Overwritten(self.path.clone()))
     }
 
-    /// Fails if the file was overwritten in either way. `applied` is the last entry that this node
-    /// has applied to the database.
+    /// Fails if the file was overwritten in either way, or if damage hides its position. `applied` is
+    /// the last entry that this node has applied to the database.
     pub(super) fn check(
         &self,
         connection: &Connection,
@@ -83,10 +84,21 @@ impl ExpectedContents {
     ) -> Result<(), StorageError> {
         self.check_file()?;
         match wal_matches_database::last_applied(connection) {
-            Ok(found) if found != applied => Err(StorageError::Overwritten(self.path.clone())),
+            Ok(found) if found != applied => Err(self.other_position(connection, applied)),
             // Errors, such as a lock or a damaged page, are ignored here. The next read or write
             // that meets them reports them.
             _ => Ok(()),
         }
+    }
+
+    /// Why a search for the last applied entry does not find `applied`.
+    fn other_position(&self, connection: &Connection, applied: Option<LogId>) -> StorageError {
+        // This scan does not use the index.
+        let in_table = sqlite::metadata(connection).map(Metadata::new);
+        if matches!(in_table, Ok(Ok(metadata)) if metadata.last_applied == applied) {
+            return SourceError::wrong_rows(&self.path, "the index of its metadata is wrong")
+                .into();
+        }
+        StorageError::Overwritten(self.path.clone())
     }
 }

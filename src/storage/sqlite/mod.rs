@@ -387,7 +387,11 @@ impl engine::EngineWal for SqliteEngine {
             return Ok(());
         };
         let applied = self.database.applied.read().last_applied;
-        writer.expected.check(&writer.connection, applied)
+        match writer.expected.check(&writer.connection, applied) {
+            // Damage does not end the node. The next write reports it.
+            Err(error) if error.has_wrong_content() => Ok(()),
+            checked => checked,
+        }
     }
 
     /// Pauses only while this node makes a snapshot or a digest, because these end soon. Another

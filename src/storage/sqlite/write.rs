@@ -107,8 +107,8 @@ impl SqliteWriter {
 
     /// Does `work` in one transaction. `last_applied` is the last
     /// entry that was applied so far. The inner error means that another program has overwritten
-    /// the file. After any error, the transaction has changed nothing, and the connection can be
-    /// used again.
+    /// the file, or that damage hides that entry. After any error, the transaction has changed
+    /// nothing, and the connection can be used again.
     pub(super) fn transaction<T>(
         &self,
         last_applied: Option<LogId>,

@@ -19,7 +19,7 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, convert_view};
 use crate::migration::history::{RunInfo, Verified};
-use crate::migration::planner::damaged_records::require_usable_membership;
+use crate::migration::planner::damaged_records::require_usable;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
 use crate::migration::planner::lone_file::SourceView;
@@ -154,7 +154,7 @@ impl RepairLog {
         let metadata = source
             .metadata_without_ttls()
             .map_err(MigrationError::from)?;
-        require_usable_membership(&source, &metadata).map_err(MigrationError::from)?;
+        require_usable(&source, &metadata).map_err(MigrationError::from)?;
         let applied = metadata
             .last_applied
             .ok_or_else(|| misfit("has no entry"))?;

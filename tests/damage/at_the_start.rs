@@ -1,9 +1,9 @@
-//! A start acts on the records of the metadata before any scrub. If one is damaged and still decodes,
-//! the node does not run on it, and names the repair.
+//! A start acts on the header, the schema and the metadata of a SQLite file before any scrub. If a bit
+//! has flipped there, the node does not run on it, and names the repair.
 
 use std::path::Path;
 
-use common::client::{healthy, put, value};
+use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill, flip_bit};
 use common::node::Launch;
@@ -11,7 +11,7 @@ use common::seed::sample;
 use common::{contents, ctl_at};
 use rusqlite::Connection;
 
-use super::{follow, outgrow_log, scrub, state_machine, with_short_logs};
+use super::{follow, integrity, outgrow_log, scrub, state_machine, with_short_logs};
 
 const APPLIED: &str = "last_applied_log";
 const MEMBERSHIP: &str = "last_membership";
@@ -50,6 +50,14 @@ fn flip(file: &Path, (name, offset): Place) {
     for at in copies {
         bytes[(at + name.len()).checked_add_signed(offset).unwrap()] ^= 1;
     }
+    std::fs::write(file, bytes).unwrap();
+}
+
+/// Flips the bits of `mask` at `offset` from the first `text` in the file.
+fn flip_near(file: &Path, text: &str, offset: usize, mask: u8) {
+    let mut bytes = std::fs::read(file).unwrap();
+    let at = (0..bytes.len()).find(|at| bytes[*at..].starts_with(text.as_bytes()));
+    bytes[at.unwrap() + offset] ^= mask;
     std::fs::write(file, bytes).unwrap();
 }
 
@@ -108,6 +116,47 @@ fn a_single_node_names_the_repair() {
         CLUSTER_ID,
     ];
     assert_each_ends_well(&mut with_purged_log(1), sample(2, places));
+}
+
+#[test]
+fn so_it_does_for_its_header_and_its_schema() {
+    let flips = [
+        ("the write version", "SQLite format", 18, 0x20),
+        ("the schema format", "SQLite format", 47, 0x40),
+        ("text that is no UTF-8", "value BLOB NOT NULL", 6, 0x80),
+        ("the kind of a table", "tablesnapshots", 0, 0x20),
+        ("the name of an index", "sqlite_autoindex_snap", 0, 0x20),
+    ];
+    let mut cluster = Cluster::all(&["sqlite"]);
+    fill(cluster.address(1));
+    for (what, text, offset, mask) in sample(2, flips) {
+        println!("{what}");
+        put(cluster.address(1), "last", what);
+        cluster.stop(1);
+        flip_near(&state_machine(&cluster, 1), text, offset, mask);
+        assert_ends_well(&mut cluster, what);
+    }
+}
+
+/// Regression: the start failed with "another program has overwritten" the file.
+#[test]
+fn a_member_whose_index_has_lost_the_position_repairs_itself() {
+    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    fill(cluster.address(1));
+    assert!(value(cluster.address(1), "z299").is_some());
+    cluster.stop(1);
+    let file = state_machine(&cluster, 1);
+    let mut bytes = std::fs::read(&file).unwrap();
+    // The index follows its table.
+    let in_index = (0..bytes.len()).rfind(|at| bytes[*at..].starts_with(APPLIED.as_bytes()));
+    bytes[in_index.unwrap() + 14] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    cluster.start(1);
+    put(cluster.address(2), "last", "kept");
+    eventually("a repair", || {
+        integrity(cluster.address(1))["history"]["repairs"] == 1
+    });
+    assert_eq!(value(cluster.address(1), "last").as_deref(), Some("kept"));
 }
 
 /// Regression: the member repaired its file, and went on with the wrong voters as `healthy`.
