@@ -1,5 +1,5 @@
-//! A start acts on the header, the schema and the metadata of a SQLite file before any scrub. If a bit
-//! has flipped there, the node does not run on it, and names the repair.
+//! A start acts on the header, the schema and the metadata of a state machine before any scrub. If a
+//! bit has flipped there, the node does not run on it, and names the repair.
 
 use std::path::Path;
 
@@ -136,6 +136,20 @@ fn so_it_does_for_its_header_and_its_schema() {
         flip_near(&state_machine(&cluster, 1), text, offset, mask);
         assert_ends_well(&mut cluster, what);
     }
+}
+
+/// Regression: the start named the repair, which found no damage.
+#[test]
+fn a_redb_file_whose_header_counts_no_page_is_repaired() {
+    let mut cluster = Cluster::all(&["redb"]);
+    fill(cluster.address(1));
+    put(cluster.address(1), "last", "kept");
+    cluster.stop(1);
+    let file = state_machine(&cluster, 1);
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[28..32].fill(0);
+    std::fs::write(&file, bytes).unwrap();
+    assert_ends_well(&mut cluster, "kept");
 }
 
 /// Regression: the start failed with "another program has overwritten" the file.

@@ -386,6 +386,12 @@ impl Header {
         }
     }
 
+    /// Whether the layout counts any page. redb opens no file without one.
+    pub(crate) fn counts_pages(&self) -> bool {
+        let [.., full_regions, last_pages] = self.layout_fields();
+        full_regions > 0 || last_pages > 0
+    }
+
     fn layout_fields(&self) -> [u64; 5] {
         [0, 1, 2, 3, 4].map(|n| u64::from(u32::from_le_bytes(self.field(LAYOUT_OFFSET + 4 * n))))
     }

@@ -1,4 +1,4 @@
-//! Finds damage in the records of a state machine that a start acts on, before any scrub could.
+//! Finds damage in the header and the records of a state machine, on which a start acts before any scrub.
 //!
 //! A damaged record may still decode, and only all rows together have a checksum. So the Raft log
 //! serves as a witness, and all rows are read only if it contradicts a record. That has harmless
@@ -12,20 +12,22 @@ use crate::format::Kind;
 use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
 use crate::format::log_records::COMMITTED_MEMBERSHIP;
 use crate::format::raft_metadata::{self, LogId};
+use crate::format::redb::header::Header;
 use crate::format::sqlite::{ROLLBACK_MODE, WAL_MODE, WRITE_VERSION_AT};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
 
 /// Fails if `state` can be read, but no node could run on it. This needs no checksum.
 pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {
-    require_write_version(state)?;
+    if state.identity().kind == Kind::Sqlite {
+        require_write_version(state)?;
+    } else {
+        require_pages(state)?;
+    }
     require_all_voters(state, metadata)
 }
 
 /// SQLite reads a file whatever this byte of its header says.
 fn require_write_version(state: &Source) -> Result<(), SourceError> {
-    if state.identity().kind != Kind::Sqlite {
-        return Ok(());
-    }
     let mut header = [0; WRITE_VERSION_AT + 1];
     let read = state.file().read_exact_at(&mut header, 0);
     read.map_err(SourceError::read(state.path()))?;
@@ -36,6 +38,18 @@ fn require_write_version(state: &Source) -> Result<(), SourceError> {
             Err(SourceError::wrong_rows(state.path(), complaint))
         }
     }
+}
+
+/// Aspen's own reader of redb files goes by their length.
+fn require_pages(state: &Source) -> Result<(), SourceError> {
+    let header = Header::read(state.file()).map_err(SourceError::header(state.path()))?;
+    if header.counts_pages() {
+        return Ok(());
+    }
+    Err(SourceError::wrong_rows(
+        state.path(),
+        "its header counts no page",
+    ))
 }
 
 fn require_all_voters(state: &Source, metadata: &Metadata) -> Result<(), SourceError> {

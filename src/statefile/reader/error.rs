@@ -268,7 +268,7 @@ impl SourceError {
     }
 
     /// Adds the file to an error about its header.
-    pub(super) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
+    pub(crate) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
         move |source| match source {
             // A failed read says nothing about the content.
             HeaderError::Read(source) => Self::read(path)(source),
