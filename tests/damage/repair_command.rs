@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use common::client::{healthy, put, value};
+use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::node::get;
@@ -122,6 +122,27 @@ fn a_repair_may_be_killed_before_any_of_its_operations() {
             }
         }
     }
+}
+
+/// Regression: after a restart, all entries counted as equally large, so a purge took the small ones, too.
+#[test]
+fn the_log_still_meets_the_backup_after_a_restart() {
+    let mut cluster = Cluster::new(&["sqlite"]);
+    let keep = ("ASPEN_RAFT__LOG_KEEP", "4MiB".to_owned());
+    cluster.environment.push(keep);
+    let address = cluster.start(1);
+    let put_large =
+        |count| (0..count).for_each(|_| _ = put(address, "large", &"v".repeat(200_000)));
+    let purged = || get(address, "/status").json()["last_purged"].as_u64();
+    put_large(18);
+    back_up(&cluster, &cluster.data(1));
+    (0..100).for_each(|_| _ = put(address, "small", ""));
+    cluster.stop(1);
+
+    cluster.start(1);
+    put_large(8);
+    eventually("a purge", || purged().is_some());
+    assert_eq!(integrity(address)["log_meets_backup"], true);
 }
 
 #[test]

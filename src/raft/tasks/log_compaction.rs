@@ -10,6 +10,7 @@ use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::os::blocking_pool::blocking;
 use crate::raft::RequestError;
 use crate::raft::context::Context;
 use crate::raft::start_error::StartError;
@@ -71,8 +72,14 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
 
 /// Purges the entries before the last `keep` bytes, once that is worthwhile.
 async fn purge_if_large(raft: &Raft, log: &Log, floor: &PurgeFloor, keep: u64) {
-    let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
-    if log.index_for_last(keep + keep / SLACK) <= first {
+    if !is_worth_purging(log, keep) {
+        return;
+    }
+    // With assumed sizes, the purge could take entries that a repair needs. If some cannot be read,
+    // it still has to bound the log.
+    let to_measure = log.clone();
+    let _ = blocking(move || to_measure.measure_entries()).await;
+    if !is_worth_purging(log, keep) {
         return;
     }
     let Some(upto) = log.index_for_last(keep).checked_sub(1) else {
@@ -83,6 +90,11 @@ async fn purge_if_large(raft: &Raft, log: &Log, floor: &PurgeFloor, keep: u64) {
         tracing::debug!(target: "aspen::raft::log_compaction", "Purging the Raft log up to {upto}");
         let _ = raft.trigger().purge_log(upto).await;
     }
+}
+
+fn is_worth_purging(log: &Log, keep: u64) -> bool {
+    let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
+    log.index_for_last(keep + keep / SLACK) > first
 }
 
 /// Returns once the entries up to `index` may be purged.

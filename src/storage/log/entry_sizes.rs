@@ -15,6 +15,8 @@ pub(super) struct EntrySizes {
     points: VecDeque<Point>,
     /// The point after the last entry.
     end: Point,
+    /// Whether some entries are only assumed to have the same size.
+    pub(super) is_assumed: bool,
 }
 
 /// The cumulative number of bytes before the entry at `index`.
@@ -31,7 +33,13 @@ impl EntrySizes {
         Self {
             points: VecDeque::from([point(entries.start, 0)]),
             end: point(entries.end.max(entries.start), bytes),
+            is_assumed: !entries.is_empty(),
         }
+    }
+
+    /// The index after the last entry.
+    pub(super) fn next(&self) -> u64 {
+        self.end.index
     }
 
     /// Adds an entry at the end.

@@ -58,13 +58,14 @@ use parking_lot::Mutex;
 
 use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
+use self::entry_sizes::EntrySizes;
 pub use self::error::LogError;
 pub(crate) use self::error::RECOVERY_ADVICE;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
 pub(crate) use self::inspect::entries_in_wal;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
-use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
+use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries, size_in_file};
 use crate::format::entry::{Entry, VOTE, Vote};
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::assert_may_wait;
@@ -425,6 +426,39 @@ impl Log {
     #[must_use]
     pub fn index_for_last(&self, bytes: u64) -> u64 {
         self.queue().state().recent.index_for_last(bytes)
+    }
+
+    /// Makes [`Self::index_for_last`] right for the entries that the file had when it was opened. Until
+    /// then, they count as equally large. This reads all of them, so opening does not wait for it.
+    pub(crate) fn measure_entries(&self) -> Result<(), LogError> {
+        const READ_BYTES: u64 = 1 << 20;
+        let mut measured = EntrySizes::new(0..0, 0);
+        let mut truncations = self.queue().state().recent.truncations;
+        loop {
+            let mut state = self.queue().state();
+            let recent = &mut state.recent;
+            if !recent.has_assumed_sizes() {
+                return Ok(());
+            }
+            if recent.truncations != truncations {
+                truncations = recent.truncations;
+                measured = EntrySizes::new(0..0, 0);
+            }
+            measured.purge(recent.begin);
+            if measured.next() >= recent.first_in_memory {
+                recent.set_sizes(measured);
+                return Ok(());
+            }
+            drop(state);
+            let (first, entries) = self.read_encoded(measured.next()..u64::MAX, READ_BYTES)?;
+            if first > measured.next() {
+                // A purge has overtaken the measuring.
+                measured.purge(first);
+            }
+            for entry in entries {
+                measured.push(size_in_file(entry.len()));
+            }
+        }
     }
 
     /// The disk usage of the log and its WAL, in bytes.

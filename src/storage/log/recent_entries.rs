@@ -214,6 +214,21 @@ impl RecentEntries {
         (entries.len() as u64 == end - start).then_some((start, entries))
     }
 
+    pub(super) fn has_assumed_sizes(&self) -> bool {
+        self.sizes.is_assumed
+    }
+
+    /// Replaces the sizes by `measured`, which must cover all entries that are not in memory.
+    pub(super) fn set_sizes(&mut self, mut measured: EntrySizes) {
+        for (entry, index) in self.entries.iter().zip(self.first_in_memory..) {
+            if index == measured.next() {
+                measured.push(size_in_file(entry.bytes.len()));
+            }
+        }
+        measured.purge(self.begin);
+        self.sizes = measured;
+    }
+
     /// See [`Log::index_for_last`](super::Log::index_for_last).
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
         self.sizes.index_for_last(bytes)

@@ -211,3 +211,22 @@ fn the_size_of_the_last_entries_is_known_about_after_opening() {
     let index = log.index_for_last(each * 1000);
     assert!((4000..4600).contains(&index), "{index}");
 }
+
+#[test]
+fn measuring_tells_the_small_entries_of_an_opened_log_from_the_large_ones() {
+    let (_dir, path) = log_path();
+    let log = open(&path);
+    let large = (0..40).map(|index| entry(1, index, 200_000));
+    wait(|done| log.append(large.collect(), done));
+    wait(|done| log.append(entries(1, 40..200), done));
+    wait(|done| log.purge(id(1, 4), done));
+    let first_kept = log.index_for_last(4 << 20);
+    drop(log);
+    let log = open(&path);
+    assert!(log.index_for_last(4 << 20) > 40);
+    wait(|done| log.append(entries(1, 200..210), done));
+    log.measure_entries().unwrap();
+    assert!(log.index_for_last(4 << 20).abs_diff(first_kept) <= 1);
+    assert_eq!(log.index_for_last(u64::MAX), 5);
+    assert_eq!(log.index_for_last(0), 210);
+}
