@@ -272,7 +272,8 @@ fn print_next_steps(
          Next steps:\n  \
          1. Start it with node.id = {id}{settings} on {},\n     \
             or on the directory to which you move these files\n  \
-         2. A single node needs nothing more. Only if other nodes are to join:\n     \
+         2. Back it up: no backup of the former cluster can serve aspenctl repair\n  \
+         3. A single node needs nothing more. Only if other nodes are to join:\n     \
             {change_address_first}Empty the data directories of the other nodes, start them\n     \
             with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
          Do not run this command for any other node: that would begin another cluster.",

@@ -81,7 +81,9 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
     }
     let is_complete = lost.is_empty() && doubt.is_none();
     if !is_complete && let Some(way) = damage::way_out(&source) {
-        output::stderr_line(&format!("aspenctl: another way may lose less. {way}"));
+        output::stderr_line(&format!(
+            "aspenctl: unless you have tried it, another way may lose less. {way}"
+        ));
     }
     Ok(is_complete)
 }

@@ -77,6 +77,15 @@ impl SchemaObject {
         !is_kept && !self.name.contains(char::is_control)
     }
 
+    /// How a message names this object, which is not known.
+    fn description(&self) -> String {
+        let named = format!("the {} {:?}", self.kind, self.name);
+        if self.kind == "table" && ASPEN_TABLES.contains(&self.name.as_str()) {
+            return format!("a changed definition of {named}");
+        }
+        named
+    }
+
     fn is_virtual(&self) -> bool {
         let sql = self.sql.as_deref().map(tokens).unwrap_or_default();
         sql.get(1).is_some_and(|token| token == "virtual")
@@ -166,10 +175,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     if unknown.is_empty() {
         return Ok(());
     }
-    let names: Vec<_> = unknown
-        .iter()
-        .map(|object| format!("the {} {:?}", object.kind, object.name))
-        .collect();
+    let names: Vec<_> = unknown.iter().map(SchemaObject::description).collect();
     let found = names.join(", ");
     // A later release may have made them, and still needs them.
     if let Ok(records) = super::metadata(connection)

@@ -286,8 +286,8 @@ fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlEr
         "The log has every entry, so no backup is needed: leave out --from"
     } else {
         "If you have a backup elsewhere, name it with --from. A member whose cluster serves comes back \
-         with aspenctl join --replace. Otherwise restore a backup (aspenctl restore), or save all that \
-         is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
+         with aspenctl join --replace CLUSTER-FILE. Otherwise restore a backup (aspenctl restore), or \
+         save all that is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
     };
     lines.push(advice.to_owned());
     CtlError::Data(lines.join("\n"))

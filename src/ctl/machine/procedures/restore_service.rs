@@ -78,7 +78,9 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
         settings: Box::new(settings.clone()),
     });
     plan.carry_out(consent, json, || {
-        let mut sheet = FactSheet::new(format!("Done. {unit} serves the backup."));
+        let mut sheet = FactSheet::new(format!(
+            "Done. {unit} serves the backup. Make a new one: no earlier one can serve a repair."
+        ));
         figures::add_result(&mut sheet, &dir);
         if is_member {
             sheet.add(

@@ -148,7 +148,8 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
     let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
     if has_other_members(&log, id) {
         return Some(format!(
-            "If you have a backup of entry {} or later, or if no other member is sound, run `{repair}`. {}",
+            "If you have a backup of entry {} or later, or if no other member is sound, run `{repair}`. \
+             Otherwise, replace this member. {}",
             purged.index,
             replace_member(dir, id)
         ));

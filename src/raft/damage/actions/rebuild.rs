@@ -183,10 +183,10 @@ impl RepairLog {
                 purged.index
             ))),
             Some(Misfit::LogEndsEarly { .. }) => Err(misfit(&format!(
-                "has entry {index}, which this node has not"
+                "ends with entry {index}, which the Raft log does not have"
             ))),
             Some(_) => Err(misfit(
-                "is not of this node's cluster, or of another history of it",
+                "does not fit the Raft log: it names another cluster, or another history of this one",
             )),
             None if self.accepted() >= Some(index) && metadata.accepted_at() < self.accepted() => {
                 Err(misfit(
