@@ -118,7 +118,13 @@ fn the_tool_ends_while_a_node_runs_and_names_it() {
     let copy = scenario.copy();
     let mut node = copy.launch().start();
     node.ready();
-    let before = contents(&copy.data());
+    // The node itself writes to its Raft log, even when idle.
+    let other_files = || {
+        let mut files = contents(&copy.data());
+        files.remove("raft-log.redb").unwrap();
+        files
+    };
+    let before = other_files();
     let (source, target) = (
         copy.data().join("state-machine.db"),
         copy.data().join("new.redb"),
@@ -126,7 +132,7 @@ fn the_tool_ends_while_a_node_runs_and_names_it() {
     let run = convert(&source, &target, &[]);
     assert_eq!(run.code, 75, "{run:?}");
     assert!(run.err.contains(&owner(&node, "aspen-node")), "{run:?}");
-    assert_eq!(contents(&copy.data()), before);
+    assert_eq!(other_files(), before);
     node.stop().with(0);
     let run = convert(&source, &target, &[]);
     assert_eq!(run.code, 0, "{run:?}");
