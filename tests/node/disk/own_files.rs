@@ -123,7 +123,7 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
     }
     let body = json!({ "value": "v" });
     let write = || ask(address, "PUT", "/api/kv/again", Some(&body));
-    assert_eq!(write().status, 507);
+    assert_eq!(write().status, 507, "{} bytes are free", disk.free());
     for n in 0..keys / 4 {
         let answer = ask(address, "DELETE", &format!("/api/kv/{}", key(n)), None);
         assert_eq!(answer.status, 200, "{answer:?}");
