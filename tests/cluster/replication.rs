@@ -189,7 +189,8 @@ fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     cluster.start(1);
     cluster.start(2);
-    cluster.leader();
+    // A refusal names the cluster's id, so one with the provisional id would get a line of its own.
+    assert_eq!(cluster.cluster_id(1), cluster.cluster_id(2));
     let term = cluster.status(1)["term"].clone();
     let mut members = cluster.members();
     members[2] = members[2].replace(":7000", ":7001");
