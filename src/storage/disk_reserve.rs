@@ -371,8 +371,8 @@ impl Space {
         is_admitted
     }
 
-    /// The most that the Raft log should keep: a quarter of the free space. Its file does not
-    /// shrink, so a quarter of that file stays in any case.
+    /// The most that the Raft log should keep: a quarter of the free space. Its file seldom
+    /// shrinks, so a quarter of that file stays in any case.
     pub(crate) fn most_for_log(&self) -> u64 {
         let latest = self.ledger.lock().latest;
         latest.map_or(u64::MAX, |now| now.space.free.max(now.log) / 4)

@@ -113,6 +113,8 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
     let (node, address) = start(&disk, "sqlite");
     let keys = write_until_refused(address, 10, 30_000);
     node.stop().with(0);
+    // At the start, redb may cut free pages off the log's file, and the disk would have room again.
+    std::fs::remove_file(disk.path().join("data/raft-log.redb")).unwrap();
     // Less than the reserve, and more than the reserve of a database that need not grow.
     disk.leave_free(10 * MIB);
     let (node, address) = start(&disk, "sqlite");
