@@ -6,7 +6,9 @@ use std::path::Path;
 use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill, flip_bit};
+use common::fixture::scratch;
 use common::node::Launch;
+use common::operator::move_wal_away;
 use common::seed::sample;
 use common::{contents, ctl_at};
 use rusqlite::Connection;
@@ -203,6 +205,25 @@ fn a_position_that_has_moved_forward_within_the_log_skips_no_write() {
     let database = Connection::open(&file).unwrap();
     database.execute(update, (later_position, APPLIED)).unwrap();
     drop(database);
+    assert_ends_well(&mut cluster, "kept");
+}
+
+/// The database then looks like a newer one than that of its write-ahead log.
+#[test]
+fn after_a_kill_the_repair_is_named_once_the_write_ahead_log_is_set_aside() {
+    let mut cluster = Cluster::all(&["sqlite"]);
+    fill(cluster.address(1));
+    cluster.stop(1);
+    let file = state_machine(&cluster, 1);
+    // Opening the database after the kill would empty the write-ahead log, so a copy is damaged.
+    let dir = scratch();
+    let damaged = dir.join("damaged.db");
+    std::fs::copy(&file, &damaged).unwrap();
+    flip(&damaged, APPLIED_INDEX);
+    put(cluster.start(1), "last", "kept");
+    cluster.kill(1);
+    std::fs::copy(&damaged, &file).unwrap();
+    move_wal_away(&launch(&cluster).start().end().with(65).log);
     assert_ends_well(&mut cluster, "kept");
 }
 

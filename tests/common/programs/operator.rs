@@ -154,3 +154,16 @@ impl Operator {
         );
     }
 }
+
+/// Runs the `mv` command from the error `message`, which moves the write-ahead log away.
+pub fn move_wal_away(message: &str) {
+    let command = message.split_once("mv -n ").map(|(_, rest)| rest);
+    let command = command
+        .and_then(|rest| rest.split_once(';'))
+        .expect(message)
+        .0;
+    assert!(command.contains("-wal"), "{message}");
+    let command = format!("mv -n {command}");
+    let moved = Command::new("sh").args(["-c", &command]).status();
+    assert!(moved.unwrap().success());
+}

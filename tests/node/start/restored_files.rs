@@ -11,6 +11,7 @@ use nix::sys::signal::Signal;
 use common::client::{ask, put, value};
 use common::fixture::scratch;
 use common::node::{Ended, node_on};
+use common::operator::move_wal_away;
 use common::paths::ctl_program;
 
 const DATABASE: &str = "state-machine.db";
@@ -27,19 +28,6 @@ fn assert_start_refused(dir: &Path) -> Ended {
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-aT").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
-}
-
-/// Runs the `mv` command from the error `message`, which moves the write-ahead log away.
-fn move_wal_away(message: &str) {
-    let command = message.split_once("mv -n ").map(|(_, rest)| rest);
-    let command = command
-        .and_then(|rest| rest.split_once(';'))
-        .expect(message)
-        .0;
-    assert!(command.contains("-wal"), "{message}");
-    let command = format!("mv -n {command}");
-    let moved = Command::new("sh").args(["-c", &command]).status();
-    assert!(moved.unwrap().success());
 }
 
 /// Runs a node once, which sets all keys to `value`.
