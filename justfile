@@ -7,7 +7,7 @@ _list:
 build:
     cargo build --all-targets
 
-# All tests that this machine can run; what is missing is named
+# The quick tier of tests; `just test -- --include-ignored` adds the slow one
 test *arguments:
     cargo test {{arguments}}
 
@@ -52,7 +52,7 @@ mutants *arguments:
 # The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --include-ignored --nocapture
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration migration::recorded::dry_run
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --lib -- storage::tests::faults storage::tests::salvage
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration damage::seeded

@@ -17,12 +17,15 @@ mod project;
 mod systemd;
 
 fn main() -> std::process::ExitCode {
-    common::harness::run(&[
-        "cluster",
-        "damage",
-        "node",
-        "linearizability",
-        "systemd",
-        "packages",
-    ])
+    common::harness::run(&common::harness::Suites {
+        first: &[
+            "cluster",
+            "damage",
+            "node",
+            "linearizability",
+            "systemd",
+            "packages",
+        ],
+        slow: &["linearizability", "systemd", "packages"],
+    })
 }

@@ -90,7 +90,7 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys()
     );
 }
 
-#[test]
+#[test(slow)]
 fn status_exits_with_0_while_all_members_are_up_and_names_a_member_that_is_down() {
     let mut cluster = ready_cluster();
     let all = until_printed(|| ctl(&cluster, &[1, 2, 3], &["status"], ""), 0, "");
@@ -104,7 +104,7 @@ fn status_exits_with_0_while_all_members_are_up_and_names_a_member_that_is_down(
     until_printed(|| ctl(&cluster, &survivors, &["status"], ""), 1, &named);
 }
 
-#[test]
+#[test(slow)]
 fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_same_lines() {
     let mut cluster = ready_cluster();
     let line = |n: u32| format!("{{\"key\":\"{n:06}\",\"value\":\"value {n}\"}}\n");
@@ -190,7 +190,7 @@ fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     let mut cluster = ready_cluster();
     let address = cluster.address(2);
@@ -348,7 +348,7 @@ fn wait_until_each_may_restart(cluster: &Cluster) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
     let dir = scratch();
     let request_file = dir.join("asked");
@@ -385,7 +385,7 @@ fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn nothing_is_restarted_while_a_node_is_missing() {
     let dir = scratch();
     let request_file = dir.join("asked");
@@ -463,7 +463,7 @@ fn rolling_migrate_runs_dry_runs_then_migrates_and_compares_each_node_under_load
     assert!(printed(&again, 0).contains("All nodes serve from SQLite already"));
 }
 
-#[test]
+#[test(slow)]
 fn rolling_migrate_restarts_no_node_if_a_dry_run_fails_or_a_node_is_down() {
     let dir = scratch();
     let request_file = dir.join("asked");

@@ -62,7 +62,7 @@ fn assert_barred(address: SocketAddr) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
     // The node waits for a call for two election timeouts: long enough on a busy machine.
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
@@ -79,7 +79,7 @@ fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
     assert_barred(address);
 }
 
-#[test]
+#[test(slow)]
 fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpose() {
     let cluster = Cluster::new(&["sqlite"; 3]);
     drop(grow_and_lose_the_founder(&cluster));

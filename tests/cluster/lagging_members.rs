@@ -6,7 +6,7 @@ use common::cluster::Cluster;
 use common::node::get;
 use rusqlite::Connection;
 
-#[test]
+#[test(slow)]
 fn a_member_that_stays_behind_says_so_until_it_has_caught_up() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let follower = cluster.followers()[0];

@@ -5,7 +5,7 @@ use aspen::{Control, DataDir, LockedDir, MigrationOptions, NoObserver, prepare_k
 use common::client::{put, value};
 use common::cluster::Cluster;
 
-#[test]
+#[test(slow)]
 fn legacy_nodes_form_a_cluster_and_keep_one_cluster_id_across_restarts() {
     let mut cluster = Cluster::legacy("sqlite");
     for id in 1..=3 {
@@ -26,7 +26,7 @@ fn legacy_nodes_form_a_cluster_and_keep_one_cluster_id_across_restarts() {
 }
 
 /// The two are a majority only together, so the snapshot must pass before they agree on an id.
-#[test]
+#[test(slow)]
 fn a_member_that_is_behind_the_leaders_shortened_log_gets_a_snapshot() {
     let mut cluster = Cluster::legacy("sqlite");
     let locked = LockedDir::take(DataDir::new(cluster.data(2)), "test").unwrap();

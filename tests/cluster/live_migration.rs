@@ -31,7 +31,7 @@ fn a_legacy_cluster_serves_before_any_member_has_migrated() {
     assert_migrated_and_equal(&cluster);
 }
 
-#[test]
+#[test(slow)]
 fn a_snapshot_waits_for_the_switch_of_its_sender_and_of_its_receiver() {
     let (mut cluster, senders) = (Cluster::new(&["redb"; 3]), Hold::at(COPY));
     cluster.environment.extend(senders.environment());

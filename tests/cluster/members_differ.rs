@@ -26,7 +26,7 @@ fn metrics(cluster: &Cluster, id: u64) -> String {
     ask(cluster.address(id), "GET", "/metrics", None).body
 }
 
-#[test]
+#[test(slow)]
 fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_health() {
     if !has(&["sqlite3"]) {
         return;

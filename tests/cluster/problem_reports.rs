@@ -42,7 +42,7 @@ fn assert_page_shows(address: SocketAddr, words: &[&str]) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
@@ -82,7 +82,7 @@ fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
     assert_page_shows(address, &[expected, none_serves, "not ready"]);
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_that_has_a_majority_again_says_so() {
     const LOST: &str = "leads nobody: it has not heard from a majority for";
     const AGAIN: &str = "has a majority again and leads in term";
@@ -108,7 +108,7 @@ fn a_leader_that_has_a_majority_again_says_so() {
     panic!("no leader ever has a majority again");
 }
 
-#[test]
+#[test(slow)]
 fn a_hung_disk_is_reported_and_so_is_its_recovery() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;

@@ -45,7 +45,7 @@ fn the_leader_is_killed_under_load_again_and_again_and_nothing_acknowledged_is_l
     assert!(acknowledged > 100, "{acknowledged}");
 }
 
-#[test]
+#[test(slow)]
 fn no_acknowledged_write_is_lost_when_all_nodes_are_killed() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     let mut writers = writers(6, 100);
@@ -73,7 +73,7 @@ fn no_acknowledged_write_is_lost_when_all_nodes_are_killed() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
@@ -118,7 +118,7 @@ fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
 }
 
 /// Regression: the follower kept naming the dead leader, so no alert said that writes had stopped.
-#[test]
+#[test(slow)]
 fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
@@ -156,7 +156,7 @@ fn wait_for_line(cluster: &Cluster, id: u64, line: &str) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let first = cluster.start(3);
@@ -184,7 +184,7 @@ fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     cluster.start(1);
@@ -244,7 +244,7 @@ fn a_peer_address_that_is_unprotected_or_in_use_stops_the_start() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let mut writers = writers(6, 100);
@@ -276,7 +276,7 @@ fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails
     }
 }
 
-#[test]
+#[test(slow)]
 fn leadership_is_handed_over_on_request_to_any_node() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();

@@ -71,7 +71,7 @@ fn backup(dir: &Scratch) -> PathBuf {
     path
 }
 
-#[test]
+#[test(slow)]
 fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_restore() {
     let dir = scratch();
     let backup = backup(&dir);
@@ -100,7 +100,7 @@ fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_resto
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn an_invalid_backup_is_refused_and_leaves_no_files() {
     if !has(&["sqlite3"]) {
         return;
@@ -161,7 +161,7 @@ fn an_invalid_backup_is_refused_and_leaves_no_files() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn nothing_is_restored_over_the_files_of_a_stopped_or_running_node() {
     let dir = scratch();
     let backup = backup(&dir);
@@ -319,7 +319,7 @@ fn a_restored_node_stays_out_of_a_running_cluster_and_the_other_members_keep_ser
 
 /// Kills the restore right before each durable operation, and once more during the next try.
 #[cfg(debug_assertions)] // release builds have no crash points
-#[test]
+#[test(slow)]
 fn a_restore_that_is_killed_at_any_step_succeeds_when_it_is_run_again() {
     let dir = scratch();
     let backup = backup(&dir);
@@ -373,7 +373,7 @@ fn a_restore_that_is_killed_at_any_step_succeeds_when_it_is_run_again() {
 
 /// redb writes the log and has no crash points. So each round kills the command at a later sync,
 /// until the command finishes first.
-#[test]
+#[test(slow)]
 fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
     if !has(&["strace"]) {
         return;
@@ -416,7 +416,7 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
 
 /// Regression: the node was killed after it installed a snapshot, and before it purged its log. The
 /// first entries of the new cluster got indexes that the snapshot covers, and were never applied.
-#[test]
+#[test(slow)]
 fn a_new_cluster_begins_after_a_snapshot_only_if_that_snapshot_was_installed() {
     for (backend, file, is_installed) in [
         ("sqlite", "state-machine.db", true),

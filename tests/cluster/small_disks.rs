@@ -13,7 +13,7 @@ use common::paths::ctl_program;
 
 const MIB: u64 = 1 << 20;
 
-#[test]
+#[test(slow)]
 fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out() {
     let cluster = Cluster::slow_to_elect(&["sqlite", "redb", "sqlite"]).started();
     let leader = cluster.address(cluster.leader());
@@ -44,7 +44,7 @@ fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out()
 }
 
 /// The leader has space, and goes on with the third member.
-#[test]
+#[test(slow)]
 fn a_follower_that_fills_up_falls_behind_and_can_still_stop_and_start() {
     if !is_root("a follower on a small disk") {
         return;

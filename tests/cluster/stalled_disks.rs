@@ -88,7 +88,7 @@ fn wait_until_healthy(address: SocketAddr) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
@@ -114,7 +114,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn no_other_node_may_restart_while_the_disk_of_a_follower_hangs() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
@@ -132,7 +132,7 @@ fn no_other_node_may_restart_while_the_disk_of_a_follower_hangs() {
     until(restart, |answer| answer.status == 200);
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     if !is_root("a slow disk") || !has(&["strace"]) {
         return;
@@ -149,7 +149,7 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself() {
     if !is_root("a slow database") || !has(&["strace"]) {
         return;
@@ -178,7 +178,7 @@ fn a_leader_whose_database_is_locked_is_replaced_and_comes_back_by_itself() {
 }
 
 /// Regression: the leader synced its database for the snapshot, between two batches of entries.
-#[test]
+#[test(slow)]
 fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
     if !is_root("a slow database") || !has(&["strace"]) {
         return;
@@ -211,7 +211,7 @@ fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_single_node_reports_a_hung_disk_and_recovers_when_the_disk_responds() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
@@ -241,7 +241,7 @@ fn a_single_node_reports_a_hung_disk_and_recovers_when_the_disk_responds() {
 }
 
 /// Regression: the node waited for its files to close, until the service manager timed out.
-#[test]
+#[test(slow)]
 fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
     stop_on_a_hung_disk(|address| {
         until(|| get(address, "/health"), |health| health.status == 503);
@@ -249,7 +249,7 @@ fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
 }
 
 /// Regression: the node no longer watched its disk after the signal, and waited for a minute.
-#[test]
+#[test(slow)]
 fn a_signal_to_stop_is_obeyed_too_before_the_node_has_noticed_that_its_disk_hangs() {
     stop_on_a_hung_disk(|_| {});
 }
@@ -289,7 +289,7 @@ fn stop_on_a_hung_disk(before_signal: impl FnOnce(SocketAddr)) {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     if !is_root("full disks") {
         return;

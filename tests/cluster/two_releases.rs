@@ -44,7 +44,7 @@ fn uses_highest_protocol(cluster: &Cluster) -> bool {
     others.all(|member| member["id"] == leader || member["protocol"] == highest)
 }
 
-#[test]
+#[test(slow)]
 fn the_feature_level_does_not_rise_until_a_member_of_unknown_release_is_removed() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "before", "kept");

@@ -97,7 +97,7 @@ impl Shell {
     }
 }
 
-#[test]
+#[test(slow)]
 fn exit_codes_tell_a_failed_condition_a_held_lock_and_the_result_of_its_command() {
     let cluster = Cluster::all(&["sqlite"]);
     let shell = Shell::on(&cluster);
@@ -130,7 +130,7 @@ fn exit_codes_tell_a_failed_condition_a_held_lock_and_the_result_of_its_command(
     assert_eq!(shell.lines("seen"), ["put\tk\t1", "put\tk\t2", "delete\tk"]);
 }
 
-#[test]
+#[test(slow)]
 fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
     let cluster = Cluster::all(&["sqlite"]);
     let (shell, address) = (Shell::on(&cluster), cluster.address(1));
@@ -167,7 +167,7 @@ fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
     assert_eq!((cut_off.code(), cut_off.has_processes()), (75, false));
 }
 
-#[test]
+#[test(slow)]
 fn a_watch_on_a_node_that_is_cut_off_ends_with_an_error() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "k", "v");
@@ -215,7 +215,7 @@ fn the_recipe_for_a_lock_loses_no_increment_when_the_leader_dies() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_recipe_elects_another_leader_when_one_dies() {
     let cluster = Cluster::all(&["sqlite"]);
     let shell = Shell::on(&cluster);
@@ -252,7 +252,7 @@ fn a_watch_passes_over_a_node_whose_history_is_too_short() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_high_exit_code_is_no_signal_and_leaves_background_processes_alone() {
     let cluster = Cluster::all(&["sqlite"]);
     let shell = Shell::on(&cluster);
@@ -317,7 +317,7 @@ fn slow_relay(node: SocketAddr) -> SocketAddr {
     address
 }
 
-#[test]
+#[test(slow)]
 fn a_slow_cluster_does_not_cost_the_lock() {
     let cluster = Cluster::all(&["sqlite"]);
     let mut shell = Shell::on(&cluster);
@@ -330,7 +330,7 @@ fn a_slow_cluster_does_not_cost_the_lock() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn no_index_of_a_lost_cluster_comes_again_after_a_restore_or_a_new_cluster() {
     let restore = "rm -r $DATA; aspenctl restore --from backup.db --node-id 1";
     let anew = "aspenctl new-cluster --yes";

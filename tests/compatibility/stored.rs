@@ -81,7 +81,7 @@ fn a_node_serves_and_migrates_the_data_of_an_earlier_release() {
     });
 }
 
-#[test]
+#[test(slow)]
 fn a_cluster_starts_on_the_data_of_an_earlier_release_and_a_lagging_member_catches_up() {
     let backends = ["sqlite", "redb", "sqlite"];
     let names = [
@@ -128,7 +128,7 @@ fn a_peer_of_release_0_1_0_is_refused_and_the_log_names_its_release() {
     });
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_from_an_earlier_release_can_be_verified_and_restored() {
     for release in RELEASES {
         let fixture = fixture::one(release, "backup");

@@ -105,7 +105,7 @@ fn assert_each_ends_well(cluster: &mut Cluster, places: Vec<Place>) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_single_node_names_the_repair() {
     let places = [
         NAME_OF_APPLIED,
@@ -120,7 +120,7 @@ fn a_single_node_names_the_repair() {
     assert_each_ends_well(&mut with_purged_log(1), sample(2, places));
 }
 
-#[test]
+#[test(slow)]
 fn so_it_does_for_its_header_and_its_schema() {
     let flips = [
         ("the write version", "SQLite format", 18, 0x20),
@@ -141,7 +141,7 @@ fn so_it_does_for_its_header_and_its_schema() {
 }
 
 /// Regression: the start named the repair, which found no damage.
-#[test]
+#[test(slow)]
 fn a_redb_file_whose_header_counts_no_page_is_repaired() {
     let mut cluster = Cluster::all(&["redb"]);
     fill(cluster.address(1));
@@ -176,13 +176,13 @@ fn a_member_whose_index_has_lost_the_position_repairs_itself() {
 }
 
 /// Regression: the member repaired its file, and went on with the wrong voters as `healthy`.
-#[test]
+#[test(slow)]
 fn a_member_never_runs_with_wrong_voters_or_addresses() {
     let places = [THIRD_VOTER, FIRST_ADDRESS];
     assert_each_ends_well(&mut with_purged_log(3), sample(1, places));
 }
 
-#[test]
+#[test(slow)]
 fn a_whole_log_is_not_applied_to_rows_that_have_lost_their_position() {
     let mut cluster = Cluster::all(&["sqlite"]);
     fill(cluster.address(1));
@@ -190,7 +190,7 @@ fn a_whole_log_is_not_applied_to_rows_that_have_lost_their_position() {
 }
 
 /// After a power cut, the log has entries that the state machine lacks.
-#[test]
+#[test(slow)]
 fn a_position_that_has_moved_forward_within_the_log_skips_no_write() {
     let mut cluster = Cluster::all(&["sqlite"]);
     fill(cluster.address(1));
@@ -209,7 +209,7 @@ fn a_position_that_has_moved_forward_within_the_log_skips_no_write() {
 }
 
 /// The database then looks like a newer one than that of its write-ahead log.
-#[test]
+#[test(slow)]
 fn after_a_kill_the_repair_is_named_once_the_write_ahead_log_is_set_aside() {
     let mut cluster = Cluster::all(&["sqlite"]);
     fill(cluster.address(1));
@@ -227,7 +227,7 @@ fn after_a_kill_the_repair_is_named_once_the_write_ahead_log_is_set_aside() {
     assert_ends_well(&mut cluster, "kept");
 }
 
-#[test]
+#[test(slow)]
 fn a_voter_without_an_address_is_damage_in_a_file_without_a_checksum() {
     let mut cluster = Cluster::all(&["sqlite"]);
     fill(cluster.address(1));
@@ -244,7 +244,7 @@ fn a_voter_without_an_address_is_damage_in_a_file_without_a_checksum() {
 }
 
 /// A repair from that log would undo the write.
-#[test]
+#[test(slow)]
 fn a_write_of_a_program_without_checksums_beside_an_older_log_is_no_damage() {
     let mut cluster = Cluster::all(&["sqlite"]);
     fill(cluster.address(1));

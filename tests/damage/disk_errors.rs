@@ -31,7 +31,7 @@ fn fail_reads(cluster: &Cluster, threads: &[&str], how: &str) -> FaultyDisk {
     inject_fault(cluster.pid(1), threads, "pread64", how, Some(&file))
 }
 
-#[test]
+#[test(slow)]
 fn a_write_outlasts_a_read_that_fails_once() {
     if !is_root("a failing disk") || !has(&["strace"]) {
         return;
@@ -53,7 +53,7 @@ fn a_write_outlasts_a_read_that_fails_once() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_goes_on_by_itself_once_its_disk_reads_again() {
     if !is_root("a failing disk") || !has(&["strace"]) {
         return;

@@ -85,7 +85,7 @@ fn two_damaged_members_with_the_leader_among_them_repair_themselves_under_writes
     assert_all_sound(&cluster);
 }
 
-#[test]
+#[test(slow)]
 fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair() {
     for backend in one_of(["sqlite", "redb"]) {
         let mut cluster = filled(Cluster::new(&["sqlite", "memory", backend]));
@@ -102,7 +102,7 @@ fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair(
 }
 
 /// Regression: the wrong value travelled in the snapshot, until the sound node was outvoted.
-#[test]
+#[test(slow)]
 fn a_damaged_leader_sends_no_snapshot() {
     let mut cluster = Cluster::new(&["sqlite"; 4]);
     cluster
@@ -144,7 +144,7 @@ fn vote(cluster: &Cluster, id: u64) -> Option<(u64, u64)> {
     log.unwrap().vote().map(|vote| (vote.term, vote.node_id))
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds cannot be held
 fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote() {
     if !common::disk::is_root("a repair on a full disk") {
@@ -177,7 +177,7 @@ fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote(
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_kill_at_any_step_of_a_repair_loses_neither_the_damage_nor_the_vote() {
     let mut cluster = filled(Cluster::slow_to_elect(&["sqlite"; 3]));
@@ -209,7 +209,7 @@ fn a_kill_at_any_step_of_a_repair_loses_neither_the_damage_nor_the_vote() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_repair_waits_for_disk_space() {
     if !common::disk::is_root("a repair on a full disk") {
         return;
@@ -227,7 +227,7 @@ fn a_repair_waits_for_disk_space() {
     assert_all_sound(&cluster);
 }
 
-#[test]
+#[test(slow)]
 fn without_a_sound_member_all_serve_and_take_the_rows_that_are_accepted_on_one() {
     let mut cluster = filled(Cluster::new(&["sqlite"; 2]));
     let accept = |cluster: &Cluster| ask(cluster.address(1), "POST", "/admin/scrub?accept", None);
@@ -250,7 +250,7 @@ fn without_a_sound_member_all_serve_and_take_the_rows_that_are_accepted_on_one()
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_member_gives_up_if_the_damage_keeps_coming_back() {
     let cluster = filled(Cluster::new(&["sqlite"; 2]));
     for round in 0..4 {
@@ -272,7 +272,7 @@ fn a_member_gives_up_if_the_damage_keeps_coming_back() {
     put(cluster.address(1), "others", "serve");
 }
 
-#[test]
+#[test(slow)]
 fn a_repaired_member_has_the_timers_and_the_history_and_shows_its_repair() {
     let mut cluster = filled(Cluster::new(&["sqlite"; 3]));
     (0..70).for_each(|_| _ = put(cluster.address(1), "later", ""));
@@ -302,7 +302,7 @@ fn a_repaired_member_has_the_timers_and_the_history_and_shows_its_repair() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_member_whose_file_loses_its_end_under_a_long_write_ahead_log_is_repaired() {
     let cluster = filled(Cluster::new(&["sqlite"; 2]));
     for n in 0..20 {
@@ -329,7 +329,7 @@ fn a_member_whose_file_loses_its_end_under_a_long_write_ahead_log_is_repaired() 
     assert_all_sound(&cluster);
 }
 
-#[test]
+#[test(slow)]
 fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
     let mut cluster = filled(Cluster::new(&["sqlite"; 3]));
     damage(&mut cluster, 3, flip_bit);

@@ -92,7 +92,7 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_repair_may_be_killed_before_any_of_its_operations() {
     for backend in one_of(["sqlite", "redb"]) {
@@ -125,7 +125,7 @@ fn a_repair_may_be_killed_before_any_of_its_operations() {
 }
 
 /// Regression: after a restart, all entries counted as equally large, so a purge took the small ones, too.
-#[test]
+#[test(slow)]
 fn the_log_still_meets_the_backup_after_a_restart() {
     let mut cluster = Cluster::new(&["sqlite"]);
     let keep = ("ASPEN_RAFT__LOG_KEEP", "4MiB".to_owned());
@@ -145,7 +145,7 @@ fn the_log_still_meets_the_backup_after_a_restart() {
     assert_eq!(integrity(address)["log_meets_backup"], true);
 }
 
-#[test]
+#[test(slow)]
 fn a_repair_on_a_full_disk_changes_nothing() {
     if !common::disk::is_root("a repair on a full disk") {
         return;
@@ -188,7 +188,7 @@ fn a_migrated_node_is_rebuilt_from_the_backup_of_its_migration() {
     assert_eq!(get(address, "/admin/digest").json()["checksum"], digest);
 }
 
-#[test]
+#[test(slow)]
 fn a_cluster_whose_members_are_all_damaged_needs_one_repair() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     fill(cluster.address(1));

@@ -146,22 +146,22 @@ fn ends_well(backend: &'static str, members: usize) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn on_a_single_node_with_sqlite() {
     ends_well("sqlite", 1);
 }
 
-#[test]
+#[test(slow)]
 fn on_a_single_node_with_redb() {
     ends_well("redb", 1);
 }
 
-#[test]
+#[test(slow)]
 fn on_a_member_with_sqlite() {
     ends_well("sqlite", 3);
 }
 
-#[test]
+#[test(slow)]
 fn on_a_member_with_redb() {
     ends_well("redb", 3);
 }

@@ -111,7 +111,7 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_regular_scrub_finds_an_edit_and_the_operator_accepts_it() {
     let dir = filled("sqlite");
     flip_bit(&dir.join("data/state-machine.db"));
@@ -131,7 +131,7 @@ fn the_regular_scrub_finds_an_edit_and_the_operator_accepts_it() {
     assert_eq!(ctl(&dir, address, &["scrub"]).code, 0);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_never_compares_scrubs_at_an_interval_of_its_own() {
     let dir = filled("sqlite");
     flip_bit(&dir.join("data/state-machine.db"));
@@ -206,7 +206,7 @@ fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum() {
     let Some(previous) = common::previous_release::previous_release() else {
         return;
@@ -232,7 +232,7 @@ fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_cannot_replay_confirmed_writes_serves_only_stale_reads() {
     let dir = filled("sqlite");
     let file = dir.join("data/state-machine.db");
@@ -258,7 +258,7 @@ fn a_node_that_cannot_replay_confirmed_writes_serves_only_stale_reads() {
     assert_eq!(value(node.ready(), "z299").as_deref(), Some("confirmed"));
 }
 
-#[test]
+#[test(slow)]
 fn a_flipped_bit_in_the_schema_is_damage_and_an_added_index_is_not() {
     let dir = filled("sqlite");
     let file = dir.join("data/state-machine.db");

@@ -352,7 +352,7 @@ impl Actor {
     }
 }
 
-#[test]
+#[test(slow)]
 fn no_interference_at_any_moment_of_a_migration_loses_data() {
     if !is_root("what others do during a migration") {
         return;

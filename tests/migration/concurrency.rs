@@ -35,7 +35,7 @@ fn owner(node: &Node, program: &str) -> String {
     format!("in use by another process (pid {} {program})", node.pid())
 }
 
-#[test]
+#[test(slow)]
 fn the_second_node_on_a_directory_ends_and_names_the_first() {
     let scenario = plain();
     let copy = scenario.copy();
@@ -59,7 +59,7 @@ fn the_second_node_on_a_directory_ends_and_names_the_first() {
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_second_node_is_refused_and_does_not_disturb_a_running_migration() {
     let scenario = plain();
@@ -76,7 +76,7 @@ fn a_second_node_is_refused_and_does_not_disturb_a_running_migration() {
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
 
-#[test]
+#[test(slow)]
 fn if_many_nodes_start_on_one_directory_one_migrates_and_the_others_exit() {
     let scenario = plain();
     let copy = scenario.copy();
@@ -218,7 +218,7 @@ fn assert_source_in_use(copy: &ScenarioCopy<'_>) {
     assert_eq!(copy.file_hashes(), before);
 }
 
-#[test]
+#[test(slow)]
 fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
     for (name, backend) in [
         ("plain", "sqlite"),
@@ -246,7 +246,7 @@ fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_locked_source_is_not_retired_after_a_manual_migration() {
     let scenario = plain().after(|dir| {
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));

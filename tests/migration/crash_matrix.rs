@@ -186,7 +186,7 @@ fn flip(path: &Path) {
     file.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_clean_source_is_migrated_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let outcome = crash_everywhere(&scenario);
@@ -199,7 +199,7 @@ fn a_clean_source_is_migrated_once_whatever_kills_the_node() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_source_that_was_not_closed_is_migrated_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite");
     let outcome = crash_everywhere(&scenario);
@@ -207,7 +207,7 @@ fn a_source_that_was_not_closed_is_migrated_once_whatever_kills_the_node() {
     assert_eq!(outcome.record.unwrap()["source_closed_cleanly"], false);
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_by_hard_link_keeps_the_inode_of_the_source_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").with_links();
     let outcome = crash_everywhere(&scenario);
@@ -227,14 +227,14 @@ fn a_backup_by_hard_link_keeps_the_inode_of_the_source_whatever_kills_the_node()
     assert_eq!((backup.ino(), backup.nlink()), (inode, 1));
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_of_kind_auto_is_made_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").with_any_backup();
     let outcome = crash_everywhere(&scenario);
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
-#[test]
+#[test(slow)]
 fn the_operators_own_backup_is_used_and_no_second_one_made() {
     let plain = Scenario::new("legacy", "plain", "sqlite");
     let scenario = plain.after(back_up_to(OPERATORS_BACKUP));
@@ -242,7 +242,7 @@ fn the_operators_own_backup_is_used_and_no_second_one_made() {
     assert_migrated(&scenario, &outcome, OPERATORS_BACKUP);
 }
 
-#[test]
+#[test(slow)]
 fn a_damaged_backup_of_the_operator_is_kept_and_a_new_one_is_made() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
@@ -253,7 +253,7 @@ fn a_damaged_backup_of_the_operator_is_kept_and_a_new_one_is_made() {
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
-#[test]
+#[test(slow)]
 fn the_oldest_backups_are_removed_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         for year in 2020..2025 {
@@ -279,7 +279,7 @@ fn the_oldest_backups_are_removed_whatever_kills_the_node() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_by_the_tool_is_finished_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(aspen_migrate);
     let outcome = crash_everywhere(&scenario);
@@ -291,7 +291,7 @@ fn a_migration_by_the_tool_is_finished_whatever_kills_the_node() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn after_a_manual_migration_the_operators_backup_is_the_only_backup() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").after(|dir| {
         back_up_to(OPERATORS_BACKUP)(dir);
@@ -301,7 +301,7 @@ fn after_a_manual_migration_the_operators_backup_is_the_only_backup() {
     assert_migrated(&scenario, &outcome, OPERATORS_BACKUP);
 }
 
-#[test]
+#[test(slow)]
 fn after_a_manual_migration_with_a_damaged_backup_the_source_becomes_the_backup() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
@@ -313,7 +313,7 @@ fn after_a_manual_migration_with_a_damaged_backup_the_source_becomes_the_backup(
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
-#[test]
+#[test(slow)]
 fn a_redb_file_of_version_2_is_upgraded_once_whatever_kills_the_node() {
     let clean = Scenario::new("legacy", "plain", "redb").with_links();
     let unclean = Scenario::new("legacy", "unclean", "redb");
@@ -336,7 +336,7 @@ fn a_redb_file_of_version_2_is_upgraded_once_whatever_kills_the_node() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_redb_file_with_a_hard_link_to_a_backup_gets_its_own_inode_whatever_kills_the_node() {
     let scenario = Scenario::new("golden", "ordinary-redb-4.6-unclean", "redb").after(|dir| {
         std::fs::hard_link(dir.join("state-machine.redb"), dir.join(OPERATORS_BACKUP)).unwrap();
@@ -355,7 +355,7 @@ fn without_state_machine(dir: &Path) {
     std::fs::remove_file(dir.join("state-machine.redb")).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_raft_log_without_a_state_machine_is_converted_once_whatever_kills_the_node() {
     let migrated = Scenario::new("legacy", "unclean", "sqlite").after(aspen_migrate);
     // The state machine is migrated already. Only the log still has the legacy format.
@@ -370,7 +370,7 @@ fn a_raft_log_without_a_state_machine_is_converted_once_whatever_kills_the_node(
     assert_eq!(outcome.log_sha256.as_ref(), Some(entries));
 }
 
-#[test]
+#[test(slow)]
 fn the_raft_log_of_the_memory_backend_is_converted_once_whatever_kills_the_node() {
     let plain = Scenario::new("legacy", "plain", "memory").with_links();
     let scenario = plain.after(without_state_machine);
@@ -452,7 +452,7 @@ fn every_rename_and_removal_comes_after_the_syncs_that_it_relies_on() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_directory_is_synced_before_the_source_is_renamed_to_a_backup() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(aspen_migrate);
     let (outcome, operations) = scenario.copy().complete_traced();
@@ -470,7 +470,7 @@ fn is_startup_sync(operation: &String) -> bool {
     operation == "fsync ROOT/data/state-machine.db-wal"
 }
 
-#[test]
+#[test(slow)]
 fn a_second_start_changes_nothing() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();

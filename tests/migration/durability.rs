@@ -105,7 +105,7 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
 }
 
 /// A database that sorts or copies in `/tmp` fails when `/tmp` is full.
-#[test]
+#[test(slow)]
 fn a_migration_makes_no_file_outside_of_its_own_directories() {
     if !has(&["strace"]) {
         return;
@@ -130,7 +130,7 @@ fn a_migration_makes_no_file_outside_of_its_own_directories() {
 }
 
 /// Regression: nodes on the fixtures dialed the members that these store, at 10.0.0.N.
-#[test]
+#[test(slow)]
 fn a_node_of_a_test_dials_no_other_host() {
     if !has(&["strace"]) {
         return;
@@ -162,7 +162,7 @@ fn name_without_time(file: &Path) -> String {
     }
 }
 
-#[test]
+#[test(slow)]
 fn an_entry_is_durable_before_its_answer() {
     if !has(&["strace"]) {
         return;
@@ -237,7 +237,7 @@ fn applied_writes_are_durable_before_a_snapshot_request_is_answered() {
 
 /// The log keeps some entries that a snapshot covers: a follower that was down, or a restored
 /// backup, catches up from them. An entry is purged only after it is durable in the state machine.
-#[test]
+#[test(slow)]
 fn the_log_keeps_the_configured_size_and_purges_only_durable_entries() {
     if !has(&["strace"]) {
         return;

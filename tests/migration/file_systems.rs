@@ -18,7 +18,7 @@ use common::scenario::Scenario;
 use common::{Run, finished, has, listing};
 
 /// Regression test: every start failed, because the file system reported 0 free bytes.
-#[test]
+#[test(slow)]
 fn a_migration_works_on_a_file_system_that_reports_no_size() {
     if !is_root("a file system without a size") {
         return;
@@ -58,7 +58,7 @@ fn a_file_system_without_shared_mappings_is_refused_before_anything_is_written()
     assert_eq!(copy.file_hashes(), found);
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_works_on_a_file_system_without_rename_noreplace() {
     if !is_root("a file system of a program") || !has(&["bindfs"]) {
         return;

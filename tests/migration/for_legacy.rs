@@ -45,7 +45,7 @@ fn assert_log_begins_after(log: &Path, applied: &[u8]) {
     assert_eq!(records.len(), 3);
 }
 
-#[test]
+#[test(slow)]
 fn a_downgrade_restores_every_row_and_record_of_a_legacy_node() {
     for name in ["plain", "unclean"] {
         let fixture = fixture::one("legacy", name);
@@ -176,7 +176,7 @@ fn the_snapshot_for_redb_is_that_of_the_legacy_program_with_the_true_position() 
 }
 
 /// A legacy node would return to the snapshot in a redb file, or send an outdated one to a member.
-#[test]
+#[test(slow)]
 fn the_files_of_a_legacy_node_go_to_its_sqlite_backend_without_their_snapshot() {
     for (name, source) in [("snapshotted", R), ("restarted", R), ("sqlite", S)] {
         let (legacy, back) = (Installation::unpack(name), scratch());
@@ -222,7 +222,7 @@ fn the_limits_of_the_legacy_release_that_the_data_may_meet_are_named() {
     assert_eq!(limits_named(&member.join(R), S, &["--dry-run"]), both);
 }
 
-#[test]
+#[test(slow)]
 fn the_limits_of_the_legacy_release_that_the_data_has_exceeded_are_named() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
@@ -256,7 +256,7 @@ fn a_snapshot_that_is_too_large_is_refused_in_favour_of_sqlite() {
     assert_eq!(listing(&back), ["aspen.lock", LOG_OF_S, S]);
 }
 
-#[test]
+#[test(slow)]
 fn a_downgrade_is_refused_while_only_the_raft_log_of_a_killed_node_has_some_writes() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let back = scratch();

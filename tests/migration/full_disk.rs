@@ -77,7 +77,7 @@ fn find_required_space(disk: &Disk, scenario: &Scenario, steps: &[u64]) -> u64 {
     enough
 }
 
-#[test]
+#[test(slow)]
 fn a_start_either_reports_the_space_that_it_needs_or_completes_the_migration() {
     if !is_root("a full disk") {
         return;
@@ -115,7 +115,7 @@ fn rows(count: usize, keys: usize, values: usize) -> Vec<(String, String)> {
     keys.map(|key| (key, "v".repeat(values))).collect()
 }
 
-#[test]
+#[test(slow)]
 fn the_space_estimate_is_sufficient_and_tight_for_rows_of_any_size() {
     if !is_root("a disk that is just large enough") {
         return;
@@ -148,7 +148,7 @@ fn the_space_estimate_is_sufficient_and_tight_for_rows_of_any_size() {
 }
 
 /// Sorting such a source takes extra space, so the migration does not sort when space is short.
-#[test]
+#[test(slow)]
 fn a_source_larger_than_memory_needs_no_more_space_than_any_other() {
     if !is_root("a disk that is just large enough") {
         return;
@@ -187,7 +187,7 @@ fn fill_during_copy(disk: &Disk, scenario: &Scenario) -> Ended {
     ended
 }
 
-#[test]
+#[test(slow)]
 fn a_disk_that_fills_up_on_the_way_leaves_everything_as_it_was() {
     if !is_root("a disk that fills up") {
         return;
@@ -207,7 +207,7 @@ fn a_disk_that_fills_up_on_the_way_leaves_everything_as_it_was() {
 
 /// Regression test: the message was "disk I/O error: Error code 778", although the disk had free
 /// space.
-#[test]
+#[test(slow)]
 fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
     if !is_root("a quota that a migration uses up") || !has(&["mkfs.btrfs"]) {
         return;
@@ -238,7 +238,7 @@ fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
 }
 
 /// Regression test: the disk was called full although it had free bytes, and the dry run passed.
-#[test]
+#[test(slow)]
 fn a_lack_of_inodes_is_detected_early_and_not_reported_as_a_full_disk() {
     if !is_root("a disk without inodes") {
         return;
@@ -273,7 +273,7 @@ fn a_lack_of_inodes_is_detected_early_and_not_reported_as_a_full_disk() {
     refuses("no inodes are left");
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_by_link_works_where_there_is_no_space_for_a_copy() {
     if !is_root("a disk without room for a backup") {
         return;
@@ -293,7 +293,7 @@ fn a_backup_by_link_works_where_there_is_no_space_for_a_copy() {
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
-#[test]
+#[test(slow)]
 fn a_node_starts_although_the_migration_history_and_the_configuration_are_on_a_full_disk() {
     if !is_root("a history on a full disk") {
         return;
@@ -336,7 +336,7 @@ fn a_node_starts_although_the_migration_history_and_the_configuration_are_on_a_f
     assert!(config.contains("[cluster.migrated]"), "{config}");
 }
 
-#[test]
+#[test(slow)]
 fn a_node_serves_the_tools_copy_on_a_full_disk_and_finishes_the_migration_later() {
     if !is_root("a full disk after the tool") {
         return;
@@ -361,7 +361,7 @@ fn a_node_serves_the_tools_copy_on_a_full_disk_and_finishes_the_migration_later(
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
-#[test]
+#[test(slow)]
 fn the_tool_says_how_much_it_needs_and_leaves_no_target() {
     if !is_root("the tool on a full disk") {
         return;

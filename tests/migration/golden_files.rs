@@ -74,7 +74,7 @@ fn converted(source: &Path, target: &Path) -> String {
     digest(&run.out).to_owned()
 }
 
-#[test]
+#[test(slow)]
 fn all_fixtures_exist_and_match_their_manifests() {
     let count = |expect: &str| expecting(|found| found.starts_with(expect)).len();
     let counts = [count("migrates"), count("opens"), count("refused")];
@@ -89,7 +89,7 @@ fn all_fixtures_exist_and_match_their_manifests() {
     });
 }
 
-#[test]
+#[test(slow)]
 fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_as_it_was() {
     some(
         16,
@@ -112,7 +112,7 @@ fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_
 
 /// A source that is larger than memory is read in file order, unless it has a huge row.
 /// This test makes every source count as larger than memory.
-#[test]
+#[test(slow)]
 fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
     some(
         8,
@@ -134,7 +134,7 @@ fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_conversion_to_redb_and_back_to_sqlite_loses_nothing() {
     some(
         8,
@@ -188,7 +188,7 @@ fn a_legacy_sqlite_file_is_converted_to_redb_with_the_rows_of_its_wal_and_is_unc
 }
 
 /// After a kill, the state machine's file may lack entries that the Raft log holds.
-#[test]
+#[test(slow)]
 fn a_state_machine_of_an_earlier_release_keeps_its_digest_through_a_conversion_and_back() {
     let mut fixtures = fixture::of_releases();
     fixtures.retain(|fixture| {
@@ -217,7 +217,7 @@ fn the_log_of_the_unclean_sqlite_file_holds_rows_that_the_file_lacks() {
     assert_ne!(read::rows_sha256(&rows), fixture.state().rows_sha256);
 }
 
-#[test]
+#[test(slow)]
 fn an_invalid_source_is_refused_and_named_and_no_target_is_created() {
     let refused = expecting(|expect| expect.starts_with("refused"));
     each(&refused, name, |fixture| {

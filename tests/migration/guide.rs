@@ -117,7 +117,7 @@ fn every_step_of_the_migration_does_what_the_guide_shows() {
     assert_eq!(read::rows_sha256(&rows), operator.state.rows_sha256);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_stops_by_the_guides_request_and_by_its_signal() {
     let operator = Operator::new();
     for (backend, way) in [
@@ -278,7 +278,7 @@ fn the_guides_rollback_catches_up_with_every_write_that_came_after_the_migration
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_loses_nothing() {
     let operator = Operator::new();
     operator.run_ok(BACKUP);

@@ -45,28 +45,28 @@ fn stop_at_every_operation(scenario: &Scenario) {
     assert!(as_found > 0 || is_sampled());
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_that_is_stopped_leaves_everything_as_it_was_found() {
     stop_at_every_operation(&Scenario::new("legacy", "plain", "sqlite"));
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_with_links_that_is_stopped_leaves_everything_as_it_was_found() {
     stop_at_every_operation(&Scenario::new("legacy", "unclean", "sqlite").with_links());
 }
 
-#[test]
+#[test(slow)]
 fn an_upgrade_that_is_stopped_leaves_everything_as_it_was_found() {
     stop_at_every_operation(&Scenario::new("legacy", "plain", "redb"));
 }
 
-#[test]
+#[test(slow)]
 fn the_conversion_of_only_a_raft_log_can_be_stopped() {
     let alone = |dir: &Path| std::fs::remove_file(dir.join("state-machine.redb")).unwrap();
     stop_at_every_operation(&Scenario::new("legacy", "unclean", "memory").after(alone));
 }
 
-#[test]
+#[test(slow)]
 fn unlinking_a_file_from_its_backup_can_be_stopped() {
     let name = "state-machine.redb.backup-20250102-030405";
     let linked = |dir: &Path| {
@@ -114,7 +114,7 @@ fn wait_for_copy(to: &Path) {
 
 /// Simulates a hanging library or disk: a thread sleeps for an hour after the first rows, which
 /// is longer than a test may take.
-#[test]
+#[test(slow)]
 fn a_stop_ends_the_node_and_the_tool_even_if_they_hang() {
     let busy = ("ASPEN_TEST_SLOW_MS_PER_STEP", "3600000");
     let scenario = Scenario::new("legacy", "plain", "sqlite");
@@ -173,7 +173,7 @@ fn killed_then_started_with(backend: &str, scenario: &Scenario, publishes: &str)
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_start_with_the_other_backend_removes_the_leftovers_of_a_killed_start() {
     const SQLITE: &str = "rename ROOT/data/state-machine.db";
     const REDB: &str = "rename over ROOT/data/state-machine.redb";
@@ -235,12 +235,12 @@ fn a_migration_that_is_killed_at_any_time_is_migrated_once() {
     random_kills(&scenario, 30, "0");
 }
 
-#[test]
+#[test(slow)]
 fn an_upgrade_that_is_killed_at_any_time_is_done_once() {
     random_kills(&Scenario::new("legacy", "unclean", "redb"), 20, "1");
 }
 
-#[test]
+#[test(slow)]
 fn a_start_finishes_a_manual_migration_once_even_if_it_is_killed_at_any_time() {
     let migrated = |dir: &Path| {
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));

@@ -71,7 +71,7 @@ fn run_tools(source: &Path) {
     assert_little_memory("the tools");
 }
 
-#[test]
+#[test(slow)]
 fn no_program_holds_the_snapshot_of_a_redb_file_in_memory() {
     for is_closed in [true, false] {
         let original = legacy();
@@ -97,7 +97,7 @@ fn no_program_holds_the_snapshot_of_a_redb_file_in_memory() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn no_program_holds_the_snapshot_of_a_sqlite_file_in_memory() {
     let dir = legacy();
     node_on(&dir).start().ready_then_stop().with(0);

@@ -5,7 +5,7 @@ use common::disk::{Disk, is_root};
 use common::scenario::Scenario;
 
 /// Regression: the run filled the disk, and then named less than half of what it needed.
-#[test]
+#[test(slow)]
 fn a_run_asks_for_the_same_space_as_its_dry_run_before_it_writes() {
     if !is_root("a disk that is too small") {
         return;

@@ -97,7 +97,7 @@ fn backup_of(dir: &Path, name: &str) -> std::path::PathBuf {
     )
 }
 
-#[test]
+#[test(slow)]
 fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
     for (backend, applied, expected) in [
         ("sqlite", ADDED, KEPT),
@@ -118,7 +118,7 @@ fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_single_node_takes_over_all_that_is_not_applied_and_a_short_tail_before_it() {
     for (unapplied, mode) in [(0, "live"), (5, "live"), (0, "offline"), (5, "offline")] {
         let dir = legacy(ADDED - unapplied, 0);
@@ -142,7 +142,7 @@ fn after_a_migration_by_hand_only_the_end_is_taken_over() {
     assert!(serve(&dir, "sqlite").contains(&format!("Took over {KEPT} ")));
 }
 
-#[test]
+#[test(slow)]
 fn without_a_state_machine_every_entry_is_taken_over_and_with_anothers_none() {
     let all = format!("Took over {ALL} ");
     let dir = legacy(ADDED, 0);
@@ -164,7 +164,7 @@ fn the_backup_of_the_state_machine_still_fits_the_shortened_log() {
     assert_eq!(value(node.ready(), "later").as_deref(), Some("kept"));
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_kill_before_or_after_the_rename_of_the_shortened_log_loses_nothing() {
     for operation in ["rename over raft-log.redb", "rename state-machine.db"] {

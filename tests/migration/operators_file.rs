@@ -36,7 +36,7 @@ fn set_mode(path: &Path, mode: u32) {
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_token_that_is_appended_after_the_migration_closes_the_api() {
     for (text, key) in [
         (format!("{ON_SQLITE}[http]\n"), "token"),
@@ -53,7 +53,7 @@ fn a_token_that_is_appended_after_the_migration_closes_the_api() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_template_that_is_put_back_stays_as_it_is() {
     for template in [ON_SQLITE, ON_REDB, ""] {
         let operator = operator_with(template);
@@ -77,7 +77,7 @@ fn a_read_only_file_with_the_right_backend_is_never_mentioned_or_written_later()
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_setting_in_the_warning_is_valid_in_that_file_and_ends_the_warning() {
     for (before, setting, after) in [
         ("[cluster]\n", "storage_backend = 'redb'", "\n[http]\n"),
@@ -122,7 +122,7 @@ fn a_device_or_a_pipe_as_configuration_records_no_migration() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
     for node in ["", "[node]\ndata_dir = \"data/node-1\"\n"] {
         let text = format!("{node}{ON_REDB}");

@@ -154,7 +154,7 @@ fn for_each_name(check: impl Fn(usize, &[String]) + Sync) {
     some(2, &names, of, |(at, names)| check(*at, names));
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_runs_as_root_follows_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
@@ -312,7 +312,7 @@ fn work_in(copy: &ScenarioCopy<'_>, backup: &Path) {
 
 /// The same attack as a race: while root's programs run, a thread replaces names in the directory
 /// with links and restores them, thousands of times.
-#[test]
+#[test(slow)]
 fn root_follows_no_link_that_is_planted_while_it_works() {
     const LINKS: u64 = 3_000;
     if !is_root("links planted by another user") {

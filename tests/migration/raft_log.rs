@@ -146,7 +146,7 @@ fn backups(dir: &Path) -> Vec<String> {
     listing(dir).into_iter().filter(of_log).collect()
 }
 
-#[test]
+#[test(slow)]
 fn a_log_of_a_legacy_node_is_taken_over_whatever_the_backend_and_only_once() {
     for name in ["plain", "unclean"] {
         for backend in [Backend::Sqlite, Backend::Redb, Backend::Memory] {
@@ -320,7 +320,7 @@ fn a_log_that_a_legacy_node_has_open_is_refused() {
     start(&dir).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn flipped_bits_and_cut_files_are_refused_or_change_nothing() {
     let mut seed = 11_u64;
     let mut below = |limit: usize| {

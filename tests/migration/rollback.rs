@@ -61,7 +61,7 @@ fn healthy(storage: &str, last_applied: u64) -> String {
     format!(r#"{{"status":"healthy","storage":"{storage}","last_applied":{last_applied}}}"#)
 }
 
-#[test]
+#[test(slow)]
 fn after_the_guides_rollback_the_node_serves_redb_and_can_migrate_again() {
     for (name, last_applied) in [("plain", 1235), ("unclean", 801)] {
         let scenario = Scenario::new("legacy", name, "sqlite");
@@ -100,7 +100,7 @@ fn after_the_guides_rollback_the_node_serves_redb_and_can_migrate_again() {
 
 /// The guide removes the database and its write-ahead log, but not the rollback journal of a killed
 /// `sqlite3`. SQLite would apply that journal to the next database.
-#[test]
+#[test(slow)]
 fn a_leftover_rollback_journal_allows_the_rollback_and_blocks_the_next_migration() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
@@ -178,7 +178,7 @@ fn start_with_backups(names: &[String], keep: &str) -> (Vec<String>, String) {
     (backups(&copy.data()), log)
 }
 
-#[test]
+#[test(slow)]
 fn old_backups_beyond_the_limit_are_removed_and_recent_ones_are_kept() {
     let ages = [300, 30, 8, 6, 3, 1].map(Duration::days);
     let names = ages.map(backup_of);

@@ -8,3 +8,7 @@ mod harness;
 mod house_style;
 mod imports;
 mod log_targets;
+// For the tests at its end.
+#[allow(dead_code)]
+#[path = "../../examples/manual.rs"]
+mod manual;

@@ -17,6 +17,10 @@
 //! acknowledged write is lost, and in the end all nodes hold the same data.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+// Its `#[test]` takes the place of Rust's.
+#[macro_use]
+extern crate common;
+
 mod clients;
 mod clock;
 mod coordination;
@@ -29,10 +33,11 @@ mod random;
 mod run;
 mod slow_member;
 
-use std::process::{Command, Output};
+use std::process::{Command, ExitCode, Output};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use common::harness;
 use common::load::times;
 use common::seed::seed;
 use faults::{FAULTS, Fault};
@@ -45,6 +50,13 @@ const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
 const AT_ONCE: usize = 2;
 /// Seconds that a run may take: many times what it needs.
 const LIMIT: &str = "900";
+
+fn main() -> ExitCode {
+    harness::run(&harness::Suites {
+        first: &[],
+        slow: &[""],
+    })
+}
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -62,21 +74,9 @@ fn child(test: &str, seed: u64) -> Output {
     // Work that takes no simulated time would go on for ever.
     let mut command = Command::new("timeout");
     command.arg(LIMIT).arg(std::env::current_exe().unwrap());
-    command.args([test, "--exact", "--nocapture", "--test-threads=1"]);
+    command.env(harness::ONLY, test);
     command.env(CHILD, seed.to_string());
     command.output().unwrap()
-}
-
-/// Runs `test`, the body of the calling test, in a [`child`].
-fn in_own_process(test: impl FnOnce()) {
-    if number(CHILD).is_some() {
-        return test();
-    }
-    // The harness names each thread after its test.
-    let output = child(std::thread::current().name().unwrap(), seed());
-    let (lines, errors) = (printed(&output), String::from_utf8_lossy(&output.stderr));
-    assert!(lines.contains("ok. 1 passed"), "{lines}{errors}");
-    eprint!("{errors}");
 }
 
 fn printed(output: &Output) -> String {
@@ -175,48 +175,44 @@ fn assert_writes_resume_soon(failure: LeaderFailure) {
 
 #[test]
 fn writes_resume_soon_after_the_leader_loses_power() {
-    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Off));
+    assert_writes_resume_soon(LeaderFailure::Off);
 }
 
 #[test]
 fn writes_resume_soon_after_the_leader_is_unplugged() {
-    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Unplugged));
+    assert_writes_resume_soon(LeaderFailure::Unplugged);
 }
 
 #[test]
 fn writes_resume_soon_after_the_leaders_disk_hangs() {
-    in_own_process(|| assert_writes_resume_soon(LeaderFailure::Hung));
+    assert_writes_resume_soon(LeaderFailure::Hung);
 }
 
 /// Regression: every vote came too late, and all nodes reported that they were healthy.
 #[test]
 fn nodes_whose_syncs_are_too_slow_for_an_election_name_the_setting_to_change() {
-    in_own_process(|| {
-        let complaint = complaint_of_slow_disks(seed(), 700..800);
-        assert!(
-            complaint.contains("too slow for an election"),
-            "{complaint}"
-        );
-        assert!(
-            complaint.contains("raft.election_timeout_ms = "),
-            "{complaint}"
-        );
-    });
+    let complaint = complaint_of_slow_disks(seed(), 700..800);
+    assert!(
+        complaint.contains("too slow for an election"),
+        "{complaint}"
+    );
+    assert!(
+        complaint.contains("raft.election_timeout_ms = "),
+        "{complaint}"
+    );
 }
 
 /// Regression: a read that arrived while a heartbeat was in flight waited for that heartbeat and
 /// the next. On a follower, it waited for the trip to the leader and for the leader's heartbeat.
 #[test]
 fn reads_of_distant_nodes_take_little_more_than_one_round_trip() {
-    in_own_process(|| {
-        const ONE_WAY: Duration = Duration::from_millis(10);
-        let times = read_times(1, ONE_WAY);
-        eprintln!("alone, with others, on a follower: {times:?}");
-        let round_trips = |tenths| 2 * ONE_WAY * tenths / 10;
-        for (time, most) in times.into_iter().zip([12, 18, 12]) {
-            assert!(time <= round_trips(most), "{times:?}");
-        }
-    });
+    const ONE_WAY: Duration = Duration::from_millis(10);
+    let times = read_times(1, ONE_WAY);
+    eprintln!("alone, with others, on a follower: {times:?}");
+    let round_trips = |tenths| 2 * ONE_WAY * tenths / 10;
+    for (time, most) in times.into_iter().zip([12, 18, 12]) {
+        assert!(time <= round_trips(most), "{times:?}");
+    }
 }
 
 /// The limit for the median time without acknowledged writes.

@@ -12,7 +12,6 @@ use common::load::times;
 
 use crate::disk::QUICK;
 use crate::faults::off;
-use crate::in_own_process;
 use crate::machine::{Command, ELECTION, address};
 use crate::run::{Run, TICK, World, simulate};
 
@@ -21,19 +20,19 @@ const FAR: Duration = Duration::from_millis(50);
 
 #[test]
 fn a_follower_with_slow_syncs_keeps_up() {
-    in_own_process(|| assert_keeps_up(SLOW, TICK, 1_000));
+    assert_keeps_up(SLOW, TICK, 1_000);
 }
 
 #[test]
 fn a_distant_follower_with_slow_syncs_keeps_up() {
-    in_own_process(|| assert_keeps_up(SLOW, FAR, 1_000));
+    assert_keeps_up(SLOW, FAR, 1_000);
 }
 
 /// A round trip takes as long as 100 writes. A fixed number of appends in flight would let the
 /// follower wait for a second one.
 #[test]
 fn a_distant_follower_is_little_more_than_a_round_trip_behind() {
-    in_own_process(|| assert_keeps_up(QUICK, FAR, 130));
+    assert_keeps_up(QUICK, FAR, 130);
 }
 
 /// One of two followers takes `sync` milliseconds for a sync, and is `one_way` from the leader.

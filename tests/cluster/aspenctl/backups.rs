@@ -22,7 +22,7 @@ fn single_node() -> Cluster {
 
 /// Regression: a single node's state machine has no cluster id, and two missing ids counted as
 /// equal.
-#[test]
+#[test(slow)]
 fn a_single_node_removes_its_own_backups_and_none_of_another_single_node() {
     let dir = scratch();
     let backup = ["backup", dir.to_str().unwrap(), "--keep", "1"];
@@ -37,7 +37,7 @@ fn a_single_node_removes_its_own_backups_and_none_of_another_single_node() {
 }
 
 /// Regression: the command panicked after it had made the backup.
-#[test]
+#[test(slow)]
 fn paths_that_are_not_utf_8_are_reported_in_json() {
     let (cluster, dir) = (single_node(), scratch());
     let backups = dir.join(OsStr::from_bytes(b"backups-\xff"));
@@ -53,7 +53,7 @@ fn paths_that_are_not_utf_8_are_reported_in_json() {
 }
 
 /// Regression: a backup with a date in the future was kept in place of newer ones.
-#[test]
+#[test(slow)]
 fn backups_are_ordered_by_their_content_and_not_by_their_names() {
     let cluster = single_node();
     let dir = scratch();
@@ -71,7 +71,7 @@ fn backups_are_ordered_by_their_content_and_not_by_their_names() {
 }
 
 /// Regression: after a week of nightly backups of an isolated node, only its stale data was left.
-#[test]
+#[test(slow)]
 fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
     let (dir, hook_dir) = (scratch(), scratch());
     let mut cluster = Cluster::new(&["sqlite"; 3]);
@@ -103,7 +103,7 @@ fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
 }
 
 /// Regression: the command failed, although another node could have made the backup.
-#[test]
+#[test(slow)]
 fn a_backup_is_fetched_from_the_next_node_if_the_first_download_is_interrupted() {
     let cluster = single_node();
     let dir = scratch();
@@ -132,7 +132,7 @@ fn a_backup_is_fetched_from_the_next_node_if_the_first_download_is_interrupted()
 }
 
 /// Regression: SQLite replayed the stray file into the backup, or reported the backup as damaged.
-#[test]
+#[test(slow)]
 fn a_stray_companion_of_a_backup_is_named_with_the_command_that_removes_it() {
     let cluster = single_node();
     let dir = scratch();
@@ -170,7 +170,7 @@ fn a_stray_companion_of_a_backup_is_named_with_the_command_that_removes_it() {
 
 /// Regression: two nightly timers fired in the same second, and one command said to stop the node.
 #[cfg(debug_assertions)] // release builds have no crash points
-#[test]
+#[test(slow)]
 fn two_concurrent_backups_both_succeed_into_a_directory_but_not_into_one_file() {
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
@@ -210,7 +210,7 @@ fn two_concurrent_backups_both_succeed_into_a_directory_but_not_into_one_file() 
 }
 
 /// Regression: SIGXFSZ would have killed the command and left a partial file.
-#[test]
+#[test(slow)]
 fn a_backup_that_exceeds_the_file_size_limit_is_an_error() {
     let cluster = single_node();
     let dir = scratch();

@@ -15,7 +15,7 @@ fn closed_pipe() -> std::io::PipeWriter {
     writer
 }
 
-#[test]
+#[test(slow)]
 fn closed_output_does_not_stop_a_rolling_restart_and_does_not_confirm_new_cluster() {
     let dir = scratch();
     let request_file = dir.join("asked");
@@ -35,7 +35,7 @@ fn closed_output_does_not_stop_a_rolling_restart_and_does_not_confirm_new_cluste
 }
 
 /// Regression: behind `| head -1`, every command ended with 0, whatever it had found.
-#[test]
+#[test(slow)]
 fn the_exit_code_reports_the_result_even_if_standard_output_is_closed() {
     let cluster = ready_cluster();
     printed(&ctl(&cluster, &[1], &["put", "key", "value"], ""), 0);

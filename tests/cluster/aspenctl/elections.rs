@@ -67,7 +67,7 @@ fn a_request_is_repeated_during_an_election_in_any_order_of_the_endpoints() {
 }
 
 /// Regression: a node that was elected while `aspenctl` waited was restarted without a hand-over.
-#[test]
+#[test(slow)]
 fn a_node_that_is_elected_just_before_its_restart_hands_leadership_over() {
     let leads = Arc::new(AtomicBool::new(false));
     let node_leads = Arc::clone(&leads);
@@ -118,7 +118,7 @@ fn status(role: &str) -> Value {
 }
 
 /// Regression: the last word was "nothing was done", which held only for the last attempt.
-#[test]
+#[test(slow)]
 fn a_refused_write_is_in_doubt_only_after_an_unconfirmed_attempt() {
     for (first, later, is_in_doubt) in [
         ("504 Gateway Timeout", "503 Service Unavailable", true),

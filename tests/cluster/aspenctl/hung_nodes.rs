@@ -38,7 +38,7 @@ fn silent_node() -> (TcpListener, String) {
 }
 
 /// Regression: sending had no timeout, so a value that exceeded the socket's buffers hung for ever.
-#[test]
+#[test(slow)]
 fn a_large_value_is_written_although_the_first_endpoint_is_stopped() {
     let cluster = ready_cluster();
     let stopped = cluster.followers()[0];
@@ -52,7 +52,7 @@ fn a_large_value_is_written_although_the_first_endpoint_is_stopped() {
 }
 
 /// Regression: every page and every batch waited for the silent node again.
-#[test]
+#[test(slow)]
 fn a_command_stays_with_the_node_that_answers() {
     let cluster = Cluster::all(&["sqlite"]);
     let (silent, first) = silent_node();
@@ -68,7 +68,7 @@ fn a_command_stays_with_the_node_that_answers() {
 }
 
 /// Regression: these commands waited an hour for a node that had stopped.
-#[test]
+#[test(slow)]
 fn commands_that_may_take_long_end_if_their_node_is_silent() {
     let (_silent, endpoint) = silent_node();
     let dir = scratch();
@@ -80,7 +80,7 @@ fn commands_that_may_take_long_end_if_their_node_is_silent() {
     assert_eq!(listing(&dir), [""; 0]);
 }
 
-#[test]
+#[test(slow)]
 fn a_long_operation_may_go_on_while_its_node_answers_probes() {
     let (listener, endpoint) = silent_node();
     std::thread::spawn(move || {
@@ -120,7 +120,7 @@ fn stuck_backup(dir: &Path) -> Child {
     child.unwrap()
 }
 
-#[test]
+#[test(slow)]
 fn an_interrupted_backup_leaves_no_file_and_the_next_one_removes_that_of_a_killed_one() {
     let dir = scratch();
     for (signal, left) in [(Signal::SIGTERM, 0), (Signal::SIGKILL, 1)] {

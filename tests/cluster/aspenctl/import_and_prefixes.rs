@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{ctl, printed, text};
 use common::cluster::Cluster;
 
-#[test]
+#[test(slow)]
 fn an_export_of_etcd_is_decoded_and_a_binary_value_is_named() {
     let cluster = Cluster::all(&["sqlite"]);
     let file = r#"{"header":{"revision":3},"kvs":[{"key":"Y2l0eQ==","value":"S8O2bG4="},
@@ -26,7 +26,7 @@ fn an_export_of_etcd_is_decoded_and_a_binary_value_is_named() {
 }
 
 /// The large values put the two rows of `far` into different windows of the sort.
-#[test]
+#[test(slow)]
 fn the_last_row_of_a_key_wins() {
     let cluster = Cluster::all(&["sqlite"]);
     let large = "x".repeat(6 << 20);
@@ -49,7 +49,7 @@ fn the_last_row_of_a_key_wins() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_prefix_selects_what_is_exported_and_deleted_and_an_unset_variable_deletes_nothing() {
     let cluster = Cluster::all(&["sqlite"]);
     let run = |arguments: &[&str], code| printed(&ctl(&cluster, &[1], arguments, ""), code);
@@ -76,7 +76,7 @@ fn a_prefix_selects_what_is_exported_and_deleted_and_an_unset_variable_deletes_n
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
     let cluster = Cluster::all(&["sqlite"]);
     let rows = r#"{"key":"a","value":"","ttl":600.0} {"key":"b","value":"","ttl":"600"}
@@ -94,7 +94,7 @@ fn a_ttl_is_imported_however_it_is_spelled_or_its_row_is_named() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_doubt_at_the_end_of_a_long_pipe_keeps_every_row_out() {
     let cluster = Cluster::all(&["sqlite"]);
     let row = |n, value: &str| {

@@ -101,7 +101,7 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     assert!(report.contains("a zero width space (U+200B)"), "{report}");
 }
 
-#[test]
+#[test(slow)]
 fn a_line_that_cannot_be_imported_is_named_and_all_before_it_are_imported() {
     let cluster = Cluster::all(&["sqlite"]);
     let dir = scratch();
@@ -124,7 +124,7 @@ fn a_line_that_cannot_be_imported_is_named_and_all_before_it_are_imported() {
 
 /// Regression: legacy releases accepted empty and long keys. An import of their data stopped at the
 /// first such key.
-#[test]
+#[test(slow)]
 fn keys_that_cannot_be_written_are_named_and_all_others_are_imported() {
     let cluster = Cluster::all(&["sqlite"]);
     let lines = ["", "a", &"k".repeat(5000), "b"]
@@ -183,7 +183,7 @@ fn documented_restore_command() -> &'static str {
     common::manual::block(page, "--node-id 3").trim()
 }
 
-#[test]
+#[test(slow)]
 fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
     let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "kept");

@@ -80,7 +80,7 @@ fn ready(launch: Launch) -> Node {
     node
 }
 
-#[test]
+#[test(slow)]
 fn every_member_knows_the_api_of_the_others_even_on_all_addresses() {
     let machines = Machines::new();
     let _nodes = machines.three();
@@ -96,7 +96,7 @@ fn every_member_knows_the_api_of_the_others_even_on_all_addresses() {
 }
 
 /// Regression test: the new members were added, and could forward no request.
-#[test]
+#[test(slow)]
 fn a_node_that_was_restored_without_an_address_stores_its_own_before_it_adds_a_member() {
     let machines = Machines::new();
     let source = machines.start(1, 1);
@@ -127,7 +127,7 @@ fn a_node_that_was_restored_without_an_address_stores_its_own_before_it_adds_a_m
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_on_a_loopback_address_refuses_a_member_on_another_machine() {
     let machines = Machines::new();
     let _first = machines.start(1, 1);
@@ -138,7 +138,7 @@ fn a_leader_on_a_loopback_address_refuses_a_member_on_another_machine() {
     assert!(!printed(&machines.ctl(1, &["members"]), 0).contains("learner"));
 }
 
-#[test]
+#[test(slow)]
 fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing() {
     let machines = Machines::new();
     let _first = machines.start(1, 1);
@@ -161,7 +161,7 @@ fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing(
     assert!(last.contains("node 2 has not answered"), "{report}");
 }
 
-#[test]
+#[test(slow)]
 fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
     let machines = Machines::new();
     let [_first, _second, third] = machines.three();
@@ -194,7 +194,7 @@ fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_removed_node_is_unhealthy_even_if_it_was_a_learner_that_was_down() {
     let machines = Machines::new();
     let _nodes = machines.three();
@@ -214,7 +214,7 @@ fn a_removed_node_is_unhealthy_even_if_it_was_a_learner_that_was_down() {
 }
 
 /// Only a node that has moved can be elected, and the other nodes cannot forward commands to it.
-#[test]
+#[test(slow)]
 fn two_members_that_have_swapped_their_addresses_are_corrected_in_any_order() {
     let machines = Machines::new();
     let nodes = machines.three();
@@ -241,7 +241,7 @@ fn two_members_that_have_swapped_their_addresses_are_corrected_in_any_order() {
     assert_eq!(value(machines.api(2), "key").unwrap(), "kept");
 }
 
-#[test]
+#[test(slow)]
 fn the_members_have_the_fields_of_the_first_release_unless_the_client_would_fail_on_them() {
     let machines = Machines::new();
     let _node = machines.start(1, 1);

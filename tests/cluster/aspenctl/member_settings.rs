@@ -36,7 +36,7 @@ fn reload_with(cluster: &mut Cluster, id: u64, http: String) {
     eventually("a reload", || cluster.logged(id, "Reloaded: ") > reloads);
 }
 
-#[test]
+#[test(slow)]
 fn a_new_member_without_tokens_is_named_by_the_command_the_status_the_log_and_a_metric() {
     let mut cluster = Cluster::new(&["sqlite"; 2]);
     cluster.settings[1] = admin_and_app();
@@ -76,7 +76,7 @@ fn a_new_member_without_tokens_is_named_by_the_command_the_status_the_log_and_a_
     until_printed(|| ctl_as(ADMIN_TOKEN, &cluster, &[], &status), 0, "");
 }
 
-#[test]
+#[test(slow)]
 fn a_member_that_lacks_a_client_or_has_another_token_is_named_and_the_next_node_is_asked() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings[1] = admin_and_app();
@@ -117,7 +117,7 @@ fn a_member_that_lacks_a_client_or_has_another_token_is_named_and_the_next_node_
     printed(&app(&[1], &["get", "key"]), 77);
 }
 
-#[test]
+#[test(slow)]
 fn a_member_that_one_other_cannot_reach_is_named() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     until_printed(|| ctl(&cluster, &[1], &["status"], ""), 0, "");

@@ -59,7 +59,7 @@ fn a_removed_node_as_the_first_endpoint_is_not_mistaken_for_the_cluster() {
     assert!(printed(&ctl(&cluster, &endpoints, &backup, ""), 0).contains(": 1 keys, verified"));
 }
 
-#[test]
+#[test(slow)]
 fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     let mut cluster = ready_cluster();
     let left = cluster.leader();
@@ -113,7 +113,7 @@ fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() 
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_migrating_node_is_reported_as_migrating_and_not_as_down() {
     let mut cluster = start_ready(Cluster::legacy("redb"));

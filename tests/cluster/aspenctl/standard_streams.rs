@@ -45,7 +45,7 @@ impl Shell {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_goes_through_pipes_and_leaves_no_file_behind() {
     let shell = Shell::new();
     let made = shell.run("aspenctl backup - --json | cat > saved", 0);
@@ -72,7 +72,7 @@ fn a_backup_goes_through_pipes_and_leaves_no_file_behind() {
     assert_eq!(value(node.ready(), "city").unwrap(), "Köln");
 }
 
-#[test]
+#[test(slow)]
 fn a_stream_that_is_cut_short_or_compressed_is_refused_by_its_name() {
     let shell = Shell::new();
     shell.run("aspenctl backup saved", 0);
@@ -92,7 +92,7 @@ fn a_stream_that_is_cut_short_or_compressed_is_refused_by_its_name() {
     assert_eq!(listing(&shell.1.join("data")), ["aspen.lock"]);
 }
 
-#[test]
+#[test(slow)]
 fn a_stream_is_refused_where_it_has_no_meaning() {
     let shell = Shell::new();
     for line in [
@@ -123,7 +123,7 @@ fn a_stream_is_refused_where_it_has_no_meaning() {
     assert_eq!(listing(&shell.1), [""; 0]);
 }
 
-#[test]
+#[test(slow)]
 fn a_file_comes_back_from_a_key_byte_for_byte() {
     let shell = Shell::new();
     for text in ["", "no end", "\u{feff}two\r\nlines\n"] {
@@ -135,7 +135,7 @@ fn a_file_comes_back_from_a_key_byte_for_byte() {
     assert!(binary.err.contains("byte 2 of standard input is not UTF-8"));
 }
 
-#[test]
+#[test(slow)]
 fn output_that_cannot_be_written_is_an_error_that_says_what_is_done() {
     let shell = Shell::new();
     let legacy = fixture::one("legacy", "plain").unpack();
@@ -158,7 +158,7 @@ fn output_that_cannot_be_written_is_an_error_that_says_what_is_done() {
     assert_eq!(listing(&shell.1), ["a", "b", "c"]);
 }
 
-#[test]
+#[test(slow)]
 fn a_device_as_a_target_and_an_export_as_a_backup_get_the_right_advice() {
     let shell = Shell::new();
     for (line, code, advice) in [

@@ -118,7 +118,7 @@ fn https_to_a_node_without_tls_fails_with_the_advice_to_use_http() {
 }
 
 /// Regression test: on a member, `status` showed dashes for the others, and `digest` failed.
-#[test]
+#[test(slow)]
 fn a_member_trusts_the_others_by_its_own_certificate_or_by_the_ca_in_its_chain() {
     for has_one_for_all in [true, false] {
         let dir = scratch();

@@ -12,7 +12,7 @@ use common::paths::{ctl_program, repository};
 use super::retry::{run_rolling, until_printed};
 use super::{ctl, offline, printed, ready_cluster, run_with_input, start_ready, text};
 
-#[test]
+#[test(slow)]
 fn endpoints_of_different_clusters_are_an_error_for_every_command() {
     // Both nodes have the id 1.
     let clusters = [(); 2].map(|()| Cluster::all(&["sqlite"]));

@@ -136,7 +136,7 @@ fn intercepted_cluster(secret: &str) -> (Cluster, Arc<Attacker>) {
     (cluster, attacker)
 }
 
-#[test]
+#[test(slow)]
 fn peer_traffic_is_readable_only_without_a_secret() {
     for protected in [true, false] {
         let secret = format!("secret = \"{SECRET}\"\n");
@@ -156,7 +156,7 @@ fn peer_traffic_is_readable_only_without_a_secret() {
 
 /// Regression: nothing was protected after the handshake. A forged last message barred all nodes
 /// permanently.
-#[test]
+#[test(slow)]
 fn tampering_with_peer_traffic_only_breaks_connections() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings[0] = format!("secret = \"{SECRET}\"\n");

@@ -132,7 +132,7 @@ fn tokens_are_rotated_by_reloads() {
 }
 
 /// A service reads its credentials at startup. Clients that retry on another node see no failure.
-#[test]
+#[test(slow)]
 fn credentials_are_rotated_by_rolling_restarts() {
     let store = scratch();
     let store_credentials = |credentials: &[(&str, &str)]| {
@@ -228,7 +228,7 @@ fn tls_settings(dir: &Path, id: u64, ca: &Path, more: &str) -> String {
     )
 }
 
-#[test]
+#[test(slow)]
 fn an_authority_is_rotated_and_a_certificate_can_be_revoked() {
     if !has(&["openssl"]) {
         return;

@@ -100,7 +100,7 @@ fn assert_admitted(cluster: &mut Cluster) {
     assert_eq!(value(address, "late").as_deref(), Some("value"));
 }
 
-#[test]
+#[test(slow)]
 fn a_node_without_the_secret_is_kept_out_until_it_has_it() {
     let secret = |text: &str| (SECRET, text.to_owned());
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
@@ -115,7 +115,7 @@ fn a_node_without_the_secret_is_kept_out_until_it_has_it() {
     assert_admitted(&mut cluster);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_certificate_has_expired_is_kept_out_until_it_has_a_new_one() {
     let authority = Authority::new();
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
@@ -142,7 +142,7 @@ fn connect_from([a, b, c, d]: [u8; 4], to: &str) -> TcpStream {
 }
 
 /// Regression: each kind of garbage and each address caused a log line of its own.
-#[test]
+#[test(slow)]
 fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let secret = (SECRET, "what-all-nodes-of-this-cluster-know".to_owned());
@@ -241,7 +241,7 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
 }
 
 /// Regression: each invented node was recorded permanently, until no new member could be recorded.
-#[test]
+#[test(slow)]
 fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
     // The sample, too, has more than a node keeps in memory.
     let (authority, invented) = (Authority::new(), sample(128, 100..1124));

@@ -3,6 +3,9 @@
 //! That harness cannot report a test as ignored once it has begun, and runs one test for each
 //! processor, although most of these only wait. Here each test is a process of its own, which also
 //! keeps one test's descriptors and locks out of the programs that another starts.
+//!
+//! Tests are in two tiers. A slow test is reported as ignored, unless a filter selects it, the run has
+//! `--ignored` or `--include-ignored`, or all tests are required.
 
 mod admission;
 mod process;
@@ -17,13 +20,14 @@ use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use crate::needs;
 
 /// Names the one test that this process is to run itself. Set it by hand for a debugger.
-pub(crate) const ONLY: &str = "ASPEN_TEST_ONLY";
+pub const ONLY: &str = "ASPEN_TEST_ONLY";
 
 /// What `#[test]` registers.
 pub struct Test {
     /// With the name of the crate in front.
     pub path: &'static str,
     pub run: fn(),
+    pub is_slow: bool,
 }
 
 inventory::collect!(Test);
@@ -42,31 +46,52 @@ pub fn current_test() -> String {
 /// What the ignored tests need.
 static MISSING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// The `main` of a test program. Tests whose names begin with one of `first` start first, in that
-/// order: a long wait costs nothing while other tests are left to use the processors.
-pub fn run(first: &[&str]) -> ExitCode {
+/// What a test program says about its tests, by the beginnings of their names.
+pub struct Suites {
+    /// These start first, in this order: a long wait costs nothing while other tests are left to use
+    /// the processors.
+    pub first: &'static [&'static str],
+    /// All their tests are slow, without `#[test(slow)]`.
+    pub slow: &'static [&'static str],
+}
+
+/// The `main` of a test program.
+pub fn run(suites: &Suites) -> ExitCode {
     let mut tests: Vec<&Test> = inventory::iter::<Test>.into_iter().collect();
     if let Ok(name) = std::env::var(ONLY) {
         let test = tests.iter().find(|test| test.name() == name);
         (test.expect("a test of that name").run)();
         return ExitCode::SUCCESS;
     }
-    let rank = |name: &str| first.iter().position(|prefix| name.starts_with(prefix));
-    tests.sort_by_key(|test| (rank(test.name()).unwrap_or(first.len()), test.name()));
+    let position_in =
+        |prefixes: &[&str], test: &Test| prefixes.iter().position(|it| test.name().starts_with(it));
+    tests.sort_by_key(|test| {
+        let rank = position_in(suites.first, test).unwrap_or(suites.first.len());
+        (rank, test.name())
+    });
 
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(admission::MOST);
+    if !arguments.ignored && (arguments.filter.is_some() || needs::all_tests_required()) {
+        arguments.include_ignored = true;
+    }
     let capture = !arguments.nocapture;
     let trials = tests.iter().map(|test| {
         let name = test.name();
-        Trial::ignorable_test(name, move || trial(name, capture))
+        let is_slow = test.is_slow || position_in(suites.slow, test).is_some();
+        Trial::ignorable_test(name, move || trial(name, capture)).with_ignored_flag(is_slow)
     });
     let conclusion = libtest_mimic::run(&arguments, trials.collect());
     let missing = MISSING.lock().unwrap();
     if !missing.is_empty() {
-        let ignored = conclusion.num_ignored;
-        eprintln!("{ignored} tests did not run, or only in part. To run them:");
+        eprintln!("Some tests lack what they need, and did not run, or only in part. To run them:");
         eprintln!("{}", needs::advice(&missing));
+    }
+    if !(arguments.ignored || arguments.include_ignored || arguments.list) {
+        eprintln!(
+            "The slow tests were ignored. To run them too: cargo test -- --include-ignored; with every \
+             case, and all that they need: .ci/run"
+        );
     }
     conclusion.exit_code()
 }

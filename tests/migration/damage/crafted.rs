@@ -90,7 +90,7 @@ fn levels_that_share_their_children_are_refused() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
     let mut pages = plain();
     pages.not_closed();
@@ -115,7 +115,7 @@ fn a_tree_with_too_many_levels_is_refused() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_page_that_is_not_in_the_file_is_refused() {
     for number in [0xf_ffff, 1 << 20, 31 << 59, 20 << 59, u64::MAX] {
         let outside = Child {
@@ -166,7 +166,7 @@ fn a_page_that_is_its_own_child_is_refused() {
     assert!(message.contains("is damaged"), "{message}");
 }
 
-#[test]
+#[test(slow)]
 fn keys_out_of_order_are_refused() {
     for keys in [["z", "a"], ["a", "a"]] {
         let pairs = keys.map(|key| (key, "1"));
@@ -216,7 +216,7 @@ fn a_table_that_claims_the_largest_number_of_rows_is_refused() {
 }
 
 /// A short, seeded run of `fuzz/fuzz_targets/redb_pages.rs`.
-#[test]
+#[test(slow)]
 fn changed_pages_with_valid_checksums_cause_no_crash_and_no_hang() {
     let (mut seeded, mut refused) = (Seeded(7), 0);
     let subjects = [

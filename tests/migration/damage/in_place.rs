@@ -99,7 +99,7 @@ fn a_length_beyond_the_page_is_refused() {
 }
 
 /// After a kill redb reads all of a file.
-#[test]
+#[test(slow)]
 fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
     assert_refused(|pages, table| {
         pages.not_closed();

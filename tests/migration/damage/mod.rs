@@ -214,7 +214,7 @@ fn pages(bytes: &[u8]) -> BTreeMap<Class, Vec<usize>> {
     pages
 }
 
-#[test]
+#[test(slow)]
 fn a_flipped_bit_in_the_header_is_refused_or_changes_nothing() {
     let (subjects, mut seeded) = (subjects(), Seeded(1));
     let mut damages = Vec::new();
@@ -231,7 +231,7 @@ fn a_flipped_bit_in_the_header_is_refused_or_changes_nothing() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_flipped_bit_in_a_page_is_refused_or_changes_nothing() {
     let (subjects, mut seeded) = (subjects(), Seeded(2));
     let mut damages = Vec::new();
@@ -255,7 +255,7 @@ fn a_flipped_bit_in_a_page_is_refused_or_changes_nothing() {
 }
 
 /// Stale pages may hold the same value. The test flips every occurrence, so it hits the live one.
-#[test]
+#[test(slow)]
 fn a_bit_of_a_value_that_flips_is_always_found() {
     for name in SUBJECTS {
         let (set, file) = name.split_once('/').unwrap();
@@ -276,7 +276,7 @@ fn a_bit_of_a_value_that_flips_is_always_found() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_file_cut_short_is_refused_or_loses_nothing() {
     let (subjects, mut seeded) = (subjects(), Seeded(3));
     let mut damages = Vec::new();
@@ -317,7 +317,7 @@ fn a_file_cut_short_is_refused_or_loses_nothing() {
 
 /// As after a copy to a full disk. The message must say that the file is truncated, and not quote
 /// an assertion of redb.
-#[test]
+#[test(slow)]
 fn a_truncated_file_is_reported_as_truncated() {
     for subject in subjects().iter().filter(|s| !s.name.contains("unclean")) {
         let length = subject.bytes.len();
@@ -328,7 +328,7 @@ fn a_truncated_file_is_reported_as_truncated() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_file_with_appended_bytes_is_refused_or_loses_nothing() {
     let subjects = subjects();
     let paddings = [
@@ -349,7 +349,7 @@ fn a_file_with_appended_bytes_is_refused_or_loses_nothing() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_page_that_is_lost_moved_or_stale_is_refused_or_changes_nothing() {
     let (subjects, mut seeded) = (subjects(), Seeded(4));
     let mut damages = Vec::new();
@@ -410,7 +410,7 @@ fn a_file_that_is_not_a_database_is_refused() {
 
 /// SQLite has no checksums, so a flipped bit in a value cannot be detected. The test checks only
 /// the exit code, the message, and that the source is unchanged.
-#[test]
+#[test(slow)]
 fn a_damaged_sqlite_source_is_read_or_refused_and_never_changed() {
     let fixture = fixture::one("golden", "ordinary-sqlite-unclean");
     let original: Scratch = fixture.unpack();

@@ -36,7 +36,7 @@ fn alter(path: &Path, row: &[u8]) {
     std::fs::write(path, altered).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_copy_that_changes_before_its_verification_is_not_published_and_nothing_changes() {
     let source = fixture::one("legacy", "plain").unpack();
     let (rows, _) = read::legacy_tables(&source.join("state-machine.redb"));

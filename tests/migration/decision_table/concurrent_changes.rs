@@ -116,7 +116,7 @@ impl Replacement {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_newer_file_that_replaces_the_source_is_kept_and_migrated_by_the_next_start() {
     let cases = [
         (
@@ -186,7 +186,7 @@ fn a_newer_file_that_appears_after_the_commit_point_is_kept_and_the_next_start_r
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_redb_format_upgrade_does_not_overwrite_a_newer_file_that_replaced_its_source() {
     let log_verified =
         |event: &MigrationEvent<'_>| matches!(event, MigrationEvent::Finished(Phase::LogVerify));
@@ -239,7 +239,7 @@ fn a_link_with_a_backups_name_is_no_backup() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_that_is_replaced_by_a_symbolic_link_is_detected_before_the_source_is_retired() {
     let before = KINDS.map(|kind| (kind, backed_up as fn(&MigrationEvent<'_>) -> bool));
     let after = KINDS.map(|kind| (kind, published as fn(&MigrationEvent<'_>) -> bool));

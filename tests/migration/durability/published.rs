@@ -89,7 +89,7 @@ fn calls_of_start(launch: Launch, dir: &Path) -> Vec<Call> {
     calls(&trace)
 }
 
-#[test]
+#[test(slow)]
 fn a_start_publishes_its_files_durably() {
     if !has(&["strace"]) {
         return;
@@ -111,7 +111,7 @@ fn a_start_publishes_its_files_durably() {
     assert_published_durably(&calls, &["data", S, LOG]);
 }
 
-#[test]
+#[test(slow)]
 fn a_live_start_syncs_its_source_before_it_serves_and_publishes_durably() {
     if !has(&["strace"]) {
         return;
@@ -156,7 +156,7 @@ fn a_compaction_publishes_its_copy_durably() {
 }
 
 /// The second node of this cluster lacks entries that the others have purged.
-#[test]
+#[test(slow)]
 fn a_member_publishes_a_received_snapshot_durably() {
     if !has(&["strace"]) {
         return;
@@ -181,7 +181,7 @@ fn a_member_publishes_a_received_snapshot_durably() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn aspen_migrate_publishes_its_files_durably() {
     if !has(&["strace"]) {
         return;

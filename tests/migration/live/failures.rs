@@ -48,7 +48,7 @@ fn damage(file: &Path, text: &[u8]) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_copy_that_fails_its_verification_is_made_again_on_request() {
     let dir = legacy().unpack();
     let (hold, node, address) = changed(&dir);
@@ -59,7 +59,7 @@ fn a_copy_that_fails_its_verification_is_made_again_on_request() {
     assert_retry_succeeds(&dir, node, address);
 }
 
-#[test]
+#[test(slow)]
 fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
     if !is_root("a live migration on a full disk") {
         return;
@@ -90,7 +90,7 @@ fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_nothing() {
     let (dir, good) = (legacy().unpack(), legacy().unpack());
     let rows = read::legacy_tables(&legacy().unpack().join(R)).0;
@@ -154,7 +154,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
 }
 
 /// Regression: after the switch, the node served the flipped value and was healthy.
-#[test]
+#[test(slow)]
 fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {
     use common::damage::{KEY, RIGHT};
     let dir = legacy().unpack();
@@ -170,7 +170,7 @@ fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {
     assert_eq!(value(address, KEY).as_deref(), Some(RIGHT));
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_source_is_removed_or_overwritten_ends() {
     let other = fixture::one("golden", "ordinary-redb-2.6-clean").unpack();
     for is_removed in [true, false] {

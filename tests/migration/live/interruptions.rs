@@ -21,7 +21,7 @@ fn finish(dir: &Path, mode: &str, writers: Option<&mut [Writer]>) {
     assert_migrated(dir);
 }
 
-#[test]
+#[test(slow)]
 fn a_kill_at_every_file_operation_under_writes_loses_nothing() {
     let (dir, traces) = (legacy().unpack(), fixture::scratch());
     let traced = launch(&dir, &Hold::at("")).env("ASPEN_TEST_CRASH_TRACE", traces.join("all"));
@@ -57,7 +57,7 @@ fn a_kill_at_every_file_operation_under_writes_loses_nothing() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_stop_or_a_kill_in_every_phase_under_writes_loses_nothing() {
     let stops = [COPY, VERIFY, PUBLISH, CATCH_UP, SYNC].map(|step| (step, Signal::SIGTERM));
     let kills = [VERIFY, CATCH_UP].map(|step| (step, Signal::SIGKILL));

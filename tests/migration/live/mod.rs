@@ -125,7 +125,7 @@ fn keys_are_served_in_every_phase_and_the_log_is_purged_only_after_the_sync() {
     assert!(rows.iter().all(|(key, value)| found[key] == *value));
 }
 
-#[test]
+#[test(slow)]
 fn a_watch_gets_each_change_once_although_the_catch_up_applies_it_again() {
     let dir = legacy().unpack();
     let (hold, _node, address) = changed(&dir);
@@ -144,7 +144,7 @@ fn a_watch_gets_each_change_once_although_the_catch_up_applies_it_again() {
     assert_next_change("switched");
 }
 
-#[test]
+#[test(slow)]
 fn the_progress_is_reported_and_work_on_the_whole_data_waits() {
     let dir = legacy().unpack();
     let (hold, mut node, address) = changed(&dir);

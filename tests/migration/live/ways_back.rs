@@ -26,7 +26,7 @@ fn the_state_machine_is_not_used_without_its_log() {
     assert!(node_on(&dir).start().end().with(65).log.contains(MARKER));
 }
 
-#[test]
+#[test(slow)]
 fn a_start_on_redb_has_every_write_and_opens_the_way_to_the_legacy_release() {
     let (dir, other) = (stopped_midway(), fixture::scratch());
     let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb").start();
@@ -39,7 +39,7 @@ fn a_start_on_redb_has_every_write_and_opens_the_way_to_the_legacy_release() {
     assert_eq!(read::legacy_tables(&other.join(R)).0[&b"new"[..]], b"kept");
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_by_hand_in_the_directory_has_every_write() {
     let dir = stopped_midway();
     assert_eq!(convert(&dir.join(R), &dir.join(S), &[]).code, 0);
@@ -48,7 +48,7 @@ fn a_migration_by_hand_in_the_directory_has_every_write() {
     assert!(!dir.join(MARKER).exists());
 }
 
-#[test]
+#[test(slow)]
 fn a_new_cluster_has_every_write_and_adds_no_member_while_its_log_has_the_old_one() {
     let (dir, hold) = (stopped_midway(), Hold::at(COPY));
     let founded = ctl(&format!("new-cluster --yes --data-dir={}", dir.display()));

@@ -139,7 +139,7 @@ enum Mishap {
     LegacyFilesPutBack,
 }
 
-#[test]
+#[test(slow)]
 fn the_advice_leads_out_of_every_mishap_in_every_state() {
     use Mishap::*;
     if !is_root("the ways out of a live migration") {
@@ -206,7 +206,7 @@ fn the_advice_leads_out_of_every_mishap_in_every_state() {
 }
 
 /// Regression: the replay's transactions needed more than the reserve, so every start failed.
-#[test]
+#[test(slow)]
 fn a_node_that_scattered_updates_have_filled_stops_and_starts() {
     if !is_root("a live migration that fills its disk") {
         return;
@@ -238,7 +238,7 @@ fn a_node_that_scattered_updates_have_filled_stops_and_starts() {
 }
 
 /// Regression: the dry run left out the new writes, so the operator had to guess their size.
-#[test]
+#[test(slow)]
 fn the_space_that_the_dry_run_asks_for_is_enough_to_give_up() {
     if !is_root("giving up a live migration with many new writes") {
         return;
@@ -267,7 +267,7 @@ fn the_space_that_the_dry_run_asks_for_is_enough_to_give_up() {
     assert_eq!(value(address, "new-199"), Some(large));
 }
 
-#[test]
+#[test(slow)]
 fn a_retry_takes_the_setting_that_the_failure_has_advised() {
     if !is_root("a live migration without room for its backup") {
         return;
@@ -289,7 +289,7 @@ fn a_retry_takes_the_setting_that_the_failure_has_advised() {
 }
 
 /// Regression: the node served the legacy files without the new writes, and said nothing.
-#[test]
+#[test(slow)]
 fn legacy_files_that_were_put_back_are_served_only_after_the_printed_command() {
     for state in [COPY, CATCH_UP] {
         let (dir, old) = (legacy().unpack(), legacy().unpack());
@@ -316,7 +316,7 @@ fn legacy_files_that_were_put_back_are_served_only_after_the_printed_command() {
 }
 
 /// Regression: with few entries, the empty node became a voter, and writes stopped until the switch.
-#[test]
+#[test(slow)]
 fn a_new_member_is_a_learner_until_it_has_the_data() {
     let (dirs, hold) = ([(); 2].map(|()| fixture::scratch()), Hold::at(COPY));
     let [own, peer] = [(); 2].map(|()| common::node::reserved_address().to_string());
@@ -353,7 +353,7 @@ fn a_new_member_is_a_learner_until_it_has_the_data() {
 }
 
 /// Regression: it said "no node answers".
-#[test]
+#[test(slow)]
 fn a_timeout_of_long_work_is_not_taken_for_a_dead_node() {
     let (dir, hold) = (fixture::scratch(), Hold::at(""));
     let mut node = launch(&dir, &hold).start();

@@ -203,7 +203,7 @@ fn wait_until_full(pipe: &std::io::PipeReader, size: i32) {
 /// The tool publishes the copy between the last line of the verification and the summary. So the
 /// test signals it after each earlier line. The full pipe keeps the tool from reaching the commit
 /// point.
-#[test]
+#[test(slow)]
 fn a_signal_at_any_step_before_the_copy_is_verified_leaves_the_directory_unchanged() {
     let work = legacy_node();
     let node = work.join("data/node-1");

@@ -53,7 +53,7 @@ fn resume_and_wait(child: Child) -> Run {
 
 const UPDATE: &str = "UPDATE state_machine_kv SET value = 'new'";
 
-#[test]
+#[test(slow)]
 fn a_concurrent_writer_of_the_source_gets_a_busy_error() {
     let work = sqlite_node();
     let writer = Connection::open(work.join(SQLITE)).unwrap();
@@ -70,7 +70,7 @@ fn a_concurrent_writer_of_the_source_gets_a_busy_error() {
     assert_eq!(writer.execute(UPDATE, []).unwrap(), 1234);
 }
 
-#[test]
+#[test(slow)]
 fn two_tools_may_read_the_same_sqlite_source() {
     let work = sqlite_node();
     // A copy outside the data directory, so that the tools need no lock.
@@ -82,7 +82,7 @@ fn two_tools_may_read_the_same_sqlite_source() {
 }
 
 /// In WAL mode, a reader's lock does not block writers.
-#[test]
+#[test(slow)]
 fn a_source_that_changes_during_the_conversion_is_refused() {
     let work = sqlite_node();
     let child = start_paused(&work, SQLITE, "back.redb");
@@ -230,7 +230,7 @@ fn a_source_with_an_unknown_table_or_column_is_refused() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_rollback_journal_that_appears_beside_the_target_keeps_it_from_being_published() {
     let work = legacy_node();
     let child = start_paused(&work, REDB, "new.db");

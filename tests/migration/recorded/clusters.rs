@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use common::client::put;
 use common::node::{Launch, Node, bare_node, own_network};
 use common::recorded::Installation;
-use common::some;
+use common::seed::one_of;
+use common::{each, some};
 use nix::sys::signal::Signal;
 
 use super::{MODES, Rows, edit, lines_to_copy, refusal, rows};
@@ -96,10 +97,9 @@ impl Members {
 
 #[test]
 fn a_cluster_serves_with_the_lines_of_its_refusals() {
-    let cases = ["cluster", "cluster-sqlite"].map(|name| MODES.map(|mode| (name, mode)));
-    some(
-        1,
-        cases.as_flattened(),
+    let in_mode = |mode| ["cluster", "cluster-sqlite"].map(|name| (name, mode));
+    each(
+        &Vec::from_iter(one_of(MODES).into_iter().flat_map(in_mode)),
         |case| format!("{case:?}"),
         |&(name, mode)| {
             let members = Members::of(name, mode);
@@ -131,7 +131,7 @@ fn a_member_that_was_set_back_refuses_until_it_is_brought_back_from_the_others()
     );
 }
 
-#[test]
+#[test(slow)]
 fn if_no_majority_is_sound_one_member_begins_a_new_cluster() {
     let members = Members::of("cluster-one-restarted", "offline");
     for id in [1, 2] {

@@ -161,7 +161,7 @@ fn check_case(seed: &[u8]) -> bool {
     is_ready
 }
 
-#[test]
+#[test(slow)]
 fn a_start_ends_as_its_dry_run_and_a_refusal_changes_no_byte() {
     let count = match std::env::var_os("ASPEN_TEST_EXHAUSTIVE") {
         Some(_) => 2_000,

@@ -22,7 +22,7 @@ fn command_after<'a>(message: &'a str, words: &str) -> &'a str {
     message.split_once(words).expect(message).1
 }
 
-#[test]
+#[test(slow)]
 fn sqlite_under_the_name_of_redb_is_renamed_with_the_writes_in_its_write_ahead_log() {
     for (mode, is_beside_empty) in [("offline", false), ("live", true)] {
         let installation = Installation::unpack("sqlite");
@@ -43,7 +43,7 @@ fn sqlite_under_the_name_of_redb_is_renamed_with_the_writes_in_its_write_ahead_l
     }
 }
 
-#[test]
+#[test(slow)]
 fn of_two_databases_the_operator_chooses_one() {
     let installation = Installation::unpack("sqlite");
     edit::sqlite_into_redb_name(&installation);
@@ -54,7 +54,7 @@ fn of_two_databases_the_operator_chooses_one() {
 }
 
 /// The legacy node ran on redb, and later on SQLite.
-#[test]
+#[test(slow)]
 fn of_two_logs_the_one_of_the_chosen_state_machine_is_taken() {
     for (choice, recording) in [
         ("To go on with SQLite: ", "sqlite"),
@@ -73,7 +73,7 @@ fn of_two_logs_the_one_of_the_chosen_state_machine_is_taken() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_committed_entry_that_only_the_log_of_the_sqlite_backend_has_is_applied() {
     let installation = Installation::unpack("sqlite");
     let log = installation.data(1).join("raft-log.db");
@@ -104,7 +104,7 @@ fn a_log_of_aspen_is_never_replaced_by_a_legacy_one() {
     assert_eq!(read::sha256(&legacy), before);
 }
 
-#[test]
+#[test(slow)]
 fn files_in_other_places_are_never_taken_for_an_empty_store() {
     for (name, state, log, [of_state, of_log]) in [
         (
@@ -162,7 +162,7 @@ fn a_legacy_node_in_memory_starts_in_memory_and_on_disk_only_on_purpose() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn data_at_the_legacy_default_is_found_when_systemd_names_another_directory() {
     const MEMBERS: &str =
         r#"{ 1 = { peer = "a:1", http = "a:2" }, 2 = { peer = "b:1", http = "b:2" } }"#;

@@ -62,7 +62,7 @@ fn a_voter_that_was_never_reached_gets_the_data_whichever_node_starts_first() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn without_its_members_such_a_voter_waits_and_founds_nothing() {
     let members = Members::of("voter-never-reached", "offline");
     let listen = format!("{}:7003", members.host);
@@ -139,7 +139,7 @@ fn a_learner_stays_a_learner_and_a_removed_member_is_told_so() {
     assert_serve(&members, &present);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_data_shows_its_removal_is_refused_for_that_and_can_be_added_again() {
     let members = Members::of("missed-member-change", "offline");
     // What node 2 would hold if it had led its own removal.
@@ -167,7 +167,7 @@ fn a_node_whose_data_shows_its_removal_is_refused_for_that_and_can_be_added_agai
     assert_serve(&members, &[1, 2]);
 }
 
-#[test]
+#[test(slow)]
 fn a_change_of_members_that_was_under_way_is_completed() {
     let members = Members::of("voter-never-reached", "offline");
     for id in [1, 2] {

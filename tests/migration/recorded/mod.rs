@@ -16,9 +16,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use common::client::{ask_with_retry, put};
+use common::each;
 use common::node::Launch;
 use common::recorded::Installation;
-use common::some;
+use common::seed::one_of;
 use nix::sys::signal::Signal;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -98,10 +99,9 @@ fn each_single_node_serves_its_rows_and_keeps_new_writes() {
     ];
     let cases: Vec<_> = names
         .iter()
-        .flat_map(|name| MODES.map(|mode| (*name, mode)))
+        .flat_map(|name| one_of(MODES).into_iter().map(|mode| (*name, mode)))
         .collect();
-    some(
-        4,
+    each(
         &cases,
         |case| format!("{case:?}"),
         |&(name, mode)| {
@@ -134,7 +134,7 @@ fn a_node_that_was_never_formed_starts_and_warns_once() {
 }
 
 #[cfg(debug_assertions)]
-#[test]
+#[test(slow)]
 fn the_repair_of_a_log_and_the_renames_happen_once_whatever_kills_the_node() {
     use common::scenario::Scenario;
 

@@ -64,7 +64,7 @@ fn a_dry_run_beside_a_legacy_node_finds_what_it_can_and_names_the_rest() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_id_comes_from_the_data_and_another_one_is_refused() {
     for mode in MODES {
         // Without members, only `metadata.redb` has the id.
@@ -106,7 +106,7 @@ fn a_wrong_id_and_a_log_that_does_not_fit_are_refused_together_before_the_migrat
     }
 }
 
-#[test]
+#[test(slow)]
 fn one_refusal_has_the_lines_for_an_open_port_for_the_peers_and_for_a_secret() {
     for (stored, peer, http) in [
         ("10.0.0.N:8080", "10.0.0.2:7000", "10.0.0.2:8080"),
@@ -153,7 +153,7 @@ fn a_node_that_would_have_looked_for_peers_forms_no_cluster_alone() {
         .ready_then_stop();
 }
 
-#[test]
+#[test(slow)]
 fn later_formats_are_refused_as_an_unsupported_version() {
     fn query(data: &std::path::Path, sql: &str) {
         read::query(&data.join("state-machine.db"), sql);

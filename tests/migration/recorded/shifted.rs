@@ -14,7 +14,7 @@ const APPLIED: u64 = 1_279_794;
 /// Changes the data of `restarted`. Returns whether it has added an entry that is not applied.
 type Variant = fn(&std::path::Path) -> bool;
 
-#[test]
+#[test(slow)]
 fn the_node_serves_whatever_it_did_after_its_return_to_the_snapshot() {
     let variants: [(&str, Variant); 4] = [
         ("nothing", |data| {
@@ -75,7 +75,7 @@ fn the_node_serves_whatever_it_did_after_its_return_to_the_snapshot() {
 }
 
 /// Each return multiplies the index by 256, so that it exceeds SQLite's integers after seven.
-#[test]
+#[test(slow)]
 fn an_index_above_the_largest_signed_integer_serves_for_retries_and_ttls() {
     for mode in MODES {
         let installation = Installation::unpack("restarted");
@@ -130,7 +130,7 @@ fn entries_that_are_missing_before_the_log_are_not_covered_up() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_offline_tool_warns_of_lost_writes_and_refuses_a_member() {
     let run = |installation: &Installation, id| {
         let data = installation.data(id);

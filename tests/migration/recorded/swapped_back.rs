@@ -11,7 +11,7 @@ fn ttls(database: &std::path::Path) -> Vec<String> {
     read::query(database, "SELECT key FROM aspen_expiry ORDER BY key").concat()
 }
 
-#[test]
+#[test(slow)]
 fn its_log_is_taken_and_only_the_key_that_it_wrote_loses_its_ttl() {
     for mode in MODES {
         let installation = Installation::unpack("swapped-back");

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use common::recorded::Installation;
 use common::seed::one_of;
-use common::{convert, listing, read, some};
+use common::{convert, each, listing, read, some};
 use redb2::backends::FileBackend;
 use redb2::{Database, StorageBackend, TableDefinition, WriteTransaction};
 
@@ -31,10 +31,9 @@ fn the_recordings_serve_every_confirmed_write_with_one_warning() {
         ("sigterm-tore-redb-log", "raft-log.redb"),
         ("kill-tore-state-machine", "state-machine.redb"),
     ];
-    let cases = cases.map(|(name, file)| MODES.map(|mode| (name, file, mode)));
-    some(
-        2,
-        cases.as_flattened(),
+    let in_mode = |mode| cases.map(|(name, file)| (name, file, mode));
+    each(
+        &Vec::from_iter(one_of(MODES).into_iter().flat_map(in_mode)),
         |case| format!("{case:?}"),
         |&(name, file, mode)| {
             let installation = Installation::unpack(name);
@@ -64,7 +63,7 @@ fn the_recordings_serve_every_confirmed_write_with_one_warning() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_guide_and_the_redb_backend_take_the_same_commit() {
     for name in ["sigterm-tore-redb-log", "kill-tore-state-machine"] {
         for backend in one_of(["sqlite", "redb"]) {
@@ -240,7 +239,7 @@ fn commits_of_a_write() -> [Commit; 3] {
     write(last + 2, KEY, VALUE)
 }
 
-#[test]
+#[test(slow)]
 fn a_stop_at_any_write_call_of_a_commit_loses_no_confirmed_write() {
     let mut orders = vec![commits_of_a_write()];
     orders[0].iter_mut().for_each(Commit::put_header_first);
@@ -294,7 +293,7 @@ fn flip_value(path: &Path) {
     std::fs::write(path, bytes).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_damaged_commit_that_the_other_file_has_relied_on_is_refused_and_no_dd_is_advised() {
     let [append, commit, apply] = commits_of_a_write();
     let mishaps: [&(dyn Fn(&Path) + Sync); 3] = [

@@ -54,7 +54,7 @@ fn run_once(installation: &Installation) -> super::Rows {
     rows
 }
 
-#[test]
+#[test(slow)]
 fn a_single_node_gets_every_write_back_by_the_printed_command() {
     for (name, has_run, file) in [
         ("young", false, "state-machine.redb"),
@@ -77,7 +77,7 @@ fn a_single_node_gets_every_write_back_by_the_printed_command() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_flipped_bit_in_the_log_of_a_single_node_has_the_same_way_out_everywhere() {
     let installation = Installation::unpack("young");
     let mut node = installation.node(1).start();
@@ -93,7 +93,7 @@ fn a_flipped_bit_in_the_log_of_a_single_node_has_the_same_way_out_everywhere() {
     assert_serves(|| installation.node(1), expected);
 }
 
-#[test]
+#[test(slow)]
 fn a_member_is_pointed_to_its_log_or_to_the_others() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "key", "kept");
@@ -144,7 +144,7 @@ fn an_edit_of_the_last_written_row_is_damage_for_the_dry_run_as_for_the_start() 
     );
 }
 
-#[test]
+#[test(slow)]
 fn whatever_the_node_must_write_it_finds_unwritable_before_it_is_ready() {
     if !is_root("files of another user") {
         return;

@@ -145,7 +145,7 @@ fn a_key_expires_after_a_kill_unless_it_was_written_again() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn keys_that_are_due_together_expire_in_few_entries_of_bounded_size() {
     let dir = quick_scratch();
     let mut node = node_on(&dir).start();
@@ -163,7 +163,7 @@ fn keys_that_are_due_together_expire_in_few_entries_of_bounded_size() {
     assert_eq!(entries.map(<[_]>::len).collect::<Vec<_>>(), [1000, 24]);
 }
 
-#[test]
+#[test(slow)]
 fn a_ttl_survives_every_copy_or_the_copy_says_that_it_does_not() {
     let (dir, hold) = (quick_scratch(), Hold::at(COPY));
     let ctl = |words: &str| -> Run {
@@ -240,7 +240,7 @@ fn a_ttl_survives_every_copy_or_the_copy_says_that_it_does_not() {
     assert!(legacy.out.contains("the ttls of 1 keys"), "{legacy:?}");
 }
 
-#[test]
+#[test(slow)]
 fn a_key_expires_although_no_process_lives_for_its_ttl() {
     let dir = common::fixture::quick_scratch();
     let mut node = node_on(&dir).start();
@@ -257,7 +257,7 @@ fn a_key_expires_although_no_process_lives_for_its_ttl() {
 }
 
 /// Regression: an entry with 1,000 of these keys never fitted, so no key expired at all.
-#[test]
+#[test(slow)]
 fn keys_expire_on_a_disk_that_has_room_only_for_small_deletes() {
     if !common::disk::is_root("expiry on a full disk") {
         return;

@@ -64,7 +64,7 @@ fn restarts_and_outages(cluster: &mut Cluster, proxy: SocketAddr) {
     (1..=3).for_each(|id| _ = cluster.start(id));
 }
 
-#[test]
+#[test(slow)]
 fn standard_clients_miss_and_repeat_nothing_across_restarts_and_outages() {
     if !tools().join("bin/python").exists() || !tools().join("node_modules/eventsource").exists() {
         return common::skip("tools from PyPI and npm");

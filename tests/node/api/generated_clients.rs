@@ -62,7 +62,7 @@ fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
 }
 
 /// Regression: `backup` was typed as a list of numbers, and the response was decoded as text.
-#[test]
+#[test(slow)]
 fn a_client_by_openapi_generator_writes_reads_and_takes_a_backup() {
     let script = r#"
 import sys, aspen
@@ -85,7 +85,7 @@ assert bytes(aspen.StorageApi(client).backup()).startswith(b"SQLite format 3\0")
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_client_by_openapi_python_client_writes_reads_and_takes_a_backup() {
     let script = r#"
 import sys
@@ -110,7 +110,7 @@ assert backup.sync(client=client).payload.read().startswith(b"SQLite format 3\0"
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_go_client_by_openapi_generator_writes_reads_and_takes_a_backup() {
     let program = r#"
 package main
@@ -170,7 +170,7 @@ func main() {
 }
 
 /// Its types are checked as strictly as the compiler can.
-#[test]
+#[test(slow)]
 fn a_typescript_client_by_openapi_typescript_writes_reads_and_takes_a_backup() {
     let program = r#"
 import createClient from "openapi-fetch";

@@ -71,7 +71,7 @@ fn the_health_answer_is_exactly_as_the_guide_shows() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_without_a_majority_is_healthy_but_not_ready_and_serves_only_stale_reads() {
     for backend in one_of(["sqlite", "redb"]) {
         let scenario = Scenario::new("legacy", "plain", backend);
@@ -110,7 +110,7 @@ fn health_names_the_other_backends_too() {
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     let scenario = Scenario::alone("sqlite");
@@ -353,7 +353,7 @@ fn one_connection_serves_many_requests_and_malformed_requests_do_not_harm_the_no
 
 /// Regression: each read consistency has its own queue, and an empty queue kept a connection of the
 /// pool. With no more connections than queues, no read was served.
-#[test]
+#[test(slow)]
 fn many_readers_share_a_small_pool() {
     let rows: Vec<_> = (0..50)
         .map(|n| (format!("key-{n}"), format!("value-{n}")))

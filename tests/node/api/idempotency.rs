@@ -225,7 +225,7 @@ fn a_source_with_a_damaged_idempotency_record_is_refused_and_unchanged() {
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)]
 fn a_migration_that_is_killed_anywhere_loses_no_idempotency_key() {
     let origin = scratch();
@@ -259,7 +259,7 @@ fn a_migration_that_is_killed_anywhere_loses_no_idempotency_key() {
     assert!(died > 5, "{died}");
 }
 
-#[test]
+#[test(slow)]
 fn a_write_that_is_retried_after_the_leader_dies_is_applied_once() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     let leader = cluster.leader();
@@ -314,7 +314,7 @@ impl Counter {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_leader_dies_retries_idempotent_writes_by_itself() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     let unconfirmed = AtomicUsize::new(0);

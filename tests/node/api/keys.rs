@@ -262,7 +262,7 @@ fn a_request_with_a_wrong_content_type_or_too_large_a_body_is_refused() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn the_largest_key_and_value_come_back_as_they_were() {
     let (node, address, _dir) = start_on("sqlite");
     let (key, value) = ("k".repeat(4096), "ü".repeat(4 << 20));

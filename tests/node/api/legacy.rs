@@ -66,7 +66,7 @@ fn the_recorded_requests_get_the_recorded_responses() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_follower_reads_and_writes_during_a_live_migration() {
     let (mut cluster, hold) = (Cluster::legacy("sqlite"), Hold::at(COPY));
     cluster.environment.extend(hold.environment());

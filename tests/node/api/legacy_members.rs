@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::legacy::assert_refused;
 
-#[test]
+#[test(slow)]
 fn the_member_routes_change_a_cluster_through_any_member() {
     let places = Cluster::new(&[]);
     let mut nodes = [1, 2, 3, 4].map(|id| {

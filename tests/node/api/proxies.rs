@@ -177,7 +177,7 @@ fn a_watch_gets_each_change_as_it_happens(cluster: &mut Cluster, proxy: SocketAd
     }
 }
 
-#[test]
+#[test(slow)]
 fn behind_each_proxy_a_watch_gets_each_change_as_it_happens() {
     for behind in [behind_nginx, behind_haproxy, behind_caddy] {
         behind(a_watch_gets_each_change_as_it_happens);
@@ -235,32 +235,32 @@ fn behind_caddy(check: Check) {
     );
 }
 
-#[test]
+#[test(slow)]
 fn behind_nginx_no_client_notices_a_rolling_restart() {
     behind_nginx(no_client_notices_a_rolling_restart);
 }
 
-#[test]
+#[test(slow)]
 fn behind_nginx_no_write_conflicts_with_itself() {
     behind_nginx(no_write_conflicts_with_itself);
 }
 
-#[test]
+#[test(slow)]
 fn behind_haproxy_no_client_notices_a_rolling_restart() {
     behind_haproxy(no_client_notices_a_rolling_restart);
 }
 
-#[test]
+#[test(slow)]
 fn behind_haproxy_no_write_conflicts_with_itself() {
     behind_haproxy(no_write_conflicts_with_itself);
 }
 
-#[test]
+#[test(slow)]
 fn behind_caddy_no_client_notices_a_rolling_restart() {
     behind_caddy(no_client_notices_a_rolling_restart);
 }
 
-#[test]
+#[test(slow)]
 fn behind_caddy_no_write_conflicts_with_itself() {
     behind_caddy(no_write_conflicts_with_itself);
 }

@@ -39,7 +39,7 @@ fn every_node_reads_the_latest_acknowledged_write_in_each_consistency_mode() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn an_isolated_node_serves_a_bounded_stale_read_only_within_the_bound() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     let leader = cluster.leader();
@@ -95,7 +95,7 @@ impl PendingRead {
 }
 
 /// The follower's clock runs during the pause, so it knows that its data has aged.
-#[test]
+#[test(slow)]
 fn a_follower_that_was_paused_does_not_treat_its_data_as_recent() {
     let cluster = Cluster::all(&["sqlite"; 3]);
     let follower = cluster.followers()[0];
@@ -120,7 +120,7 @@ fn a_follower_that_was_paused_does_not_treat_its_data_as_recent() {
 }
 
 /// A leader that was paused until another node was elected must not use its expired lease.
-#[test]
+#[test(slow)]
 fn a_deposed_leader_answers_no_read_by_its_lease() {
     let cluster = Cluster::all(&["sqlite"; 3]);
     let old = cluster.leader();

@@ -84,7 +84,7 @@ fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn every_route_admits_exactly_the_tokens_of_its_rule() {
     let cluster = started(1);
     let address = cluster.address(1);
@@ -201,7 +201,7 @@ fn each_client_has_its_own_idempotency_keys() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_others() {
     let mut cluster = started(1);
     let address = cluster.address(1);
@@ -240,7 +240,7 @@ fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_o
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_reload_warns_when_it_opens_the_keys_to_everyone() {
     let mut cluster = started(1);
     let lines = Vec::from_iter(SETTINGS.lines());
@@ -315,7 +315,7 @@ fn settled() -> Cluster {
     cluster
 }
 
-#[test]
+#[test(slow)]
 fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
     let cluster = settled();
     let address = cluster.address(1);
@@ -362,7 +362,7 @@ fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
 }
 
 /// Regression: such writes entered the Raft log, and one with conditions raised the feature level.
-#[test]
+#[test(slow)]
 fn a_client_that_may_only_read_cannot_write_even_without_keys() {
     let cluster = settled();
     let address = cluster.address(1);
@@ -402,7 +402,7 @@ pub(crate) fn ctl_as(cluster: &Cluster, who: &str, arguments: &[&str]) -> Run {
     finished(&command.args(arguments).output().unwrap())
 }
 
-#[test]
+#[test(slow)]
 fn a_command_that_stops_at_a_foreign_key_names_it_and_advises_no_plain_retry() {
     let cluster = started(1);
     let dir = scratch();

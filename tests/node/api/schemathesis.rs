@@ -24,7 +24,7 @@ fn tool() -> Option<PathBuf> {
     }
 }
 
-#[test]
+#[test(slow)]
 fn every_answer_matches_the_openapi_description() {
     let Some(tool) = tool() else {
         common::skip("tools from PyPI and npm");

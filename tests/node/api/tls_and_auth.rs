@@ -211,7 +211,7 @@ fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     bytes
 }
 
-#[test]
+#[test(slow)]
 fn slow_huge_and_malformed_clients_are_ended_while_others_are_served() {
     let dir = scratch();
     let (node, address) = ready(node_on(&dir).start());
@@ -281,7 +281,7 @@ fn connections_over_the_limit_are_refused_and_logged_but_probes_are_answered() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_stop_waits_for_no_half_sent_request() {
     let dir = scratch();
     let (node, address) = ready(node_on(&dir).start());

@@ -230,7 +230,7 @@ fn watchers_get_half_of_the_connections_and_one_that_leaves_frees_its_place() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_watcher_that_does_not_read_holds_up_nobody_and_gets_no_gap() {
     let dir = quick_scratch();
     let mut node = node_on(&dir).start();

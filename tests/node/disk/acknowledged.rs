@@ -79,12 +79,12 @@ fn kill_repeatedly(backend: &str, kills: u32) {
     assert!(acknowledged > u64::from(kills) && refused > 0 && unknown > 0);
 }
 
-#[test]
+#[test(slow)]
 fn acknowledged_writes_survive_every_kill_on_sqlite() {
     kill_repeatedly("sqlite", times(12, 260));
 }
 
-#[test]
+#[test(slow)]
 fn acknowledged_writes_survive_every_kill_on_redb() {
     kill_repeatedly("redb", times(5, 90));
 }

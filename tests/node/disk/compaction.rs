@@ -117,7 +117,7 @@ fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() 
     }
 }
 
-#[test]
+#[test(slow)]
 fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
     for (backend, _) in one_of(ENGINES) {
         let dir = scratch();
@@ -149,7 +149,7 @@ fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_file() {
     for (backend, _) in one_of(ENGINES) {
         let (root, mut kills) = (scratch(), 0);

@@ -13,7 +13,7 @@ fn start(dir: &Path, backend: &str) -> Node {
 }
 
 /// Regression: the node kept running, and the next checkpoint discarded the only good copy.
-#[test]
+#[test(slow)]
 fn a_failed_sync_of_a_sqlite_file_stops_the_node_and_the_next_start_recovers_the_data() {
     if !has(&["strace"]) {
         return;
@@ -45,7 +45,7 @@ fn a_failed_sync_of_a_sqlite_file_stops_the_node_and_the_next_start_recovers_the
 
 /// A manual checkpoint makes the kernel write the database back before the sync. The kernel reports
 /// an error to that call, and the sync then succeeds.
-#[test]
+#[test(slow)]
 fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
     if !has(&["strace"]) {
         return;

@@ -79,7 +79,7 @@ fn until_locked(address: SocketAddr) -> String {
     message.unwrap()
 }
 
-#[test]
+#[test(slow)]
 fn a_write_lock_of_another_program_blocks_only_writes() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
@@ -119,7 +119,7 @@ fn a_write_lock_of_another_program_blocks_only_writes() {
 }
 
 /// Regression: all reads shared ten permits, and the blocked reads held all of them.
-#[test]
+#[test(slow)]
 fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 2]).started();
     let follower = cluster.followers()[0];
@@ -205,7 +205,7 @@ fn a_node_stops_in_spite_of_a_lock_and_loses_nothing() {
 }
 
 /// Regression test: health said only `starting`, and the service manager heard nothing.
-#[test]
+#[test(slow)]
 fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
@@ -232,7 +232,7 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_checkpoint_that_a_reader_blocks_names_the_reader() {
     let dir = scratch();
     let mut node = node_on(&dir).start();

@@ -150,7 +150,7 @@ fn check(writers: &mut [Writer], address: SocketAddr) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_restart() {
     if !is_root("a disk that fills up under load") {
         return;
@@ -205,7 +205,7 @@ fn assert_serves_or_fails(disk: &Disk, backend: &str) {
 
 /// Regression: the start hung if SQLite could extend its mapped file, but not fill it. A small ext4
 /// has four blocks in a page, and SQLite allocates only the last one.
-#[test]
+#[test(slow)]
 fn a_start_that_has_only_a_few_blocks_does_not_wait_for_more() {
     if !is_root("a start with a few blocks") {
         return;
@@ -261,7 +261,7 @@ fn ends_while_full(disk: &Disk, backend: &str, end: &End) {
     std::fs::remove_dir_all(data(disk)).unwrap();
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_is_killed_on_a_full_disk_loses_no_acknowledged_write() {
     if !is_root("kills on a full disk") {
         return;
@@ -273,7 +273,7 @@ fn a_node_that_is_killed_on_a_full_disk_loses_no_acknowledged_write() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_is_stopped_on_a_full_disk_loses_no_acknowledged_write() {
     if !is_root("stops on a full disk") {
         return;
@@ -302,7 +302,7 @@ fn write_until_refused(address: SocketAddr) -> String {
 
 /// Regression: SQLite reports an exceeded quota as an I/O error, and on btrfs any access to its
 /// shared-memory index may need space. The node exited, or was killed by SIGBUS.
-#[test]
+#[test(slow)]
 fn an_exhausted_quota_is_treated_as_a_full_disk_and_the_node_recovers_without_a_restart() {
     if !is_root("a quota that is used up") || !has(&["mkfs.btrfs"]) {
         return;
@@ -326,7 +326,7 @@ fn an_exhausted_quota_is_treated_as_a_full_disk_and_the_node_recovers_without_a_
 }
 
 /// Regression: SIGXFSZ killed the node.
-#[test]
+#[test(slow)]
 fn a_file_size_limit_is_treated_as_a_full_disk_and_the_error_names_the_limit() {
     let dir = common::fixture::scratch();
     let limited = ["bash", "-c", "ulimit -f 4096; exec \"$0\" \"$@\""];

@@ -54,7 +54,7 @@ fn assert_answers(address: SocketAddr, targets: &[&str]) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn while_hundreds_of_requests_wait_for_the_disk_the_node_reports_its_status_and_stops() {
     if !is_root("a disk that hangs") {
         return;
@@ -104,7 +104,7 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_reports_its_status_and_
 
 /// Regression: only writes were monitored. A node without writes stayed healthy while all reads
 /// hung.
-#[test]
+#[test(slow)]
 fn a_disk_that_hangs_in_reads_is_reported_without_any_write() {
     if !has(&["strace"]) {
         return;
@@ -142,7 +142,7 @@ fn waits(node: &Node) -> Vec<(String, String, String)> {
 
 /// SQLite's checkpoint begins with a write to a memory-mapped file. On many kernels the whole
 /// process blocks if that write waits for the disk.
-#[test]
+#[test(slow)]
 fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
     if !is_root("a disk that hangs") {
         return;

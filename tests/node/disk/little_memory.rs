@@ -52,7 +52,7 @@ fn digest(dir: &Path, memory: &str) -> (Value, u64, String) {
 }
 
 /// Regression: a digest waited for the disk once for each row.
-#[test]
+#[test(slow)]
 fn scattered_rows_are_sorted_for_a_digest_and_it_stays_the_same() {
     let dir = scratch();
     scatter(&dir, "");
@@ -73,7 +73,7 @@ fn scattered_rows_are_sorted_for_a_digest_and_it_stays_the_same() {
     assert_eq!(report["checksum"], expected);
 }
 
-#[test]
+#[test(slow)]
 fn rows_that_cannot_be_sorted_are_read_in_key_order_and_the_log_says_why() {
     let dir = scratch();
     let huge = "INSERT INTO state_machine_kv VALUES ('huge', hex(zeroblob(9000000)))";

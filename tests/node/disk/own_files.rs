@@ -85,7 +85,7 @@ fn a_full_node_reads_stops_starts_deletes_and_compacts(
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_small_values() {
     if is_root("a volume that a node fills") {
         a_full_node_reads_stops_starts_deletes_and_compacts("sqlite", 64 * MIB, (50, 1000));
@@ -94,7 +94,7 @@ fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_small_values() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_large_values() {
     if is_root("a volume that a node fills") {
         for backend in one_of(["sqlite", "redb"]) {
@@ -104,7 +104,7 @@ fn deleting_and_compacting_is_a_way_out_of_a_volume_full_of_large_values() {
 }
 
 /// A compaction needs room for all live data, which a large volume may never have again.
-#[test]
+#[test(slow)]
 fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_space() {
     if !is_root("a volume that a node fills") {
         return;
@@ -136,7 +136,7 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
 
 /// Regression: the log took 4 to 10 times its limit. It was measured only every two seconds, and
 /// without the rounding of redb's pages to powers of two.
-#[test]
+#[test(slow)]
 fn the_raft_log_stays_near_its_limit_with_large_values() {
     for bytes in one_of([70_000, 1_100_000]) {
         let dir = scratch();

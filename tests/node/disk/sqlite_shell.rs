@@ -49,7 +49,7 @@ impl Drop for Shell {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
     if !has(&["sqlite3"]) {
         return;

@@ -24,7 +24,7 @@ fn leads(node: std::net::SocketAddr) -> bool {
 
 /// Three nodes; the leader is killed and comes back after the others have gone
 /// on without it.
-#[test]
+#[test(slow)]
 fn every_node_logs_leader_changes_and_unreachable_peers() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let start = |id| {

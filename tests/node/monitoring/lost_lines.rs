@@ -17,7 +17,7 @@ fn lost(address: SocketAddr) -> u64 {
     lost.unwrap().parse().unwrap()
 }
 
-#[test]
+#[test(slow)]
 fn lost_lines_are_counted_and_reported_when_the_log_is_read_again() {
     // At trace level, openraft logs many lines for each write.
     const CHATTY: &str = "info,openraft=trace";

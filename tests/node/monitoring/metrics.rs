@@ -339,7 +339,7 @@ fn panels() -> Vec<String> {
     expressions
 }
 
-#[test]
+#[test(slow)]
 fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
     let exported = exported_names();
     let mut known = exported.clone();
@@ -371,7 +371,7 @@ fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_alert_rules_are_valid_and_fire_when_they_should() {
     let Some(tool) = promtool() else { return };
     let path = |name: &str| packaged(name).to_str().unwrap().to_owned();

@@ -62,7 +62,7 @@ fn text_of(browser: &mut Browser, id: &str) -> String {
     text.as_str().unwrap().to_owned()
 }
 
-#[test]
+#[test(slow)]
 fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -143,7 +143,7 @@ fn assert_semantic_markup(browser: &mut Browser) {
     }
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn the_page_shows_the_progress_of_a_migration_to_its_end_without_a_reload() {
     let Some(mut browser) = Browser::open() else {
@@ -187,7 +187,7 @@ fn the_page_shows_the_progress_of_a_migration_to_its_end_without_a_reload() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_with_a_token_asks_for_it_and_keeps_it_in_the_tab() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -222,7 +222,7 @@ fn a_node_with_a_token_asks_for_it_and_keeps_it_in_the_tab() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn every_node_shows_the_cluster_and_a_lost_majority() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -279,7 +279,7 @@ fn every_node_shows_the_cluster_and_a_lost_majority() {
 }
 
 /// Regression: the page said that no majority confirms the node's leader.
-#[test]
+#[test(slow)]
 fn a_node_that_waits_to_be_added_says_with_which_command() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -294,7 +294,7 @@ fn a_node_that_waits_to_be_added_says_with_which_command() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn a_full_disk_is_shown_with_advice_until_there_is_space_again() {
     if !is_root("a full disk on the status page") {
         return;
@@ -320,7 +320,7 @@ fn a_full_disk_is_shown_with_advice_until_there_is_space_again() {
 
 /// Injected HTML can do no harm: the content security policy allows only the page's own script, and
 /// no connection to another origin.
-#[test]
+#[test(slow)]
 fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -392,7 +392,7 @@ fn a_program_gets_json_at_the_root_and_a_browser_the_page_with_its_policy() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds cannot be held
 fn the_page_of_a_serving_node_shows_its_live_migration() {
     let Some(mut browser) = Browser::open() else {

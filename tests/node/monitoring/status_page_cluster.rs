@@ -38,7 +38,7 @@ fn wait_for_member_state(browser: &mut Browser, id: u64, word: &str) {
     browser.until(&format!("{rows}.some(row => {is_member} && {says})"));
 }
 
-#[test]
+#[test(slow)]
 fn the_page_shows_each_member_as_up_as_absent_or_as_never_reached_by_this_leader() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -75,7 +75,7 @@ fn the_page_shows_each_member_as_up_as_absent_or_as_never_reached_by_this_leader
 }
 
 /// Regression: the page showed the member as unreachable, and advised to check it.
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn the_others_show_a_migrating_member_with_its_remaining_time() {
     let Some(mut browser) = Browser::open() else {
@@ -100,7 +100,7 @@ fn the_others_show_a_migrating_member_with_its_remaining_time() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -124,7 +124,7 @@ fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again(
     browser.assert_no_errors();
 }
 
-#[test]
+#[test(slow)]
 fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_barred() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -144,7 +144,7 @@ fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_barred() {
     browser.assert_no_errors();
 }
 
-#[test]
+#[test(slow)]
 fn failed_requests_are_shown_as_a_share_of_all() {
     let Some(mut browser) = Browser::open() else {
         return;
@@ -180,7 +180,7 @@ fn last_backup(address: SocketAddr) -> Option<String> {
 
 /// Regression: after a restart the metric was missing until the next backup, and the page showed
 /// nothing.
-#[test]
+#[test(slow)]
 fn the_age_of_the_last_backup_is_known_after_a_restart() {
     let Some(mut browser) = Browser::open() else {
         return;

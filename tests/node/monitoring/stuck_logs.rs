@@ -31,7 +31,7 @@ fn reload_many_times(node: &mut Node, address: SocketAddr) {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_log_nobody_reads_serves_reloads_and_stops() {
     let dir = scratch();
     let mut node = node_on(&dir).with_unread_stderr().start();
@@ -67,7 +67,7 @@ fn a_failed_start_exits_and_notifies_the_service_manager_even_if_nobody_reads_it
     assert!(last.starts_with("STATUS=Failed: "), "{ended:?}");
 }
 
-#[test]
+#[test(slow)]
 fn a_log_file_on_a_disk_that_hangs_keeps_no_node_waiting() {
     if !is_root("a log file on a disk that hangs") {
         return;

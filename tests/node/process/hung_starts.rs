@@ -36,7 +36,7 @@ fn assert_hung_at(step: &str, ended: &Ended) {
     assert!(ended.log.contains(&message), "{ended:?}");
 }
 
-#[test]
+#[test(slow)]
 fn a_start_fails_if_reading_the_configuration_hangs() {
     let dir = scratch();
     let pipe = dir.join("config.toml");
@@ -48,7 +48,7 @@ fn a_start_fails_if_reading_the_configuration_hangs() {
     assert_hung_at("configuration", &node.end().with(74));
 }
 
-#[test]
+#[test(slow)]
 fn a_migration_that_hangs_ends_the_start_while_nobody_reads_the_log() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
@@ -62,7 +62,7 @@ fn a_migration_that_hangs_ends_the_start_while_nobody_reads_the_log() {
 }
 
 /// Waiting for a thread that has panicked would block forever, while `/livez` stays healthy.
-#[test]
+#[test(slow)]
 fn a_panic_on_any_thread_of_a_migration_fails_the_start_and_the_next_start_succeeds() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let expected = scenario.copy().complete();
@@ -83,7 +83,7 @@ fn a_panic_on_any_thread_of_a_migration_fails_the_start_and_the_next_start_succe
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_slow_migration_is_not_mistaken_for_a_hung_start() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
@@ -95,7 +95,7 @@ fn a_slow_migration_is_not_mistaken_for_a_hung_start() {
 
 /// The main thread runs the event loop. If it hangs, the node answers nothing, and a timer on that
 /// loop would hang too.
-#[test]
+#[test(slow)]
 fn a_start_fails_if_its_main_thread_hangs() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
@@ -108,7 +108,7 @@ fn a_start_fails_if_its_main_thread_hangs() {
     assert_hung_at("publish", &node.end().with(74));
 }
 
-#[test]
+#[test(slow)]
 fn a_disk_that_hangs_ends_the_start() {
     if !is_root("a start on a disk that hangs") {
         return;
@@ -123,7 +123,7 @@ fn a_disk_that_hangs_ends_the_start() {
 }
 
 /// Regression: the kernel gave the signal to the thread that waited for the disk.
-#[test]
+#[test(slow)]
 fn a_start_that_waits_for_a_hung_disk_obeys_a_signal_to_stop() {
     if !is_root("a start on a disk that hangs") {
         return;

@@ -23,7 +23,7 @@ fn plain() -> Scenario {
     Scenario::new("legacy", "plain", "sqlite")
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_start_that_migrates_reports_its_progress_in_order() {
     let scenario = plain();
@@ -113,7 +113,7 @@ fn a_failed_start_leaves_its_reason_as_the_last_status() {
     );
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_migration_that_hangs_does_not_ask_for_more_time() {
     let scenario = plain();
@@ -174,7 +174,7 @@ fn a_node_notifies_the_watchdog_only_after_it_is_ready_and_only_if_configured() 
     );
 }
 
-#[test]
+#[test(slow)]
 fn sigterm_and_sigint_stop_a_node_cleanly_despite_open_connections() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let scenario = plain();
@@ -224,7 +224,7 @@ fn a_node_whose_data_directory_is_removed_says_so_and_stops() {
 }
 
 /// Writes and syncs on such a file still succeed, but the data is lost when the process ends.
-#[test]
+#[test(slow)]
 fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
     let removals: [fn(&Path); 2] = [
         |file| std::fs::rename(file, file.with_extension("old")).unwrap(),
@@ -332,7 +332,7 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
 
 /// Regression: a log rotation during a migration did not signal the node. The node kept writing to
 /// the rotated file, until that file was compressed.
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_log_file_that_was_rotated_during_a_migration_is_reopened_when_the_node_is_ready() {
     let scenario = plain();
@@ -349,7 +349,7 @@ fn a_log_file_that_was_rotated_during_a_migration_is_reopened_when_the_node_is_r
     assert!(text.contains("Stopping on SIGTERM"), "{text}");
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn sighup_during_a_migration_neither_ends_it_nor_declares_the_node_ready() {
     let scenario = plain();

@@ -42,7 +42,7 @@ fn thread(node: &Node, name: &str) -> Pid {
     Pid::from_raw(found.unwrap())
 }
 
-#[test]
+#[test(slow)]
 fn with_any_one_thread_stopped_the_node_reports_its_status_and_recovers() {
     let dir = scratch();
     let mut node = node_on(&dir).start();

@@ -121,7 +121,7 @@ fn a_directory_with_only_backups_is_refused_until_they_are_used() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn data_that_was_moved_or_renamed_is_found_and_comes_back_whole() {
     for mistake in [
         "mkdir node-1 && mv *.* node-1",
@@ -148,7 +148,7 @@ fn the_renamed_files_of_a_killed_node_come_back_with_its_last_write() {
     assert!(recover(&dir).1);
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_of_a_running_node_is_restored() {
     let (_root, dir) = migrated();
     let mut node = node_on(&dir).start();
@@ -177,7 +177,7 @@ fn a_missing_state_machine_is_made_again_from_a_log_that_has_every_entry() {
 }
 
 /// Regression: the start made an empty database, and printed a command that restored that one.
-#[test]
+#[test(slow)]
 fn a_purged_log_without_its_state_machine_is_refused_with_the_best_file_that_is_left() {
     let empty = scratch();
     create_empty_database(&empty);
@@ -197,7 +197,7 @@ fn a_purged_log_without_its_state_machine_is_refused_with_the_best_file_that_is_
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_data_comes_back_to_the_disk_that_its_directory_is_a_link_to() {
     let (_root, dir) = migrated();
     purge_log(&dir);
@@ -283,7 +283,7 @@ fn files_of_other_programs_are_no_signs_of_data() {
     assert!(!log.contains("signs of data"), "{log}");
 }
 
-#[test]
+#[test(slow)]
 fn the_file_that_the_sqlite_shell_leaves_before_a_migration_is_not_in_its_way() {
     if !has(&["sqlite3"]) {
         return;

@@ -58,7 +58,7 @@ fn give(root: &Path, user: u32) {
 
 /// The thread limit counts all processes of a user, so each start gets its own user. Regression:
 /// the node waited for a thread that had failed to start, while `/livez` stayed healthy.
-#[test]
+#[test(slow)]
 fn a_node_and_the_tool_report_a_thread_limit_that_is_too_low_and_exit() {
     if !is_root("threads of a user") {
         return;
@@ -163,7 +163,7 @@ fn start_denied(prepare: impl FnOnce(&ScenarioCopy<'_>), launch_mode: u32) -> (S
     (ended.log, untouched)
 }
 
-#[test]
+#[test(slow)]
 fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
     let (log, untouched) = start_denied(|_| {}, 0o555);
     assert!(untouched && log.contains("cannot lock "), "{log}");
@@ -323,7 +323,7 @@ fn the_node_user_can_use_data_that_root_migrated_by_the_guide() {
     assert!(outcome.record.is_some());
 }
 
-#[test]
+#[test(slow)]
 fn every_start_warns_of_a_read_only_configuration_until_the_migration_is_recorded_in_it() {
     let scenario = plain();
     let expected = scenario.copy().complete();
@@ -399,7 +399,7 @@ fn assert_irregular(name: &str, create: impl FnOnce(&Path)) {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_state_machine_that_is_no_regular_file_is_refused() {
     for name in ["state-machine.redb", "state-machine.db"] {
         let outside = scratch();

@@ -41,7 +41,7 @@ fn write_all_keys(dir: &Path, value: &str) {
 }
 
 /// SQLite itself accepts any write-ahead log as that of the database.
-#[test]
+#[test(slow)]
 fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses_nothing() {
     let dir = scratch();
     let (database, older) = (dir.join(DATABASE), dir.join("older.db"));
@@ -72,7 +72,7 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
 
 /// Regression: the node recorded its count only after a checkpoint of its own had reset the
 /// write-ahead log. But any commit resets it once all pages are copied, here by another program.
-#[test]
+#[test(slow)]
 fn an_older_database_is_refused_whoever_has_reset_the_log() {
     let dir = scratch();
     let (database, older) = (dir.join(DATABASE), dir.join("older.db"));
@@ -126,7 +126,7 @@ fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole(
 }
 
 /// `raft-log.journal` holds the latest confirmed writes. The right log file is useless without it.
-#[test]
+#[test(slow)]
 fn an_older_raft_log_is_refused_and_the_wal_of_the_newer_one_stays() {
     let dir = scratch();
     let (log, newer) = (dir.join("raft-log.redb"), dir.join("newer.redb"));
@@ -158,7 +158,7 @@ fn an_older_raft_log_is_refused_and_the_wal_of_the_newer_one_stays() {
 }
 
 /// Both copies of a single node go on in the next term, so their entries have the same ids.
-#[test]
+#[test(slow)]
 fn a_state_machine_from_a_diverged_copy_of_the_node_is_refused() {
     let (root, root_of_copy) = (scratch(), scratch());
     let [dir, other] = [&root, &root_of_copy].map(|root| root.join("data"));
@@ -220,7 +220,7 @@ fn overwritten_while_it_runs(keeps_writing: bool, overwrite: impl Fn(&Path, &Pat
 
 /// Regression: the node stayed healthy without the keys. After more writes, a restart did not
 /// detect the loss either.
-#[test]
+#[test(slow)]
 fn a_node_exits_and_loses_no_write_if_cp_overwrites_its_database() {
     for keeps_writing in [false, true] {
         overwritten_while_it_runs(keeps_writing, |older, database| {
@@ -230,7 +230,7 @@ fn a_node_exits_and_loses_no_write_if_cp_overwrites_its_database() {
 }
 
 /// As `.restore` in SQLite's shell does it.
-#[test]
+#[test(slow)]
 fn a_node_exits_and_loses_no_write_if_sqlite_restores_an_older_copy_into_its_database() {
     for keeps_writing in [false, true] {
         overwritten_while_it_runs(keeps_writing, |older, database| {

@@ -147,7 +147,7 @@ fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_gap_between_the_state_machine_and_the_first_log_entry_is_refused_with_both_positions() {
     for (backend, file) in one_of(BACKENDS) {
         let dir = scratch();
@@ -184,7 +184,7 @@ fn write_until_purged(dir: &Path, backend: &str, index: u64) -> u64 {
     purged(&status.json()).unwrap()
 }
 
-#[test]
+#[test(slow)]
 fn a_log_with_another_history_is_refused() {
     // Entry 1234 has term 5 in the fixture, and term 1 in a new log.
     let fixture = fixture::one("golden", "alone-redb-2.6-clean");
@@ -222,7 +222,7 @@ fn the_log_of_another_node_is_refused_with_both_ids() {
 
 /// Regression: both nodes had the same last index, and the same recent entries that a start
 /// compares. So the foreign state machine was accepted.
-#[test]
+#[test(slow)]
 fn the_state_machine_of_another_single_node_is_refused() {
     for (backend, file) in one_of(BACKENDS) {
         let keys = |first| [&[first][..], &["same"; 70]].concat();
@@ -291,7 +291,7 @@ fn assert_log_refused(change: impl Fn(&Path)) {
     assert_eq!(contents(&dir), before);
 }
 
-#[test]
+#[test(slow)]
 fn a_file_that_is_no_log_is_refused_and_left_as_it_is() {
     assert_log_refused(|log| std::fs::write(log, "").unwrap());
     assert_log_refused(|log| std::fs::write(log, "no log at all\n").unwrap());

@@ -50,7 +50,7 @@ fn a_typed_data_directory_is_the_one_that_was_meant_or_is_refused() {
     assert_eq!(verified.code, 0, "{verified:?}");
 }
 
-#[test]
+#[test(slow)]
 fn a_directory_that_holds_data_under_a_mistaken_name_is_used_with_a_warning() {
     for literal in ["~/aspen", "$HOME/aspen", "\"/srv/aspen\"", "aspen # data"] {
         let dir = scratch();

@@ -13,7 +13,7 @@ fn legacy_data() -> Scratch {
 }
 
 /// Regression: failures of `/read` and `/write` did not count.
-#[test]
+#[test(slow)]
 fn errors_fire_on_every_route_for_keys_and_a_stuck_migration_fires() {
     if !has(&["promtool"]) {
         return;
@@ -43,7 +43,7 @@ fn errors_fire_on_every_route_for_keys_and_a_stuck_migration_fires() {
 }
 
 /// Regression: the last samples of a finished migration counted as a standstill.
-#[test]
+#[test(slow)]
 fn a_migration_that_pauses_and_then_ends_is_silent() {
     if !has(&["promtool"]) {
         return;
@@ -61,7 +61,7 @@ fn a_migration_that_pauses_and_then_ends_is_silent() {
     recording.idle(35).assert_fired(&[], "a finished migration");
 }
 
-#[test]
+#[test(slow)]
 fn a_live_migration_that_is_stuck_or_has_failed_fires() {
     if !has(&["promtool"]) {
         return;

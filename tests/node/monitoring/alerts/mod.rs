@@ -89,7 +89,7 @@ fn under_load(addresses: &[SocketAddr], change: impl FnOnce()) {
 }
 
 /// Regression: `AspenRefusals` fired for `aspenctl`, and `AspenLeaderChanges` for the restarts.
-#[test]
+#[test(slow)]
 fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
     if !has(&["promtool"]) {
         return;
@@ -130,7 +130,7 @@ fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
     recording.assert_fired(&[], "a sound cluster");
 }
 
-#[test]
+#[test(slow)]
 fn a_member_without_tokens_fires() {
     if !has(&["promtool"]) {
         return;
@@ -147,7 +147,7 @@ fn a_member_without_tokens_fires() {
         .assert_fired(&["AspenMemberSettingsDiffer"], "an open member");
 }
 
-#[test]
+#[test(slow)]
 fn lost_members_and_a_lost_majority_fire() {
     if !has(&["promtool"]) {
         return;
@@ -180,7 +180,7 @@ fn lost_members_and_a_lost_majority_fire() {
         .assert_fired(&["AspenNoLeader"], "a follower alone");
 }
 
-#[test]
+#[test(slow)]
 fn leaders_that_keep_changing_and_a_node_that_keeps_starting_fire() {
     if !has(&["promtool"]) {
         return;
@@ -210,7 +210,7 @@ fn leaders_that_keep_changing_and_a_node_that_keeps_starting_fire() {
     recording.assert_fired(&["AspenRestarts"], "three starts");
 }
 
-#[test]
+#[test(slow)]
 fn refusals_fire_on_every_route() {
     if !has(&["promtool"]) {
         return;
@@ -277,7 +277,7 @@ fn a_certificate_fires_two_weeks_before_it_expires() {
     recording.assert_fired(&["AspenCertificateExpires"], "13 days left");
 }
 
-#[test]
+#[test(slow)]
 fn an_old_backup_and_an_old_scrub_fire() {
     if !has(&["promtool"]) {
         return;
@@ -298,7 +298,7 @@ fn an_old_backup_and_an_old_scrub_fire() {
         .assert_fired(&["AspenBackupOld", "AspenScrubOld"], "after three days");
 }
 
-#[test]
+#[test(slow)]
 fn lost_log_lines_fire() {
     if !has(&["promtool"]) {
         return;

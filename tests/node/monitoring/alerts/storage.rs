@@ -10,7 +10,7 @@ use super::*;
 
 const DATABASE: &str = "state-machine.db";
 
-#[test]
+#[test(slow)]
 fn a_damaged_page_fires_on_every_route_that_meets_it() {
     if !has(&["promtool"]) {
         return;
@@ -40,7 +40,7 @@ fn a_damaged_page_fires_on_every_route_that_meets_it() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn members_with_different_data_fire() {
     if !has(&["promtool"]) {
         return;
@@ -66,7 +66,7 @@ fn members_with_different_data_fire() {
     Recording::of(&addresses(&cluster)).assert_fired(&["AspenMembersDiffer"], "an edited row");
 }
 
-#[test]
+#[test(slow)]
 fn a_follower_that_is_locked_or_lacks_entries_fires() {
     if !has(&["promtool"]) {
         return;
@@ -104,7 +104,7 @@ fn a_follower_that_is_locked_or_lacks_entries_fires() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_reader_that_holds_an_old_state_fires_until_it_ends() {
     const WAL: &str = "aspen_storage_wal_bytes";
     if !has(&["promtool"]) {
@@ -136,7 +136,7 @@ fn a_reader_that_holds_an_old_state_fires_until_it_ends() {
         .assert_fired(&[], "the reader has ended");
 }
 
-#[test]
+#[test(slow)]
 fn slow_syncs_fire_for_current_and_legacy_writes() {
     if !is_root("a slow disk") || !has(&["promtool", "strace"]) {
         return;
@@ -162,7 +162,7 @@ fn slow_syncs_fire_for_current_and_legacy_writes() {
         .assert_fired(&["AspenLogSyncSlow", "AspenWritesSlow"], "slow syncs");
 }
 
-#[test]
+#[test(slow)]
 fn a_disk_that_hangs_or_is_full_fires() {
     if !is_root("a disk of its own") || !has(&["promtool", "fsfreeze", "setsid"]) {
         return;
@@ -187,7 +187,7 @@ fn a_disk_that_hangs_or_is_full_fires() {
         .assert_fired(&["AspenDiskFull", "AspenDiskFillsUp"], "a full disk");
 }
 
-#[test]
+#[test(slow)]
 fn a_repair_between_two_scrapes_fires() {
     if !has(&["promtool"]) {
         return;
@@ -208,7 +208,7 @@ fn a_repair_between_two_scrapes_fires() {
         .assert_fired(&["AspenStorageWasDamaged"], "a repair");
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_has_never_scrubbed_fires() {
     if !has(&["promtool"]) {
         return;
