@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use common::client::{ask_with_retry, eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, fill, flip_bit};
-use common::previous_release::previous_release;
+use common::previous_release::node_of_release;
 use common::{ctl_at, read};
 use serde_json::json;
 
@@ -47,7 +47,7 @@ fn add(cluster: &mut Cluster, id: u64, role: &str) -> u16 {
     ask_with_retry(cluster.address(1), "POST", "/admin/members", Some(&member)).status
 }
 
-#[test]
+#[test(slow)]
 fn a_member_that_is_added_later_gets_them_and_no_repair_undoes_them() {
     let mut cluster = Cluster::new(&["sqlite"; 2]);
     start_first(&mut cluster, 1);
@@ -65,7 +65,7 @@ fn a_member_that_is_added_later_gets_them_and_no_repair_undoes_them() {
     assert_eq!(repair(&cluster.data(1), &["--from", backup]).code, 65);
 }
 
-#[test]
+#[test(slow)]
 fn one_command_accepts_an_edit_on_all_members_and_none_hands_out_the_former_rows() {
     let mut cluster = Cluster::new(&["sqlite"; 4]);
     start_first(&mut cluster, 3);
@@ -87,7 +87,7 @@ fn one_command_accepts_an_edit_on_all_members_and_none_hands_out_the_former_rows
     (1..=4).for_each(|id| assert_edited(cluster.address(id)));
 }
 
-#[test]
+#[test(slow)]
 fn members_that_have_taken_a_recently_written_key_start_again() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     start_first(&mut cluster, 3);
@@ -110,7 +110,7 @@ fn members_that_have_taken_a_recently_written_key_start_again() {
     assert_eq!(value(cluster.address(3), "z299").as_deref(), Some("edited"));
 }
 
-#[test]
+#[test(slow)]
 fn a_node_whose_first_member_is_empty_has_no_sound_member() {
     let mut cluster = with_short_logs(&["sqlite"; 2]);
     start_first(&mut cluster, 1);
@@ -134,9 +134,9 @@ fn a_node_whose_first_member_is_empty_has_no_sound_member() {
     );
 }
 
-#[test]
-fn a_member_of_the_previous_release_prevents_it_and_can_open_accepted_rows() {
-    let Some(previous) = previous_release() else {
+#[test(slow)]
+fn a_member_of_release_0_4_0_prevents_it_and_can_open_accepted_rows() {
+    let Some(previous) = node_of_release("0.4.0") else {
         return;
     };
     let mut cluster = Cluster::new(&["sqlite"; 2]);

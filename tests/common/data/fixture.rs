@@ -99,11 +99,12 @@ pub fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The sets that releases wrote, oldest first.
-pub const RELEASES: [&str; 4] = [
+pub const RELEASES: [&str; 5] = [
     "release-0.1.0",
     "release-0.2.0",
     "release-0.3.0",
     "release-0.4.0",
+    "release-0.5.0",
 ];
 
 /// What all releases wrote.

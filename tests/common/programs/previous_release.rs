@@ -1,20 +1,30 @@
-//! The programs of the release before this one, which `tests/previous-release build` makes.
+//! The programs of earlier releases, which `tests/previous-release build` makes.
 
 use std::path::PathBuf;
 
 use crate::paths::target_dir;
 use crate::skip;
 
-const COMMIT_FILE: &str = include_str!("../../fixtures/previous-release");
+const RELEASES: &str = include_str!("../../fixtures/previous-release");
 
-/// Where `aspen-node` of the release before is; [`skip`]s if it is not built.
+/// The versions with their commits, the latest first.
+fn releases() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = RELEASES.lines().filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_once(' '))
+}
+
+/// Where `aspen-node` of the release before is; [`skip`]s if it is not built. `aspenctl` is beside it.
 pub fn previous_release() -> Option<PathBuf> {
-    let mut lines = COMMIT_FILE.lines();
-    let commit = lines.find(|line| !line.starts_with('#')).unwrap();
+    node_of_release(releases().next().unwrap().0)
+}
+
+/// The same for the release `version`.
+pub fn node_of_release(version: &str) -> Option<PathBuf> {
+    let (_, commit) = releases().find(|(name, _)| *name == version).unwrap();
     let dir = target_dir().join("previous-release").join(commit);
-    let program = Some(dir.join("aspen-node")).filter(|program| program.exists());
-    if program.is_none() {
+    if !dir.join("aspenctl").exists() {
         skip("the previous release");
+        return None;
     }
-    program
+    Some(dir.join("aspen-node"))
 }
