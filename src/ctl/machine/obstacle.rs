@@ -173,6 +173,12 @@ pub(in crate::ctl) enum MachineObstacle {
          to. See {BY_HAND}"
     )]
     NoUpgrade,
+    #[error(
+        "the note of an upgrade, {}, cannot be read: {why}. Restore it from a backup of /etc, or see \
+         {BY_HAND}",
+        file.display()
+    )]
+    UnreadableNote { file: PathBuf, why: String },
     #[error("the legacy node needs {}, which is gone. Put it back, or see {BY_HAND}", .0.display())]
     LegacyFileGone(PathBuf),
     #[error(
@@ -214,6 +220,7 @@ impl MachineObstacle {
             Self::OfMember { exit, .. } => return *exit,
             Self::NoSoundMajority(_)
             | Self::OtherData
+            | Self::UnreadableNote { .. }
             | Self::OtherNode { .. }
             | Self::DataLost(_) => Exit::Data,
             Self::NotRoot => Exit::Permission,

@@ -2,17 +2,22 @@
 //!
 //! It holds only what cannot be read from the machine once that node is stopped and its unit is set
 //! aside. Root acts on it, so it does not lie in `/etc/aspen`, which the node's user may write to.
+//!
+//! The types below are the format of the note (docs/design/formats.md), and the tests pin it. The
+//! previous release must read what this one writes, so no field is renamed or removed. A new field has a
+//! default, which also stands for a note that the previous release has written again without it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
+use super::obstacle::MachineObstacle;
 use super::service::PackagedService;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
-use crate::ctl::error::CtlError;
 use crate::format::wire::api::requests::Role;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::with_suffix;
@@ -22,10 +27,15 @@ const DIRECTORY: &str = "/etc/aspen-upgrade";
 pub(super) const SERVICE_SUFFIX: &str = ".upgrade-of-";
 /// It holds a configuration file and a unit's variables.
 const MAX_BYTES: u64 = 8 << 20;
+/// It rises only with a change that an earlier release must not act on.
+pub(super) const FORMAT_VERSION: u32 = 1;
 
 /// A legacy node, and the packaged service that takes its place.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Replacement {
+    /// See [`FORMAT_VERSION`]. Release 0.5.0 writes none.
+    #[serde(default = "first_version")]
+    pub(super) version: u32,
     /// Whether the upgrade has ended, and no rollback has begun.
     pub(super) is_complete: bool,
     /// When it was noted, in a form for file names.
@@ -43,6 +53,28 @@ pub(super) struct Replacement {
     pub(super) displaced: Vec<DisplacedFile>,
     /// `None` unless it is upgraded with a cluster file.
     pub(super) member: Option<MemberNote>,
+}
+
+fn first_version() -> u32 {
+    1
+}
+
+/// A note that is corrupt, or of a later release.
+#[derive(Clone, Debug)]
+pub(super) struct UnreadableNote {
+    /// The name of the file tells it.
+    pub(super) legacy_unit: String,
+    pub(super) file: PathBuf,
+    pub(super) why: String,
+}
+
+impl UnreadableNote {
+    pub(super) fn obstacle(&self) -> MachineObstacle {
+        MachineObstacle::UnreadableNote {
+            file: self.file.clone(),
+            why: self.why.clone(),
+        }
+    }
 }
 
 /// What is noted of a member of a cluster.
@@ -108,18 +140,41 @@ impl DisplacedFile {
 
 impl Replacement {
     /// Those of this machine that were not rolled back.
-    pub(super) fn read_all() -> Result<Vec<Self>, CtlError> {
+    pub(super) fn read_all() -> (Vec<Self>, Vec<UnreadableNote>) {
         let mut names = durable::list(Path::new(DIRECTORY)).unwrap_or_default();
-        names.retain(|name| name.to_string_lossy().ends_with(".service.json"));
         names.sort();
-        let paths = names.iter().map(|name| Path::new(DIRECTORY).join(name));
-        paths.map(|path| Self::read(&path)).collect()
+        let mut notes = Vec::new();
+        let mut unreadable = Vec::new();
+        for name in names.iter().filter_map(|name| name.to_str()) {
+            let Some(unit) = name.strip_suffix(".service.json") else {
+                continue;
+            };
+            let file = Path::new(DIRECTORY).join(name);
+            let bytes = durable::read_regular_following_links(&file, MAX_BYTES);
+            let bytes = bytes.map_err(|error| error.to_string());
+            match bytes.and_then(|bytes| Self::parse(&bytes)) {
+                Ok(note) => notes.push(note),
+                Err(why) => unreadable.push(UnreadableNote {
+                    legacy_unit: format!("{unit}.service"),
+                    file,
+                    why,
+                }),
+            }
+        }
+        (notes, unreadable)
     }
 
-    fn read(path: &Path) -> Result<Self, CtlError> {
-        let bytes = durable::read_regular_following_links(path, MAX_BYTES);
-        let parsed = bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        parsed.map_err(CtlError::file("read the note of an upgrade,", path))
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let json: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        // A later format need not have our fields, so the version is checked first.
+        if let Some(version) = json["version"].as_u64()
+            && version > FORMAT_VERSION.into()
+        {
+            return Err(format!(
+                "it has format version {version}, which needs a later release of aspenctl"
+            ));
+        }
+        serde_json::from_value(json).map_err(|error| error.to_string())
     }
 
     pub(super) fn file(&self) -> PathBuf {
@@ -173,5 +228,49 @@ impl Replacement {
     /// The suffix under which a rollback sets the service's files aside.
     pub(super) fn service_suffix(&self) -> String {
         format!("{SERVICE_SUFFIX}{}", self.stamp)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Whether `written` has every field of `released`, with the same value.
+    fn has_all(written: &Value, released: &Value) -> bool {
+        match released.as_object() {
+            Some(fields) => fields
+                .iter()
+                .all(|(name, value)| written.get(name).is_some_and(|it| has_all(it, value))),
+            None => written == released,
+        }
+    }
+
+    #[test]
+    fn a_note_of_a_release_is_read_and_written_again_with_all_its_fields() {
+        let dir = common::paths::repository().join("tests/fixtures/release-0.5.0/machines");
+        let mut names = common::listing(&dir);
+        names.retain(|name| name.ends_with(".note.json"));
+        assert_eq!(names.len(), 20);
+        for name in names {
+            let bytes = std::fs::read(dir.join(&name)).unwrap();
+            let note = Replacement::parse(&bytes).unwrap();
+            assert_eq!(note.version, 1);
+            assert_eq!(note.is_complete, name.contains("-upgraded"), "{name}");
+            assert_eq!(note.cluster_file().is_some(), name.starts_with("cluster"));
+            let written = serde_json::to_value(&note).unwrap();
+            let released = serde_json::from_slice(&bytes).unwrap();
+            assert!(has_all(&written, &released), "{name}: {written}");
+        }
+    }
+
+    #[test]
+    fn a_note_of_a_later_format_is_not_called_corrupt() {
+        let why = Replacement::parse(br#"{"version": 2}"#).unwrap_err();
+        assert!(why.contains("later release"), "{why}");
+        for bytes in ["", "[]", r#"{"version": 1}"#, r#"{"version": "2"}"#] {
+            let why = Replacement::parse(bytes.as_bytes()).unwrap_err();
+            assert!(!why.contains("later release"), "{why}");
+        }
     }
 }

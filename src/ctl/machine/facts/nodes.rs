@@ -8,7 +8,8 @@ use super::{programs, unit_command};
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::replacement::{Replacement, UnreadableNote};
 use crate::ctl::machine::service::is_packaged_unit;
 use crate::ctl::machine::systemd::{self, UnitFacts};
 use crate::fs::durable;
@@ -34,6 +35,7 @@ pub(in crate::ctl::machine) struct MachineFacts {
     /// Legacy nodes that run without a service of their own.
     pub(crate) unsupervised: Vec<NodeProcess>,
     pub(crate) replacements: Vec<Replacement>,
+    pub(crate) unreadable_notes: Vec<UnreadableNote>,
 }
 
 impl MachineFacts {
@@ -61,11 +63,21 @@ impl MachineFacts {
             node.process.is_some() || !node.is_legacy || !is_used
         });
         processes.retain(|process| process.is_legacy);
+        let (replacements, unreadable_notes) = Replacement::read_all();
         Ok(Self {
             nodes,
             unsupervised: processes,
-            replacements: Replacement::read_all()?,
+            replacements,
+            unreadable_notes,
         })
+    }
+
+    /// For the commands that act on the notes.
+    pub(crate) fn require_readable_notes(&self) -> Result<(), MachineObstacle> {
+        match self.unreadable_notes.first() {
+            Some(note) => Err(note.obstacle()),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn node(&self, unit: &str) -> Option<&FoundNode> {
@@ -84,7 +96,10 @@ impl MachineFacts {
                 .replacements
                 .iter()
                 .any(|it| it.legacy.unit == node.unit.name);
-            node.is_legacy && node.has_run() && !is_replaced
+            let mut unreadable = self.unreadable_notes.iter();
+            let was_stopped_for_upgrade =
+                node.process.is_none() && unreadable.any(|it| it.legacy_unit == node.unit.name);
+            node.is_legacy && node.has_run() && !is_replaced && !was_stopped_for_upgrade
         })
     }
 }

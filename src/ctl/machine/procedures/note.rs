@@ -14,7 +14,9 @@ use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::replacement::{DisplacedFile, FormerNode, Replacement, SERVICE_SUFFIX};
+use crate::ctl::machine::replacement::{
+    DisplacedFile, FORMAT_VERSION, FormerNode, Replacement, SERVICE_SUFFIX,
+};
 use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::ctl::machine::time_stamp;
@@ -84,6 +86,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
         }
     }
     let mut replacement = Replacement {
+        version: FORMAT_VERSION,
         is_complete: false,
         stamp: time_stamp(),
         legacy: former_node(node, &translation)?,

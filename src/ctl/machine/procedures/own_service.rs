@@ -11,7 +11,8 @@ use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::obstacle::MachineObstacle;
 use crate::ctl::machine::service::PackagedService;
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::output;
 use crate::format::wire::api::answers::Status;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -63,12 +64,37 @@ impl OwnService {
                 .map_err(|error| settings_obstacle(&unit, &error))?;
             loaded = Some(read.0);
         }
-        Ok(Self {
+        let own = Self {
             is_up: node.is_some_and(|it| it.unit.is_up()),
             service,
             launch,
             loaded,
-        })
+        };
+        own.require_no_note_needed(facts)?;
+        Ok(own)
+    }
+
+    /// A node must stay repairable without the note of its upgrade. The note is needed only while the
+    /// machine itself shows that an upgrade or a rollback is unfinished.
+    fn require_no_note_needed(&self, facts: &MachineFacts) -> Result<(), MachineObstacle> {
+        let Some(note) = facts.unreadable_notes.first() else {
+            return Ok(());
+        };
+        let unit = self.service.unit();
+        let dir = self.data_dir();
+        let is_legacy = facts.node(&unit).is_some_and(|node| node.is_legacy);
+        let has_legacy_files =
+            durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
+        if is_legacy || has_legacy_files || data::is_swapping(&dir) || data::suits_legacy_node(&dir)
+        {
+            return Err(note.obstacle());
+        }
+        output::stderr_line(&format!(
+            "Warning: {} cannot be read: {}. Only aspenctl upgrade and rollback need it.",
+            note.file.display(),
+            note.why
+        ));
+        Ok(())
     }
 
     /// The service `unit`, or else the only one. `command` is for the advice if there are several.

@@ -54,6 +54,7 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
     let _lock = take_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let facts = MachineFacts::read(unit.as_ref())?;
+    facts.require_readable_notes()?;
     let is_meant = |it: &&Replacement| unit.as_ref().is_none_or(|unit| it.concerns(unit));
     let mut candidates: Vec<_> = facts.replacements.iter().filter(is_meant).collect();
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));

@@ -43,7 +43,8 @@ pub(super) fn run_on_all(
     let file = match file {
         Some(path) => file::read(path)?,
         // The note has the legacy members. It is gone once this member is back.
-        None => match Replacement::read_all()?
+        None => match Replacement::read_all()
+            .0
             .iter()
             .find_map(Replacement::cluster_file)
         {

@@ -98,6 +98,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         unit = Some(UnitFacts::of(name)?.name);
     }
     let facts = MachineFacts::read(unit.as_ref())?;
+    facts.require_readable_notes()?;
     let mut candidates = candidates(&facts);
     candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
     if let Some(id) = options.id {
