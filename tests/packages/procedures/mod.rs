@@ -5,6 +5,7 @@ mod clusters;
 mod interruptions;
 mod legacy_node;
 mod refusals;
+mod released;
 mod repair;
 mod shapes;
 mod states;
