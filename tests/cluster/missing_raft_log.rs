@@ -9,7 +9,7 @@ use common::client::{put, value};
 use common::cluster::Cluster;
 use common::paths::ctl_program;
 
-#[test]
+#[test(slow)]
 fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_run() {
     let mut old = Cluster::all(&["sqlite"; 3]);
     put(old.address(1), "key", "kept");

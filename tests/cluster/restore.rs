@@ -201,7 +201,7 @@ fn nothing_is_restored_over_the_files_of_a_stopped_or_running_node() {
 }
 
 /// The killed restore had removed its Raft log, but not yet `raft-log.journal`.
-#[test]
+#[test(slow)]
 fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
     let dir = scratch();
     let (backup, new) = (backup(&dir), dir.join("new"));
@@ -214,7 +214,7 @@ fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
     assert!(!new.join("raft-log.journal").exists());
 }
 
-#[test]
+#[test(slow)]
 fn files_restored_by_root_belong_to_the_owner_of_the_directory() {
     if !is_root("a directory of another user") {
         return;
@@ -268,7 +268,7 @@ fn a_legacy_state_machine_can_be_restored_like_a_backup() {
 }
 
 /// An operator restores one of three nodes from a backup, though the other two serve.
-#[test]
+#[test(slow)]
 fn a_restored_node_stays_out_of_a_running_cluster_and_the_other_members_keep_serving() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "key", "old");

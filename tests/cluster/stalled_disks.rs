@@ -166,7 +166,7 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_leader_whose_database_is_locked_is_replaced_and_comes_back_by_itself() {
     let cluster = Cluster::all(&["sqlite"; 3]);
     let stuck = settled_leader(&cluster);

@@ -232,7 +232,7 @@ fn the_recipe_elects_another_leader_when_one_dies() {
     assert!(shell.until_lines("terms", 2)[1].parse::<u64>().unwrap() > renewed);
 }
 
-#[test]
+#[test(slow)]
 fn a_watch_passes_over_a_node_whose_history_is_too_short() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     assert_eq!(
@@ -260,7 +260,7 @@ fn a_high_exit_code_is_no_signal_and_leaves_background_processes_alone() {
     assert_eq!((script.code(), script.has_processes()), (255, true));
 }
 
-#[test]
+#[test(slow)]
 fn a_lock_and_a_watch_of_one_key_outlast_the_replacement_of_their_token() {
     let (old, new) = ("old-0123456789abcdef", "new-0123456789abcdef");
     let settings = |tokens| format!("clients.app = {{ write = [\"k\"], {tokens} }}\n");

@@ -155,7 +155,7 @@ fn a_redb_file_whose_header_counts_no_page_is_repaired() {
 }
 
 /// Regression: the start failed with "another program has overwritten" the file.
-#[test]
+#[test(slow)]
 fn a_member_whose_index_has_lost_the_position_repairs_itself() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     fill(cluster.address(1));
@@ -264,7 +264,7 @@ fn a_write_of_a_program_without_checksums_beside_an_older_log_is_no_damage() {
 }
 
 /// As after a power cut, or after damage has stopped the applying of entries.
-#[test]
+#[test(slow)]
 fn a_damaged_member_that_has_not_applied_a_change_of_members_still_repairs_itself() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     fill(cluster.address(1));

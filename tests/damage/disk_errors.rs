@@ -78,7 +78,7 @@ fn a_node_goes_on_by_itself_once_its_disk_reads_again() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_scrub_finds_a_change_below_the_page_cache() {
     if !is_root("a disk of its own") {
         return;

@@ -354,7 +354,7 @@ fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
     eventually("a repair", || cluster.logged(3, REPAIRED) > 0);
 }
 
-#[test]
+#[test(slow)]
 fn a_scrub_names_the_members_that_it_leaves_out_and_can_check_all() {
     let cluster = filled(Cluster::new(&["sqlite"; 3]));
     let one = ctl_at(cluster.address(1), &["scrub"]);

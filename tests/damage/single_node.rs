@@ -143,7 +143,7 @@ fn a_node_that_never_compares_scrubs_at_an_interval_of_its_own() {
     assert!(node.wait_for_notification("STATUS=Degraded: the state machine is damaged"));
 }
 
-#[test]
+#[test(slow)]
 fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_good() {
     let dir = filled("sqlite");
     let edit = "UPDATE state_machine_kv SET value = 'edited' WHERE key = 'z299'";
@@ -158,7 +158,7 @@ fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_goo
     assert_eq!(value(node.ready(), "z299").as_deref(), Some("edited"));
 }
 
-#[test]
+#[test(slow)]
 fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
     for (backend, file) in one_of(ENGINES) {
         let dir = filled(backend);

@@ -112,7 +112,7 @@ fn while_tool_runs(source: &Path, target: &Path, act: impl FnOnce(Pid)) {
     assert!(tool.wait().unwrap().success());
 }
 
-#[test]
+#[test(slow)]
 fn the_tool_ends_while_a_node_runs_and_names_it() {
     let scenario = plain();
     let copy = scenario.copy();
@@ -138,7 +138,7 @@ fn the_tool_ends_while_a_node_runs_and_names_it() {
     assert_eq!(run.code, 0, "{run:?}");
 }
 
-#[test]
+#[test(slow)]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_node_ends_while_the_tool_runs_and_names_it() {
     let scenario = plain();
@@ -180,7 +180,7 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);
 }
 
-#[test]
+#[test(slow)]
 fn if_two_tools_start_at_the_same_time_exactly_one_creates_the_target() {
     let legacy = fixture::one("golden", "ordinary-sqlite-clean");
     let unpacked = legacy.unpack();

@@ -394,7 +394,7 @@ fn find(operations: &[String], start: usize, operation: &str, name: &str) -> usi
     start + found.unwrap_or_else(|| panic!("no {operation} {name}: {operations:#?}"))
 }
 
-#[test]
+#[test(slow)]
 fn every_rename_and_removal_comes_after_the_syncs_that_it_relies_on() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let (_, operations) = scenario.copy().complete_traced();

@@ -55,7 +55,7 @@ fn name_changes(calls: &[Call]) -> Vec<(&Call, PathBuf)> {
 /// A file is renamed only after its content is durable, and each rename is durable before the next
 /// one. So a power cut leaves a state between two steps, and the next start handles each such
 /// state.
-#[test]
+#[test(slow)]
 fn each_step_of_a_migration_is_durable_before_the_next_one() {
     if !has(&["strace"]) {
         return;

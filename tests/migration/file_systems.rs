@@ -90,7 +90,7 @@ fn backups_are_private_on_a_file_system_that_cannot_exchange_names() {
     assert_eq!(backups.map(mode).collect::<Vec<_>>(), [0o600; 2]);
 }
 
-#[test]
+#[test(slow)]
 fn a_node_migrates_and_starts_on_a_file_system_without_modes() {
     if !is_root("a file system without modes") || !has(&["bindfs"]) {
         return;
@@ -261,7 +261,7 @@ fn a_denied_removal_is_not_blamed_on_the_sticky_bit() {
 }
 
 /// Some kernels lack user quotas, so strace injects the kernel's answer.
-#[test]
+#[test(slow)]
 fn a_users_quota_blocks_a_migration_only_if_too_little_of_it_is_left() {
     const USER: u32 = 65_534;
     const KIB_USED: u64 = 1 << 20;

@@ -323,7 +323,7 @@ fn a_downgrade_does_not_overwrite_an_existing_raft_log() {
 }
 
 /// Simulates an old state machine that was restored beside a newer Raft log.
-#[test]
+#[test(slow)]
 fn a_downgrade_is_refused_if_the_state_machine_is_older_than_the_raft_log() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let yesterday = scratch();

@@ -411,7 +411,7 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_file_that_cannot_be_unlinked_from_its_backup_is_unchanged() {
     if !is_root("a full disk with a linked backup") {
         return;

@@ -177,7 +177,7 @@ fn the_environment_may_choose_sqlite_as_the_guide_says() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
     let operator = Operator::new();
     operator.set_backend("redb", "sqlite");

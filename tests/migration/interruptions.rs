@@ -318,7 +318,7 @@ fn kill_tool_everywhere(fixture: &Fixture, target: &str) {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_tool_that_is_killed_leaves_a_complete_target_or_none_and_can_be_run_again() {
     kill_tool_everywhere(&fixture::one("legacy", "unclean"), "state-machine.db");
 }
@@ -331,7 +331,7 @@ fn the_tool_that_is_killed_while_it_converts_to_redb_leaves_a_complete_target_or
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_tool_that_is_killed_while_it_copies_leaves_no_target_and_can_be_run_again() {
     let mut random = Random(20);
     let times: Vec<u64> = (0..20).map(|_| random.below(100_000)).collect();

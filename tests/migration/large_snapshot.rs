@@ -122,7 +122,7 @@ fn no_program_holds_the_snapshot_of_a_sqlite_file_in_memory() {
     assert_little_memory("the node");
 }
 
-#[test]
+#[test(slow)]
 fn a_flipped_bit_in_any_piece_of_a_snapshot_is_found() {
     const BYTES: usize = 2_500_000;
     let dir = legacy();

@@ -132,7 +132,7 @@ fn a_single_node_takes_over_all_that_is_not_applied_and_a_short_tail_before_it()
     }
 }
 
-#[test]
+#[test(slow)]
 fn after_a_migration_by_hand_only_the_end_is_taken_over() {
     let dir = legacy(ADDED, 0);
     assert_eq!(
@@ -154,7 +154,7 @@ fn without_a_state_machine_every_entry_is_taken_over_and_with_anothers_none() {
     assert_eq!(read::sha256(&dir.join(LOG)), original);
 }
 
-#[test]
+#[test(slow)]
 fn the_backup_of_the_state_machine_still_fits_the_shortened_log() {
     let dir = legacy(ADDED - 2, 0);
     serve(&dir, "sqlite");

@@ -66,7 +66,7 @@ fn a_template_that_is_put_back_stays_as_it_is() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_read_only_file_with_the_right_backend_is_never_mentioned_or_written_later() {
     let operator = operator_with(ON_SQLITE);
     for mode in [0o444, 0o444, 0o644] {
@@ -104,7 +104,7 @@ fn the_setting_in_the_warning_is_valid_in_that_file_and_ends_the_warning() {
 }
 
 /// Regression: the node advised to remove them.
-#[test]
+#[test(slow)]
 fn a_device_or_a_pipe_as_configuration_records_no_migration() {
     for name in ["/dev/null", "pipe"] {
         let operator = Operator::new();
@@ -141,7 +141,7 @@ fn a_rehearsal_on_a_copy_leaves_the_file_of_the_real_data_alone() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_rehearsal_leaves_the_file_alone_if_a_variable_names_the_real_data() {
     let operator = operator_with(ON_REDB);
     operator.run_ok("cp -a data/node-1 copy && mv data/node-1 real");

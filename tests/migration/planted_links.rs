@@ -198,7 +198,7 @@ fn names_around(file: &Path) -> Vec<PathBuf> {
     [with_companions(file), with_companions(&temporary(file))].concat()
 }
 
-#[test]
+#[test(slow)]
 fn backup_and_export_as_root_follow_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
@@ -240,7 +240,7 @@ fn backup_and_export_as_root_follow_no_planted_link() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn restore_and_new_cluster_as_root_follow_no_planted_link() {
     if !is_root("links planted by another user") {
         return;

@@ -129,7 +129,7 @@ fn a_leftover_rollback_journal_allows_the_rollback_and_blocks_the_next_migration
     assert_eq!(read::rows_sha256(&rows), scenario.state.rows_sha256);
 }
 
-#[test]
+#[test(slow)]
 fn a_conversion_back_to_redb_keeps_the_writes_made_after_the_migration() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
@@ -220,7 +220,7 @@ fn files_that_only_look_like_backups_are_never_removed() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
     // Reused, since it has the same content: the operator copied it long ago.
     let name = backup_of(Duration::days(400));
@@ -246,7 +246,7 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
 }
 
 /// The mount point is empty, as it is when a disk was not mounted at boot.
-#[test]
+#[test(slow)]
 fn a_start_warns_of_an_empty_directory_if_the_configuration_records_a_migration() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();

@@ -7,7 +7,7 @@ use common::fixture::scratch;
 use super::retry::until_printed;
 use super::{ctl, printed, ready_cluster, start_ready, text};
 
-#[test]
+#[test(slow)]
 fn one_endpoint_is_enough_to_see_and_to_compare_all_members() {
     let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "value");
@@ -25,7 +25,7 @@ fn one_endpoint_is_enough_to_see_and_to_compare_all_members() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_removed_node_as_the_first_endpoint_is_not_mistaken_for_the_cluster() {
     let cluster = ready_cluster();
     let removed = cluster.followers()[0];
@@ -90,7 +90,7 @@ fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     assert_eq!(printed(&ctl(&["export", "-", "--stale"]), 0), exported);
 }
 
-#[test]
+#[test(slow)]
 fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() {
     let dir = scratch();
     let token = dir.join("token");

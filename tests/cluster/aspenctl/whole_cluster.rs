@@ -74,7 +74,7 @@ fn a_rolling_restart_through_one_endpoint_restarts_all_members() {
     assert_eq!(order, [1, 2, 3]);
 }
 
-#[test]
+#[test(slow)]
 fn maintenance_and_comparisons_cover_every_endpoint_or_fail() {
     let cluster = ready_cluster();
     put(cluster.address(1), "key", "value");
@@ -88,7 +88,7 @@ fn maintenance_and_comparisons_cover_every_endpoint_or_fail() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_program_of_the_first_release_restarts_the_named_nodes_with_its_token_and_exit_codes() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.environment = vec![("ASPEN_HTTP__ADMIN_TOKEN", "the-token-of-admins".to_owned())];

@@ -213,7 +213,7 @@ fn answer_to(
 }
 
 /// Regression: any certificate of the authority, even a web application's, could act as any node.
-#[test]
+#[test(slow)]
 fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
     let authority = Authority::new();
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
@@ -275,7 +275,7 @@ fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
 
 /// Regression: the member's address then pointed to an empty node. After the next change of leader,
 /// the real member was unreachable.
-#[test]
+#[test(slow)]
 fn the_id_of_a_leader_is_not_given_to_an_empty_node() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();

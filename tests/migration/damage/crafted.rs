@@ -179,7 +179,7 @@ fn keys_out_of_order_are_refused() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn lengths_beyond_the_page_are_refused() {
     for at in [4, 8, 12] {
         assert_refused(

@@ -4,7 +4,7 @@ use super::Seeded;
 use super::schema_changes::check;
 
 /// A short, seeded run of `fuzz/fuzz_targets/sqlite_schema.rs`.
-#[test]
+#[test(slow)]
 fn a_changed_schema_is_refused_or_means_the_same_to_sqlite() {
     let (mut seeded, mut refused) = (Seeded(8), 0);
     for _ in 0..1_500 {

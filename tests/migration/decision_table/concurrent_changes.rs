@@ -162,7 +162,7 @@ fn a_newer_file_that_replaces_the_source_is_kept_and_migrated_by_the_next_start(
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_newer_file_that_appears_after_the_commit_point_is_kept_and_the_next_start_refuses() {
     let cases = [
         (BackupKind::Auto, Replacement::Rename),
@@ -224,7 +224,7 @@ fn a_redb_format_upgrade_does_not_overwrite_a_newer_file_that_replaced_its_sourc
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_link_with_a_backups_name_is_no_backup() {
     for kind in KINDS {
         let (dir, _) = two_states();
@@ -265,7 +265,7 @@ fn a_backup_that_is_replaced_by_a_symbolic_link_is_detected_before_the_source_is
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_backup_is_private_and_takes_no_space_unless_a_copy_is_configured() {
     for kind in KINDS {
         let (dir, _) = two_states();

@@ -199,7 +199,7 @@ fn aspen_migrate_publishes_its_files_durably() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn aspenctl_publishes_its_files_durably() {
     if !has(&["strace"]) {
         return;

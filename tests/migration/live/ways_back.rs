@@ -4,7 +4,7 @@ use common::convert;
 
 use super::*;
 
-#[test]
+#[test(slow)]
 fn the_state_machine_is_not_used_without_its_log() {
     let (dir, other) = (stopped_midway(), fixture::scratch());
     let (source, target) = (dir.join(R), other.display());

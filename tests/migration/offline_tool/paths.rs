@@ -15,7 +15,7 @@ use common::fixture::{self, scratch};
 use common::paths::migrate_program;
 use common::{contents, convert, has, listing, read};
 
-#[test]
+#[test(slow)]
 fn odd_file_names_are_file_names_like_any_other() {
     let data = fixture::one("legacy", "plain").unpack();
     let names: [&[u8]; 5] = [

@@ -173,7 +173,7 @@ fn a_file_of_root_that_is_linked_as_a_companion_is_refused_and_keeps_its_owner()
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_row_that_is_not_text_is_named() {
     let rows = [
         (

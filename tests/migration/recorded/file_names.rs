@@ -90,7 +90,7 @@ fn a_committed_entry_that_only_the_log_of_the_sqlite_backend_has_is_applied() {
     assert!(log.with_extension("redb.set-aside").exists());
 }
 
-#[test]
+#[test(slow)]
 fn a_log_of_aspen_is_never_replaced_by_a_legacy_one() {
     let installation = Installation::unpack("sqlite");
     let mut node = installation.node(1).start();
@@ -139,7 +139,7 @@ fn files_in_other_places_are_never_taken_for_an_empty_store() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_log_that_is_lost_can_be_given_up() {
     let installation = Installation::unpack("restarted");
     installation.shell("rm data/node-1/raft-log.redb");
@@ -148,7 +148,7 @@ fn a_log_that_is_lost_can_be_given_up() {
     assert_serves(|| installation.node(1), installation.expected());
 }
 
-#[test]
+#[test(slow)]
 fn a_legacy_node_in_memory_starts_in_memory_and_on_disk_only_on_purpose() {
     for backend in ["inmemory", "sqlite"] {
         let installation = Installation::unpack("young");

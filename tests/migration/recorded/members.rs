@@ -97,7 +97,7 @@ fn a_member_that_missed_a_change_serves_also_with_the_new_member_alone() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_printed_lists_give_a_node_one_address_although_their_members_differ() {
     let members = Members::of("missed-member-change", "offline");
     for id in [1, 3, 4] {

@@ -18,7 +18,7 @@ fn open_as_legacy(
     file.try_lock().map(|()| file)
 }
 
-#[test]
+#[test(slow)]
 fn no_program_runs_beside_a_legacy_node_and_none_starts_beside_aspen() {
     let installation = Installation::unpack("sqlite");
     let data = installation.data(1);
@@ -85,7 +85,7 @@ fn the_id_comes_from_the_data_and_another_one_is_refused() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_wrong_id_and_a_log_that_does_not_fit_are_refused_together_before_the_migration() {
     for mode in MODES {
         let installation = Installation::unpack("snapshotted");
@@ -140,7 +140,7 @@ fn one_refusal_has_the_lines_for_an_open_port_for_the_peers_and_for_a_secret() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_node_that_would_have_looked_for_peers_forms_no_cluster_alone() {
     let installation = Installation::unpack("never-formed");
     let launch = || installation.node(1).env("ASPEN_PEERS", "2@abc");

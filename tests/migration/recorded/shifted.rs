@@ -104,7 +104,7 @@ fn an_index_above_the_largest_signed_integer_serves_for_retries_and_ttls() {
 }
 
 /// Release 0.3.0 took the log over as it was, and then ended with exit code 70 at each start.
-#[test]
+#[test(slow)]
 fn a_log_that_was_taken_over_out_of_order_is_repaired() {
     let installation = Installation::unpack("restarted");
     let data = installation.data(1);

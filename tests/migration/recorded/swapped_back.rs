@@ -75,7 +75,7 @@ fn a_restore_and_a_conversion_leave_that_ttl_out() {
 }
 
 /// Taking the legacy log would drop the writes that Aspen has confirmed.
-#[test]
+#[test(slow)]
 fn an_older_database_does_not_bring_its_legacy_log_back() {
     let installation = Installation::unpack("sqlite");
     installation.shell("cp -r data/node-1 old");

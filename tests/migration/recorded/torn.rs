@@ -335,7 +335,7 @@ fn a_damaged_commit_that_the_other_file_has_relied_on_is_refused_and_no_dd_is_ad
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_torn_state_machine_without_its_log_is_left_to_the_operator() {
     let installation = Installation::unpack("kill-tore-state-machine");
     installation.shell("cd data/node-1; rm raft-log.redb metadata.redb");

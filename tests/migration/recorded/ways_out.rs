@@ -123,7 +123,7 @@ fn a_member_is_pointed_to_its_log_or_to_the_others() {
     assert!(way_out(&verify(&log)).contains("aspenctl members remove"));
 }
 
-#[test]
+#[test(slow)]
 fn an_edit_of_the_last_written_row_is_damage_for_the_dry_run_as_for_the_start() {
     let installation = Installation::unpack("young");
     run_once(&installation);

@@ -161,7 +161,7 @@ fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     node.stop().with(0);
 }
 
-#[test]
+#[test(slow)]
 fn keys_with_any_characters_can_be_read() {
     for (set, name) in [("golden", "unicode-redb-2.6-unclean"), ("legacy", "plain")] {
         for backend in one_of(["sqlite", "redb"]) {

@@ -158,7 +158,7 @@ fn digest(address: SocketAddr) -> serde_json::Value {
     digest
 }
 
-#[test]
+#[test(slow)]
 fn idempotency_keys_survive_a_conversion_to_redb_and_a_migration_back() {
     let dir = scratch();
     let mut node = launch_on(&dir, "sqlite").start();

@@ -455,7 +455,7 @@ fn refusals(cluster: &Cluster) -> u64 {
 }
 
 /// Regression: what `aspenctl` asks on the side was counted, and set off `AspenRefusals`.
-#[test]
+#[test(slow)]
 fn a_command_that_succeeds_counts_no_refusal_and_a_wrong_token_does() {
     let mut cluster = started(3);
     for command in [

@@ -299,7 +299,7 @@ fn a_stop_waits_for_no_half_sent_request() {
 }
 
 /// What an operator does on a cluster that asks for a certificate and a token.
-#[test]
+#[test(slow)]
 fn aspenctl_works_with_tls_and_tokens_while_one_node_is_down() {
     let dir = scratch();
     let mut cluster = Cluster::new(&["sqlite"; 3]);

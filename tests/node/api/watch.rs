@@ -161,7 +161,7 @@ fn write_on_conditions(address: SocketAddr, key: &str) {
     );
 }
 
-#[test]
+#[test(slow)]
 fn the_history_outlasts_restarts_and_a_migration_and_a_kill_invents_no_change() {
     let (dir, mut history) = (quick_scratch(), json!([]));
     let changes = |address, filter| {

@@ -89,12 +89,12 @@ fn acknowledged_writes_survive_every_kill_on_redb() {
     kill_repeatedly("redb", times(5, 90));
 }
 
-#[test]
+#[test(slow)]
 fn acknowledged_writes_are_replayed_from_the_log_after_every_kill_on_the_memory_backend() {
     kill_repeatedly("memory", times(4, 60));
 }
 
-#[test]
+#[test(slow)]
 fn a_stop_under_load_loses_no_acknowledged_write_and_exits_with_0() {
     for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();

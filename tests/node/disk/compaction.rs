@@ -68,7 +68,7 @@ fn digest(address: SocketAddr) -> Value {
 }
 
 /// Regression: the backup was a copy of every page, with the deleted values in them.
-#[test]
+#[test(slow)]
 fn a_backup_holds_live_data_only() {
     for (backend, _) in one_of(ENGINES) {
         let dir = scratch();
@@ -83,7 +83,7 @@ fn a_backup_holds_live_data_only() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() {
     for (backend, name) in one_of(ENGINES) {
         let dir = scratch();

@@ -76,7 +76,7 @@ fn assert_degraded(health: &Answer, backend: &str) {
     assert!(message.contains("df -h"), "{message}");
 }
 
-#[test]
+#[test(slow)]
 fn on_a_nearly_full_disk_a_node_serves_reads_and_refuses_writes_until_there_is_space() {
     if !is_root("serving on a nearly full disk") {
         return;

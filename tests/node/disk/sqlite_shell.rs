@@ -88,7 +88,7 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn an_operator_may_checkpoint_and_read_from_outside() {
     if !has(&["sqlite3"]) {
         return;

@@ -43,7 +43,7 @@ fn a_node_whose_log_nobody_reads_serves_reloads_and_stops() {
     assert!(!ended.log.contains("Stopped in"), "{ended:?}");
 }
 
-#[test]
+#[test(slow)]
 fn a_log_that_is_read_late_is_complete_to_the_last_line() {
     let dir = scratch();
     let mut node = node_on(&dir).with_unread_stderr().start();

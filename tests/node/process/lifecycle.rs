@@ -81,7 +81,7 @@ fn a_start_that_migrates_reports_its_progress_in_order() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_start_with_nothing_to_migrate_asks_for_no_more_time() {
     let scenario = plain();
     let copy = scenario.copy();

@@ -49,7 +49,7 @@ fn a_misspelt_flag_and_the_mock_are_refused() {
     assert_eq!(check("--control-backend deterministic").0, Some(78));
 }
 
-#[test]
+#[test(slow)]
 fn a_legacy_file_serves_for_the_migration_a_reload_aspenctl_and_the_next_start() {
     let installation = Installation::unpack("young");
     let file = installation.config(1);

@@ -111,7 +111,7 @@ fn a_new_node_logs_the_absolute_path_of_its_empty_store_once() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_directory_with_only_backups_is_refused_until_they_are_used() {
     let (_root, dir) = migrated();
     shell(&dir, "rm state-machine.db raft-log.redb");
@@ -137,7 +137,7 @@ fn data_that_was_moved_or_renamed_is_found_and_comes_back_whole() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn the_renamed_files_of_a_killed_node_come_back_with_its_last_write() {
     let (_root, dir) = legacy();
     let mut node = node_on(&dir).start();
@@ -162,7 +162,7 @@ fn a_backup_of_a_running_node_is_restored() {
     assert!(recover(&dir).1);
 }
 
-#[test]
+#[test(slow)]
 fn a_missing_state_machine_is_made_again_from_a_log_that_has_every_entry() {
     let (_root, dir) = migrated();
     remove_file(dir.join(S)).unwrap();
@@ -235,7 +235,7 @@ fn a_relative_directory_is_also_looked_for_beside_the_configuration() {
     assert!(message.contains("it's mine"), "{message}");
 }
 
-#[test]
+#[test(slow)]
 fn a_node_starts_empty_once_if_it_is_told_to() {
     let (_root, dir) = migrated();
     for _ in 0..2 {
@@ -249,7 +249,7 @@ fn a_node_starts_empty_once_if_it_is_told_to() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_joining_member_and_a_node_beside_another_start_empty_and_say_what_they_saw() {
     let (_root, dir) = migrated();
     let beside = node_on(&dir.with_file_name("node-2"));
@@ -302,7 +302,7 @@ fn the_file_that_the_sqlite_shell_leaves_before_a_migration_is_not_in_its_way() 
 }
 
 /// As in a container without capabilities, on a directory of the host.
-#[test]
+#[test(slow)]
 fn root_without_capabilities_works_in_a_directory_that_all_may_write_to() {
     if !is_root("root without capabilities") {
         return;

@@ -111,7 +111,7 @@ fn refused(launch: Launch, code: i32) -> Ended {
     node.end().with(code)
 }
 
-#[test]
+#[test(slow)]
 fn a_data_directory_and_its_parents_are_made_for_owner_and_group_whatever_the_umask() {
     for (umask, wanted) in [("0", 0o750), ("022", 0o750), ("077", 0o700)] {
         for backend in one_of(["sqlite", "redb"]) {
@@ -187,7 +187,7 @@ fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
     );
 }
 
-#[test]
+#[test(slow)]
 fn a_file_that_may_not_be_read_is_named_and_left_as_it_is() {
     let unreadable = |copy: &ScenarioCopy<'_>| set_mode(&copy.data().join("state-machine.redb"), 0);
     let name = "/data/state-machine.redb";
@@ -228,7 +228,7 @@ fn a_directory_of_another_user_is_refused() {
     assert_eq!(contents(&copy.data()), before);
 }
 
-#[test]
+#[test(slow)]
 fn a_file_system_that_is_read_only_is_named_and_left_as_it_is() {
     if !is_root("a read-only file system") {
         return;
@@ -367,7 +367,7 @@ fn a_node_warns_and_runs_if_it_cannot_write_to_the_directory_of_its_configuratio
     assert_eq!(copy.outcome().record.unwrap()["keys"], scenario.state.rows);
 }
 
-#[test]
+#[test(slow)]
 fn a_data_directory_may_be_a_symbolic_link() {
     let scenario = plain();
     let copy = scenario.copy();
@@ -423,7 +423,7 @@ fn chattr(change: &str, path: &Path) {
 
 /// Regression: a state machine that is its own mount, as in a container, was migrated. Every later
 /// start failed, because the file can be neither renamed nor removed.
-#[test]
+#[test(slow)]
 fn all_files_that_cannot_be_renamed_are_reported_before_anything_is_written() {
     if !is_root("a source that is a mount of its own") {
         return;
@@ -459,7 +459,7 @@ fn all_files_that_cannot_be_renamed_are_reported_before_anything_is_written() {
     copy.complete();
 }
 
-#[test]
+#[test(slow)]
 fn a_source_that_cannot_be_retired_does_not_stop_the_node() {
     if !is_root("a source that becomes immutable") {
         return;

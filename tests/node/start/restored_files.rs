@@ -101,7 +101,7 @@ fn an_older_database_is_refused_whoever_has_reset_the_log() {
 }
 
 /// A write-ahead log can be left over after its checkpoint. It is then older than the database.
-#[test]
+#[test(slow)]
 fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole() {
     let dir = scratch();
     let (database, log) = (dir.join(DATABASE), dir.join("state-machine.db-wal"));

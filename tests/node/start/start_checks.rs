@@ -106,7 +106,7 @@ fn a_node_that_was_started_before_its_cluster_was_configured_says_so() {
     assert_refused(&dir, other, 78, &["node.id is 2", &moved]);
 }
 
-#[test]
+#[test(slow)]
 fn legacy_data_is_refused_if_its_members_do_not_include_the_node() {
     let fixture = fixture::one("golden", "alone-redb-2.6-clean");
     let dir = fixture.unpack();
@@ -123,7 +123,7 @@ fn legacy_data_is_refused_if_its_members_do_not_include_the_node() {
     launch_on(&dir, "sqlite").start().ready_then_stop();
 }
 
-#[test]
+#[test(slow)]
 fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
     for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
@@ -236,7 +236,7 @@ fn the_state_machine_of_another_single_node_is_refused() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
     for (backend, _) in one_of(BACKENDS) {
         let dir = scratch();
@@ -259,7 +259,7 @@ fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
 
 /// An operator copies only the state machine of a legacy node. The new log must begin in the term
 /// of the last applied entry. In term 1, the next entry would sort before that entry.
-#[test]
+#[test(slow)]
 fn a_new_log_for_legacy_data_begins_in_the_term_of_the_last_applied_entry() {
     let (legacy, term) = (1234, 5);
     for (backend, _) in one_of(BACKENDS) {
@@ -302,7 +302,7 @@ fn a_file_that_is_no_log_is_refused_and_left_as_it_is() {
     });
 }
 
-#[test]
+#[test(slow)]
 fn a_redb_file_that_is_no_log_is_refused() {
     let dir = used_dir("sqlite", &["a"]);
     let other = used_dir("redb", &["a"]);
@@ -314,7 +314,7 @@ fn a_redb_file_that_is_no_log_is_refused() {
     launch_on(&other, "redb").start().ready_then_stop();
 }
 
-#[test]
+#[test(slow)]
 fn a_damaged_log_is_refused_and_left_as_it_is() {
     // Cut off, and its pages overwritten.
     assert_log_refused(|log| {
@@ -348,7 +348,7 @@ fn a_second_node_on_the_directory_of_a_running_node_exits_with_75_and_names_the_
 }
 
 /// A refused start leaves the files that it opened in a usable state.
-#[test]
+#[test(slow)]
 fn a_start_that_is_refused_can_be_repeated() {
     let dir = used_dir("sqlite", &["a", "b"]);
     let saved: PathBuf = dir.join("saved");
@@ -375,7 +375,7 @@ fn the_transaction_of_a_killed_program_is_rolled_back_before_the_node_serves() {
 
 /// A trigger would change what was acknowledged; an index only costs time. Either
 /// is named with the command that removes it.
-#[test]
+#[test(slow)]
 fn a_state_machine_with_an_added_index_or_trigger_is_refused_until_they_are_dropped() {
     let dir = used_dir("sqlite", &["a"]);
     let database = dir.join("state-machine.db");
@@ -396,7 +396,7 @@ fn a_state_machine_with_an_added_index_or_trigger_is_refused_until_they_are_drop
 
 /// The documented exit codes say who can fix the problem. They hold for each file that a start
 /// reads.
-#[test]
+#[test(slow)]
 fn a_start_exits_with_77_for_an_unreadable_file_and_with_65_for_a_truncated_file() {
     /// A user id that this machine does not know.
     const USER: u32 = 54321;

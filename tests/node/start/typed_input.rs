@@ -30,7 +30,7 @@ fn shell(dir: &Path, line: &str) -> common::Run {
 }
 
 /// Regression: each of these made a directory of that name, and a healthy, empty node.
-#[test]
+#[test(slow)]
 fn a_typed_data_directory_is_the_one_that_was_meant_or_is_refused() {
     let dir = scratch();
     let meant = dir.join("home/aspen");

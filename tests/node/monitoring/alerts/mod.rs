@@ -235,7 +235,7 @@ fn refusals_fire_on_every_route() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn too_many_watchers_and_connections_fire() {
     if !has(&["promtool"]) {
         return;
@@ -260,7 +260,7 @@ fn too_many_watchers_and_connections_fire() {
         .assert_fired(&["AspenConnectionsExhausted"], "connections");
 }
 
-#[test]
+#[test(slow)]
 fn a_certificate_fires_two_weeks_before_it_expires() {
     const YEAR_2100: f64 = 4_102_444_800.0;
     if !has(&["promtool"]) {
