@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::machine::obstacle::{self, MachineObstacle};
+use super::machine::refusal::{self, Refusal};
 use crate::config::ConfigError;
 use crate::config::rewrite::RewriteFailure;
 use crate::format::sqlite::OpenError;
@@ -132,8 +132,8 @@ pub(super) enum CtlError {
     #[error(transparent)]
     Rewrite(#[from] RewriteFailure),
     /// A command that changes this machine does not begin. There is at least one obstacle.
-    #[error("{}", obstacle::message(.0))]
-    Machine(Vec<MachineObstacle>),
+    #[error("{}", refusal::message(.0))]
+    Machine(Vec<Refusal>),
     /// The data directory is in use, or its lock cannot be taken.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -154,8 +154,8 @@ pub(super) enum CtlError {
     NewCluster(#[from] NewClusterError),
 }
 
-impl From<MachineObstacle> for CtlError {
-    fn from(obstacle: MachineObstacle) -> Self {
+impl From<Refusal> for CtlError {
+    fn from(obstacle: Refusal) -> Self {
         Self::Machine(vec![obstacle])
     }
 }
@@ -286,7 +286,7 @@ impl CtlError {
             Self::Machine(obstacles) => {
                 return obstacles
                     .first()
-                    .map_or(Exit::Software.code(), MachineObstacle::exit);
+                    .map_or(Exit::Software.code(), Refusal::exit);
             }
             Self::Issue(_) => Exit::Config,
             Self::Lock(error) => error.exit(),

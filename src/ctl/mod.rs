@@ -31,7 +31,7 @@ use self::commands::{
 use self::connection::client::Client;
 use self::error::CtlError;
 use self::machine::cluster::file as cluster_file;
-use self::machine::procedures::{join, repair, restore_service, rollback, upgrade};
+use self::machine::{join, repair, rollback, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::os::system_resources;
@@ -393,7 +393,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Join(options) => join::run(options, json),
         CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
-        CtlCommand::Restore(options) if options.replace => restore_service::run(options, json),
+        CtlCommand::Restore(options) if options.replace => machine::restore::run(options, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),
     }?;

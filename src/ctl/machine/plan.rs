@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use super::obstacle::MachineObstacle;
-use super::steps::{self, MachineStep};
+use super::refusal::Refusal;
+use super::steps::{self, Step};
 use super::systemd;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -57,15 +57,15 @@ impl FactSheet {
 
 /// What a procedure is going to do. Without steps, the headline says why there is nothing to do.
 #[derive(Debug, Default)]
-pub(super) struct MachinePlan {
+pub(super) struct Plan {
     pub(super) found: FactSheet,
-    pub(super) steps: Vec<MachineStep>,
+    pub(super) steps: Vec<Step>,
     pub(super) warnings: Vec<String>,
     /// What the operator can do if a step fails.
     pub(super) after_failure: String,
 }
 
-impl MachinePlan {
+impl Plan {
     pub(super) fn nothing_to_do(why: &str) -> Self {
         Self {
             found: FactSheet::new(format!("There is nothing to do: {why}.")),
@@ -151,10 +151,10 @@ impl MachinePlan {
 /// Fails unless this process can change the machine. No other procedure runs while the result lives.
 pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, CtlError> {
     if !systemd::is_running() {
-        return Err(MachineObstacle::NoSystemd.into());
+        return Err(Refusal::NoSystemd.into());
     }
     if !nix::unistd::geteuid().is_root() {
-        return Err(MachineObstacle::NotRoot.into());
+        return Err(Refusal::NotRoot.into());
     }
     crate::fs::sqlite_vfs::install();
     if consent.dry_run {
@@ -164,7 +164,7 @@ pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, Ctl
     let lock = durable::open_to_append(path, durable::FILE_MODE);
     let lock = lock.map_err(CtlError::file("open", path))?;
     if fs2::FileExt::try_lock_exclusive(&lock).is_err() {
-        return Err(MachineObstacle::Busy.into());
+        return Err(Refusal::Busy.into());
     }
     Ok(Some(lock))
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
-use super::obstacle::MachineObstacle;
+use super::refusal::Refusal;
 use crate::config::DEFAULT_FILE;
 use crate::fs::durable::{self, system_files::FileOwner};
 
@@ -100,14 +100,14 @@ pub(super) fn is_packaged_unit(file: &Path) -> bool {
 }
 
 /// The user that runs the packaged services. Fails if the package is not installed.
-pub(super) fn owner() -> Result<FileOwner, MachineObstacle> {
+pub(super) fn owner() -> Result<FileOwner, Refusal> {
     let has_unit = |dir: &&str| durable::exists(&Path::new(dir).join(DEFAULT_UNIT));
     match User::from_name(SERVICE_USER) {
         Ok(Some(user)) if PACKAGED_UNITS.iter().any(has_unit) => Ok(FileOwner {
             uid: user.uid.as_raw(),
             gid: user.gid.as_raw(),
         }),
-        _ => Err(MachineObstacle::NoPackage),
+        _ => Err(Refusal::NoPackage),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::output;
 use crate::fs::{durable, shell_quote};
@@ -87,7 +87,7 @@ fn parse_member(text: &str) -> Result<NamedMember, String> {
 pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
     let bytes = durable::read_file_or_pipe(standard_stream::or_standard_input(path), MAX_BYTES);
     let bytes = bytes.map_err(CtlError::file("read", path))?;
-    let invalid = |why| MachineObstacle::ClusterFile {
+    let invalid = |why| Refusal::ClusterFile {
         path: path.to_owned(),
         why,
     };
@@ -216,7 +216,7 @@ pub(in crate::ctl::machine) fn random_secret() -> Secret {
 /// from its copy of the file.
 fn of_running_member() -> Result<ClusterFile, CtlError> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(MachineObstacle::NotRoot.into());
+        return Err(Refusal::NotRoot.into());
     }
     let settings =
         LoadedConfig::of_local_node(std::env::vars_os(), Path::new(DEFAULT_FILE))?.settings;
@@ -232,18 +232,15 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
     let mut ca = None;
     if settings.http.tls().is_some() {
         let copy = read(&PackagedService::default().cluster_file()).ok();
-        ca = Some(
-            copy.and_then(|it| it.ca)
-                .ok_or(MachineObstacle::NoClusterFile(
-                    "its API has certificates of your own",
-                ))?,
-        );
+        ca = Some(copy.and_then(|it| it.ca).ok_or(Refusal::NoClusterFile(
+            "its API has certificates of your own",
+        ))?);
     }
     Ok(ClusterFile {
         secret: settings
             .cluster
             .secret
-            .ok_or(MachineObstacle::NoClusterFile("it has no cluster.secret"))?,
+            .ok_or(Refusal::NoClusterFile("it has no cluster.secret"))?,
         admin_token: settings.http.admin_token,
         token: settings.http.token,
         ca,

@@ -16,7 +16,7 @@ use crate::ctl::commands::compare_members::compare;
 use crate::ctl::connection::client::ask_in_parallel;
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::output;
 use crate::fs::shell_quote;
 use crate::os::exit::Exit;
@@ -63,7 +63,7 @@ impl RemoteMachines {
         for id in self.ids() {
             match self.run_one(id, &format!("{arguments} --dry-run")) {
                 Ok(report) => drop(reports.insert(id, report)),
-                Err(error) => obstacles.push(MachineObstacle::OfMember {
+                Err(error) => obstacles.push(Refusal::OfMember {
                     why: error.to_string().replace("\nNothing was changed.", ""),
                     exit: error.exit(),
                 }),

@@ -8,8 +8,8 @@ use super::{programs, unit_command};
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::replacement::{Replacement, UnreadableNote};
+use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::is_packaged_unit;
 use crate::ctl::machine::systemd::{self, UnitFacts};
 use crate::fs::durable;
@@ -34,7 +34,7 @@ pub(in crate::ctl::machine) struct MachineFacts {
     pub(crate) nodes: Vec<FoundNode>,
     /// Legacy nodes that run without a service of their own.
     pub(crate) unsupervised: Vec<NodeProcess>,
-    pub(crate) replacements: Vec<Replacement>,
+    pub(crate) notes: Vec<UpgradeNote>,
     pub(crate) unreadable_notes: Vec<UnreadableNote>,
 }
 
@@ -63,17 +63,17 @@ impl MachineFacts {
             node.process.is_some() || !node.is_legacy || !is_used
         });
         processes.retain(|process| process.is_legacy);
-        let (replacements, unreadable_notes) = Replacement::read_all();
+        let (notes, unreadable_notes) = UpgradeNote::read_all();
         Ok(Self {
             nodes,
             unsupervised: processes,
-            replacements,
+            notes,
             unreadable_notes,
         })
     }
 
     /// For the commands that act on the notes.
-    pub(crate) fn require_readable_notes(&self) -> Result<(), MachineObstacle> {
+    pub(crate) fn require_readable_notes(&self) -> Result<(), Refusal> {
         match self.unreadable_notes.first() {
             Some(note) => Err(note.obstacle()),
             None => Ok(()),
@@ -92,10 +92,7 @@ impl MachineFacts {
     /// The legacy nodes that have run, and that no upgrade has begun to replace.
     pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(|node| {
-            let is_replaced = self
-                .replacements
-                .iter()
-                .any(|it| it.legacy.unit == node.unit.name);
+            let is_replaced = self.notes.iter().any(|it| it.legacy.unit == node.unit.name);
             let mut unreadable = self.unreadable_notes.iter();
             let was_stopped_for_upgrade =
                 node.process.is_none() && unreadable.any(|it| it.legacy_unit == node.unit.name);

@@ -21,7 +21,7 @@ use crate::config::rewrite::{NewSetting, with_settings};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file::random_secret;
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::NODE_PROGRAM;
 use crate::ctl::machine::systemd::{self, UnitFacts};
 use crate::ctl::machine::time_stamp;
@@ -124,7 +124,7 @@ fn convert_from(dir: &DataDir, source: &Path) -> Result<(), CtlError> {
 /// The entries that this member has not applied were never confirmed: see [`super::transfer::most_advanced`].
 pub(super) fn convert_for_members(dir: &DataDir, file: &ClusterFile) -> Result<(), CtlError> {
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-    let data = DataSummary::read(dir)?.ok_or(MachineObstacle::NoData(dir.path().to_owned()))?;
+    let data = DataSummary::read(dir)?.ok_or(Refusal::NoData(dir.path().to_owned()))?;
     let view = SourceView {
         renamed_members: legacy_ids(&data.membership, file),
         ..SourceView::default()

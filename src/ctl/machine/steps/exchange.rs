@@ -20,13 +20,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::transfer::{self, StoppedMember};
-use super::{MachineStep, data};
+use super::{Step, data};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::settings::Protection;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::patiently;
 use crate::ctl::machine::cluster::listen_address;
-use crate::ctl::machine::replacement::{MemberNote, Replacement};
+use crate::ctl::machine::note::{MemberNote, UpgradeNote};
 use crate::fs::names::DataDir;
 use crate::os::threads::{self, SetOnDrop};
 use crate::raft::PeerTls;
@@ -66,12 +66,12 @@ struct Exchange<'a> {
     progress: StoppedMember,
     is_source: AtomicBool,
     /// As it is on the disk.
-    note: Mutex<Replacement>,
+    note: Mutex<UpgradeNote>,
 }
 
 /// Ends when this member has the files, and no other member needs it.
-pub(super) fn run(replacement: &Replacement, file: &ClusterFile) -> Result<(), CtlError> {
-    let id = replacement.node_id;
+pub(super) fn run(note: &UpgradeNote, file: &ClusterFile) -> Result<(), CtlError> {
+    let id = note.node_id;
     let protection = Protection::Secret {
         own: file.secret.clone(),
         second: None,
@@ -79,12 +79,12 @@ pub(super) fn run(replacement: &Replacement, file: &ClusterFile) -> Result<(), C
     let (tls, _) = PeerTls::load(id, &protection).map_err(CtlError::Certificate)?;
     let exchange = Exchange {
         id,
-        dir: DataDir::new(&replacement.data_dir),
+        dir: DataDir::new(&note.data_dir),
         file,
         tls,
-        progress: StoppedMember::read(replacement),
-        is_source: AtomicBool::new(!replacement.awaited_members().is_empty()),
-        note: Mutex::new(replacement.clone()),
+        progress: StoppedMember::read(note),
+        is_source: AtomicBool::new(!note.awaited_members().is_empty()),
+        note: Mutex::new(note.clone()),
     };
     let peer = &file.members[&id].peer;
     let failed = |error| CtlError::file("listen on", Path::new(peer))(error);
@@ -112,7 +112,7 @@ impl Exchange<'_> {
         if let Some(member) = &mut changed.member {
             change(member);
         }
-        MachineStep::save(&changed, false, "").run()?;
+        Step::save(&changed, false, "").run()?;
         *saved = changed;
         Ok(())
     }

@@ -21,7 +21,7 @@ use self::files::InstalledFile;
 use super::cluster::access::ClusterAccess;
 use super::cluster::via::{self, RemoteMachines};
 use super::drop_ins;
-use super::replacement::{DisplacedFile, Replacement};
+use super::note::{DisplacedFile, UpgradeNote};
 use super::systemd::systemctl;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::{self, NewSetting};
@@ -40,7 +40,7 @@ use crate::telemetry::Chain;
 
 /// One change of the machine, or a wait for its effect.
 #[derive(Debug)]
-pub(super) enum MachineStep {
+pub(super) enum Step {
     /// Makes or replaces a file that the procedure owns.
     Write {
         path: PathBuf,
@@ -108,7 +108,7 @@ pub(super) enum MachineStep {
     },
     /// Like `ConvertForLegacy`, together with the same command on the other members.
     ExchangeLegacyFiles {
-        replacement: Box<Replacement>,
+        note: Box<UpgradeNote>,
         file: Box<ClusterFile>,
     },
     /// Like `ConvertForLegacy`, with another member's files from standard input.
@@ -169,7 +169,7 @@ pub(super) enum MachineStep {
     },
 }
 
-impl MachineStep {
+impl Step {
     /// Writes a file that all may read.
     pub(super) fn write(path: PathBuf, text: String, purpose: &str) -> Self {
         Self::write_with_mode(path, text, 0o644, purpose)
@@ -191,15 +191,15 @@ impl MachineStep {
         durable::exists(&path).then_some(Self::Remove { path, purpose })
     }
 
-    /// Saves `replacement`, with this value of `is_complete`.
-    pub(super) fn save(replacement: &Replacement, is_complete: bool, purpose: &str) -> Self {
-        let changed = Replacement {
+    /// Saves `note`, with this value of `is_complete`.
+    pub(super) fn save(note: &UpgradeNote, is_complete: bool, purpose: &str) -> Self {
+        let changed = UpgradeNote {
             is_complete,
-            ..replacement.clone()
+            ..note.clone()
         };
         // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
         let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
-        Self::write_with_mode(replacement.file(), text, durable::FILE_MODE, purpose)
+        Self::write_with_mode(note.file(), text, durable::FILE_MODE, purpose)
     }
 
     /// `None` if the file is aside already.
@@ -273,7 +273,7 @@ impl MachineStep {
             Self::ConvertForLegacy { dir, node_id } => data::convert_for_legacy(dir, *node_id),
             Self::SwapData(dir) => data::swap(dir),
             Self::ConvertForMembers { dir, file } => data::convert_for_members(dir, file),
-            Self::ExchangeLegacyFiles { replacement, file } => exchange::run(replacement, file),
+            Self::ExchangeLegacyFiles { note, file } => exchange::run(note, file),
             Self::ReceiveLegacyFiles(dir) => transfer::receive(dir, &mut std::io::stdin().lock()),
             Self::Install { files, .. } => files.iter().try_for_each(files::install),
             Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
@@ -319,7 +319,7 @@ impl MachineStep {
     }
 }
 
-impl fmt::Display for MachineStep {
+impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
         match self {
@@ -400,12 +400,12 @@ impl fmt::Display for MachineStep {
 }
 
 /// Does the steps in their order. The error of a step ends with `after_failure`.
-pub(super) fn execute(steps: &[MachineStep], after_failure: &str) -> Result<(), CtlError> {
+pub(super) fn execute(steps: &[Step], after_failure: &str) -> Result<(), CtlError> {
     // A lost connection must not leave the node down. Without the handler, it only may.
     let _ = signal_hook::flag::register(SIGHUP, Arc::default());
     // A run that was killed may have changed a unit. A command with `--via` changes none here, and
     // a repair needs no systemd.
-    let is_repair = |step: &_| matches!(step, MachineStep::Rebuild(_));
+    let is_repair = |step: &_| matches!(step, Step::Rebuild(_));
     let mut needs_reload = !steps.iter().any(|step| step.is_remote() || is_repair(step));
     for (number, step) in (1..).zip(steps) {
         system_files::step_point(number);
@@ -424,11 +424,8 @@ pub(super) fn execute(steps: &[MachineStep], after_failure: &str) -> Result<(), 
 }
 
 /// Reloads as seldom as possible: it takes a while, and the node may be down.
-fn reload_for(step: &MachineStep, needs_reload: &mut bool) -> Result<(), CtlError> {
-    let uses_unit = matches!(
-        step,
-        MachineStep::Stop(_) | MachineStep::Start(_) | MachineStep::Restart(_)
-    );
+fn reload_for(step: &Step, needs_reload: &mut bool) -> Result<(), CtlError> {
+    let uses_unit = matches!(step, Step::Stop(_) | Step::Start(_) | Step::Restart(_));
     if uses_unit && *needs_reload {
         systemctl(&["daemon-reload"])?;
         *needs_reload = false;

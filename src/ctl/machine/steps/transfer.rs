@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{data, files};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::via::RemoteMachines;
-use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::note::UpgradeNote;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::planner::stored_log::StoredLog;
@@ -28,9 +28,9 @@ pub(in crate::ctl::machine) struct StoppedMember {
 }
 
 impl StoppedMember {
-    pub(in crate::ctl::machine) fn read(replacement: &Replacement) -> Self {
-        let dir = DataDir::new(&replacement.data_dir);
-        let has_lost_writes = replacement.must_rejoin();
+    pub(in crate::ctl::machine) fn read(note: &UpgradeNote) -> Self {
+        let dir = DataDir::new(&note.data_dir);
+        let has_lost_writes = note.must_rejoin();
         if has_lost_writes && data::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
             return Self {
                 is_closed: true,

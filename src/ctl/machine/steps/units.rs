@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::MachineStep;
+use super::Step;
 use crate::config::sections::Sections;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::Client;
@@ -188,7 +188,7 @@ pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Res
         sleep(POLL_INTERVAL);
     }
     // It would tell its clients that their keys are gone.
-    MachineStep::guard(unit).run()?;
+    Step::guard(unit).run()?;
     systemctl(&["daemon-reload"])?;
     stop(unit)?;
     Err(CtlError::Partial {

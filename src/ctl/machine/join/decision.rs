@@ -11,11 +11,11 @@
 //! After a restore, two clusters answer. A restore skips ahead in the Raft log, so the one with the
 //! higher index is the newer, and counts.
 
-use super::own_service::OwnService;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::data;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::wire::api::answers::{Member, Status};
@@ -24,7 +24,7 @@ use crate::fs::durable;
 use crate::migration::summary::DataSummary;
 
 /// What the decision depends on.
-pub(super) struct Surroundings<'a> {
+pub(super) struct JoinFacts<'a> {
     file: &'a ClusterFile,
     line: u64,
     /// The id in the service's configuration, and whether that has `cluster.join`.
@@ -59,7 +59,7 @@ struct AnsweringCluster {
 }
 
 /// How the machine becomes a member.
-pub(super) struct WayIn {
+pub(super) struct JoinDecision {
     pub(super) id: u64,
     /// The cluster that is to add it, or to store its address. `None` if none answers.
     pub(super) access: Option<ClusterAccess>,
@@ -76,7 +76,7 @@ pub(super) struct WayIn {
     pub(super) warnings: Vec<String>,
 }
 
-impl WayIn {
+impl JoinDecision {
     /// A word for programs.
     pub(super) fn action(&self) -> &'static str {
         match (self.keeps_data, self.joins) {
@@ -98,7 +98,7 @@ impl WayIn {
     }
 }
 
-impl<'a> Surroundings<'a> {
+impl<'a> JoinFacts<'a> {
     pub(super) fn read(
         file: &'a ClusterFile,
         line: u64,
@@ -121,7 +121,7 @@ impl<'a> Surroundings<'a> {
                 // A member with data founds nothing, and may be the first to get new tokens or TLS.
                 Err(_) if own.exists => {}
                 Err(error) => {
-                    return Err(MachineObstacle::Stranger {
+                    return Err(Refusal::Stranger {
                         id,
                         why: error.to_string(),
                     }
@@ -158,8 +158,8 @@ impl<'a> Surroundings<'a> {
         })
     }
 
-    pub(super) fn decide(&self, may_replace: bool) -> Result<WayIn, MachineObstacle> {
-        let mut admission = WayIn {
+    pub(super) fn decide(&self, may_replace: bool) -> Result<JoinDecision, Refusal> {
+        let mut decision = JoinDecision {
             id: self.line,
             access: None,
             role: None,
@@ -176,87 +176,87 @@ impl<'a> Surroundings<'a> {
         let is_wanted = self.has_fitting_id && (!may_replace || self.own.works);
         if self.own.exists && (is_own || cluster.is_none()) && is_wanted {
             if may_replace {
-                admission.warnings.push(
+                decision.warnings.push(
                     "This member works, so its data is not replaced. To replace it, stop it first."
                         .to_owned(),
                 );
             }
-            return Ok(self.keep(admission));
+            return Ok(self.keep(decision));
         }
         if self.own.exists && !self.has_fitting_id && (cluster.is_none() || !may_replace) {
-            return Err(MachineObstacle::OtherNode {
+            return Err(Refusal::OtherNode {
                 found: self.configured_id,
                 line: self.line,
             });
         }
         let Some(cluster) = cluster else {
             if self.own.exists || self.is_joining || may_replace {
-                return Err(MachineObstacle::NoLeader);
+                return Err(Refusal::NoLeader);
             }
             if self.file.members.len() > MAX_VOTERS {
-                return Err(MachineObstacle::TooManyFounders);
+                return Err(Refusal::TooManyFounders);
             }
-            return Ok(admission);
+            return Ok(decision);
         };
-        let members = cluster.members.as_ref().ok_or(MachineObstacle::NoLeader)?;
+        let members = cluster.members.as_ref().ok_or(Refusal::NoLeader)?;
         if self.own.exists && !may_replace {
-            return Err(MachineObstacle::OtherData);
+            return Err(Refusal::OtherData);
         }
         let peer = &self.file.members[&self.line].peer;
         let known = members
             .iter()
             .find(|it| it.address == *peer && it.last_heard_ms.is_some());
         if let Some(known) = known.filter(|_| !may_replace && !self.own.has_files) {
-            return Err(MachineObstacle::DataLost(known.id));
+            return Err(Refusal::DataLost(known.id));
         }
         let others = cluster
             .lines
             .iter()
             .copied()
             .filter(|line| *line != self.line);
-        admission.access = Some(ClusterAccess::to_lines(self.file, others.collect()));
-        admission.joins = true;
-        admission.cluster_id.clone_from(&cluster.id);
-        self.choose_identity(&mut admission, members, may_replace, is_own);
+        decision.access = Some(ClusterAccess::to_lines(self.file, others.collect()));
+        decision.joins = true;
+        decision.cluster_id.clone_from(&cluster.id);
+        self.choose_identity(&mut decision, members, may_replace, is_own);
         if self.own.exists && !is_own {
             let applied = self
                 .own
                 .applied
                 .map(|index| format!(" up to entry {index}"))
                 .unwrap_or_default();
-            admission.warnings.push(format!(
+            decision.warnings.push(format!(
                 "The data on this machine is not of this cluster. It may have writes{applied} that this cluster \
                  lacks, such as those after the backup of a restore. They stay only in what is set aside."
             ));
         }
-        Ok(admission)
+        Ok(decision)
     }
 
-    fn keep(&self, mut admission: WayIn) -> WayIn {
-        admission.id = self.configured_id;
-        admission.keeps_data = true;
+    fn keep(&self, mut decision: JoinDecision) -> JoinDecision {
+        decision.id = self.configured_id;
+        decision.keeps_data = true;
         let Some(cluster) = &self.newest else {
-            return admission;
+            return decision;
         };
         let known = cluster
             .members
             .iter()
             .flatten()
-            .any(|it| it.id == admission.id);
+            .any(|it| it.id == decision.id);
         // The node itself is the only one that answers if it has been alone so far.
         if cluster.members.is_some() || cluster.lines == [self.line] && self.own.is_alone {
-            admission.access = Some(ClusterAccess::to_lines(self.file, cluster.lines.clone()));
+            decision.access = Some(ClusterAccess::to_lines(self.file, cluster.lines.clone()));
         }
         if cluster.members.is_some() && !known {
-            admission.role = Some(Role::Voter);
+            decision.role = Some(Role::Voter);
         }
-        admission
+        decision
     }
 
     /// A cluster bars a node that comes back empty under an id which it has known.
     fn choose_identity(
         &self,
-        admission: &mut WayIn,
+        decision: &mut JoinDecision,
         members: &[Member],
         may_replace: bool,
         is_own: bool,
@@ -273,24 +273,24 @@ impl<'a> Surroundings<'a> {
             .max()
             .unwrap_or(0);
         let is_learner = former.is_some_and(|it| !it.voter);
-        admission.role = Some(if is_learner {
+        decision.role = Some(if is_learner {
             Role::Learner
         } else {
             Role::Voter
         });
-        admission.sets_data_aside = may_replace;
+        decision.sets_data_aside = may_replace;
 
         let is_half_done = self.is_joining && !self.own.exists && self.configured_id > highest;
         if is_half_done {
-            admission.id = self.configured_id;
-            admission.sets_data_aside = true;
-            admission.removes = former.map(|it| it.id);
+            decision.id = self.configured_id;
+            decision.sets_data_aside = true;
+            decision.removes = former.map(|it| it.id);
         } else if let Some(former) = former.filter(|_| !may_replace) {
             // It may be a founder that comes late.
-            admission.id = former.id;
+            decision.id = former.id;
         } else if former.is_some() || is_own || is_member(self.line) {
-            admission.id = highest.max(self.configured_id) + 1;
-            admission.removes = former.map(|it| it.id);
+            decision.id = highest.max(self.configured_id) + 1;
+            decision.removes = former.map(|it| it.id);
         }
     }
 }

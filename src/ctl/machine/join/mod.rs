@@ -1,15 +1,14 @@
-//! `aspenctl join`: makes this machine a member of the cluster in a file. `admission` decides how.
+//! `aspenctl join`: makes this machine a member of the cluster in a file. `decision` chooses how.
+
+mod decision;
+mod via;
 
 use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
 
-use super::admission::{Surroundings, WayIn};
-use super::member_setup::MemberSetup;
-use super::note::{PACKAGED_CONFIG, settings_obstacle};
-use super::own_service::OwnService;
-use super::{figures, whole_cluster};
+use self::decision::{JoinDecision, JoinFacts};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::sections::Sections;
@@ -17,13 +16,19 @@ use crate::config::{ConfigError, visible_path};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::listen_address;
-use crate::ctl::machine::cluster::via::{self, RemoteMachines};
+use crate::ctl::machine::cluster::member_setup::MemberSetup;
+use crate::ctl::machine::cluster::reports;
+use crate::ctl::machine::cluster::via::{RemoteMachines, parse_template};
 use crate::ctl::machine::cluster::{file, host_of, is_local, port_of};
 use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::figures;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{self, PackagedService};
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::upgrade::legacy_node::{PACKAGED_CONFIG, settings_refusal};
+use crate::ctl::machine::upgrade::member;
 use crate::format::wire::api::requests::Role;
 
 /// Options of `aspenctl join`.
@@ -42,7 +47,7 @@ pub(crate) struct JoinOptions {
     #[arg(long, conflicts_with = "via")]
     id: Option<u64>,
     /// Do it on every member, through this command, such as 'ssh {host}'
-    #[arg(long, value_name = "COMMAND", value_parser = via::parse_template)]
+    #[arg(long, value_name = "COMMAND", value_parser = parse_template)]
     via: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
@@ -55,8 +60,8 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
             template,
             file: file::read(&options.file)?,
         };
-        let plan = whole_cluster::join(&mut machines, options.replace)?;
-        return plan.carry_out(consent, json, || whole_cluster::summary(&machines.file));
+        let plan = via::plan(&mut machines, options.replace)?;
+        return plan.carry_out(consent, json, || reports::summary(&machines.file));
     }
     let _lock = take_machine(consent)?;
     service::owner()?;
@@ -65,13 +70,13 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let facts = MachineFacts::read(None)?;
     let own = choose_service(&file, line, &facts)?;
     take_known_ports(&mut file, &own);
-    let surroundings = Surroundings::read(&file, line, &own)?;
-    let admission = surroundings.decide(options.replace)?;
-    let plan = plan(&file, line, &own, &admission, options)?;
-    plan.carry_out(consent, json, || summary(&file, &own, &admission))
+    let join_facts = JoinFacts::read(&file, line, &own)?;
+    let decision = join_facts.decide(options.replace)?;
+    let plan = plan(&file, line, &own, &decision, options)?;
+    plan.carry_out(consent, json, || summary(&file, &own, &decision))
 }
 
-fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, MachineObstacle> {
+fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, Refusal> {
     let mut ids: Vec<_> = file.members.keys().copied().collect();
     match named {
         Some(named) => ids.retain(|id| *id == named),
@@ -79,7 +84,7 @@ fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, MachineObstac
     }
     match ids[..] {
         [id] => Ok(id),
-        _ => Err(MachineObstacle::NoOwnLine(ids)),
+        _ => Err(Refusal::NoOwnLine(ids)),
     }
 }
 
@@ -88,7 +93,7 @@ fn choose_service(
     file: &ClusterFile,
     line: u64,
     facts: &MachineFacts,
-) -> Result<OwnService, MachineObstacle> {
+) -> Result<OwnService, Refusal> {
     let peer = &file.members[&line].peer;
     let on_this_host = file
         .members
@@ -96,7 +101,7 @@ fn choose_service(
         .filter(|it| host_of(&it.peer) == host_of(peer));
     let is_only_member = on_this_host.count() == 1;
     if let Some(legacy) = facts.legacy_nodes().next() {
-        return Err(MachineObstacle::StillLegacy(legacy.unit.name.clone()));
+        return Err(Refusal::StillLegacy(legacy.unit.name.clone()));
     }
     let in_use = OwnService::in_use(facts);
     let is_only_node = in_use.len() == 1;
@@ -131,27 +136,27 @@ fn plan(
     file: &ClusterFile,
     line: u64,
     own: &OwnService,
-    admission: &WayIn,
+    decision: &JoinDecision,
     options: &JoinOptions,
-) -> Result<MachinePlan, CtlError> {
+) -> Result<Plan, CtlError> {
     let unit = own.service.unit();
     let peer = file.members[&line].peer.clone();
-    let mut plan = MachinePlan {
-        found: FactSheet::new(admission.headline(&unit)),
+    let mut plan = Plan {
+        found: FactSheet::new(decision.headline(&unit)),
         after_failure: "Nothing was deleted. Remove the cause, and run the command again. If \
  the cluster has known this machine with other data, add --replace."
             .to_owned(),
-        warnings: admission.warnings.clone(),
-        ..MachinePlan::default()
+        warnings: decision.warnings.clone(),
+        ..Plan::default()
     };
-    let id = admission.id;
-    let fields = json!({"unit": unit, "node_id": id, "peer": peer, "action": admission.action()});
+    let id = decision.id;
+    let fields = json!({"unit": unit, "node_id": id, "peer": peer, "action": decision.action()});
     plan.found.add(
         "node",
         &format!("id {id}, reached by peers at {peer}"),
         fields,
     );
-    let config = plan_config(file, line, own, admission)?;
+    let config = plan_config(file, line, own, decision)?;
     let port = config.settings.http.listen.port();
     plan.found.add_fields(json!({"port": port}));
     plan.warnings.extend(config.warning.map(str::to_owned));
@@ -163,40 +168,36 @@ fn plan(
 
     // A member that serves with these settings only loads its new certificate.
     let is_restarted =
-        !own.is_up || own.is_guarded() || admission.sets_data_aside || config.needs_restart;
+        !own.is_up || own.is_guarded() || decision.sets_data_aside || config.needs_restart;
     if is_restarted {
         plan.steps.extend(own.stop_steps());
     }
     plan.steps.extend(config.steps);
-    if let Some(access) = admission
-        .access
-        .clone()
-        .filter(|_| admission.sets_data_aside)
-    {
-        plan.steps.push(MachineStep::RemoveMember {
+    if let Some(access) = decision.access.clone().filter(|_| decision.sets_data_aside) {
+        plan.steps.push(Step::RemoveMember {
             access,
-            id: admission.removes,
+            id: decision.removes,
         });
-        plan.steps.push(MachineStep::SetDataAside(own.data_dir()));
-        plan.steps.push(MachineStep::AssignCluster {
+        plan.steps.push(Step::SetDataAside(own.data_dir()));
+        plan.steps.push(Step::AssignCluster {
             dir: own.data_dir(),
             node_id: id,
-            cluster_id: admission.cluster_id.clone(),
+            cluster_id: decision.cluster_id.clone(),
         });
     }
     if is_restarted {
         plan.steps.extend(own.start_steps());
     } else {
-        plan.steps.push(MachineStep::Reload(unit.clone()));
+        plan.steps.push(Step::Reload(unit.clone()));
     }
-    if let Some(access) = admission.access.clone() {
+    if let Some(access) = decision.access.clone() {
         let role = if options.learner {
             Some(Role::Learner)
         } else {
-            admission.role
+            decision.role
         };
         let settings = Box::new(config.settings);
-        plan.steps.push(MachineStep::AddMember {
+        plan.steps.push(Step::AddMember {
             access,
             unit,
             settings,
@@ -239,14 +240,14 @@ struct MemberConfig {
     settings: Sections,
     needs_restart: bool,
     warning: Option<&'static str>,
-    steps: Vec<MachineStep>,
+    steps: Vec<Step>,
 }
 
 fn plan_config(
     file: &ClusterFile,
     line: u64,
     own: &OwnService,
-    admission: &WayIn,
+    decision: &JoinDecision,
 ) -> Result<MemberConfig, CtlError> {
     let present = own.loaded.as_ref().map(|it| &it.settings);
     let mut listen = listen_address(&file::http_of(file, line));
@@ -259,8 +260,8 @@ fn plan_config(
     }
     let setup = MemberSetup::of(file, line, listen, &own.service)?;
     let mut settings = setup.settings;
-    settings.push(NewSetting::number("node.id", admission.id));
-    if admission.joins {
+    settings.push(NewSetting::number("node.id", decision.id));
+    if decision.joins {
         settings.push(NewSetting::boolean("cluster.join", true));
     }
     let path = own.config_file();
@@ -270,7 +271,7 @@ fn plan_config(
         settings.push(NewSetting::path("log.file", &own.service.log_file()));
         text = with_settings(PACKAGED_CONFIG, &settings)?;
         let purpose = format!("Write {}", path.display());
-        steps.push(MachineStep::write_with_mode(
+        steps.push(Step::write_with_mode(
             path.clone(),
             text.clone(),
             0o640,
@@ -278,7 +279,7 @@ fn plan_config(
         ));
     } else if with_settings(&text, &settings)? != text {
         text = with_settings(&text, &settings)?;
-        steps.push(MachineStep::Configure {
+        steps.push(Step::Configure {
             file: path.clone(),
             settings,
         });
@@ -289,11 +290,11 @@ fn plan_config(
     launch.variables.extend(setup.variables);
     let (loaded, conflicts) = launch
         .load(Some((&path, &text)))
-        .map_err(|it| settings_obstacle(&unit, &it))?;
+        .map_err(|it| settings_refusal(&unit, &it))?;
     if !conflicts.is_empty() {
-        return Err(settings_obstacle(&unit, &ConfigError::Invalid(conflicts)).into());
+        return Err(settings_refusal(&unit, &ConfigError::Invalid(conflicts)).into());
     }
-    super::member::require_no_override(&loaded, &unit)?;
+    member::require_no_override(&loaded, &unit)?;
     Ok(MemberConfig {
         needs_restart: present
             .is_none_or(|it| !it.changes_that_need_a_restart(&loaded.settings).is_empty()),
@@ -303,16 +304,16 @@ fn plan_config(
     })
 }
 
-fn summary(file: &ClusterFile, own: &OwnService, admission: &WayIn) -> FactSheet {
+fn summary(file: &ClusterFile, own: &OwnService, decision: &JoinDecision) -> FactSheet {
     let unit = own.service.unit();
-    let id = admission.id;
-    let mut sheet = FactSheet::new(match admission.access {
+    let id = decision.id;
+    let mut sheet = FactSheet::new(match decision.access {
         Some(_) => format!("Done. {unit} is node {id} of the cluster."),
         None => format!(
             "Done. {unit} runs as node {id}. The cluster serves once most of its members do."
         ),
     });
-    if admission.sets_data_aside {
+    if decision.sets_data_aside {
         figures::add_result(&mut sheet, &own.data_dir());
     }
     if file.ca.is_some() {

@@ -10,10 +10,10 @@ use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::cluster::{is_local, listen_address, port_of, with_port};
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::note::{MemberNote, UpgradeNote};
 use crate::ctl::machine::plan::FactSheet;
-use crate::ctl::machine::replacement::{MemberNote, Replacement};
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::steps::Step;
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
@@ -23,32 +23,29 @@ use crate::migration::summary::DataSummary;
 /// The keys that a cluster file decides, apart from its secrets.
 const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
-/// Checks `file` against the legacy node's data, and notes it in `replacement`.
+/// Checks `file` against the legacy node's data, and notes it in `note`.
 pub(super) fn note(
-    replacement: &mut Replacement,
+    note: &mut UpgradeNote,
     mut file: ClusterFile,
     may_be_behind: bool,
 ) -> Result<(), CtlError> {
-    let id = replacement.node_id;
-    let data = DataSummary::read(&DataDir::new(&replacement.data_dir))?;
+    let id = note.node_id;
+    let data = DataSummary::read(&DataDir::new(&note.data_dir))?;
     let membership = data
         .as_ref()
         .map(|it| it.membership.clone())
         .unwrap_or_default();
-    let line = file
-        .members
-        .get(&id)
-        .ok_or(MachineObstacle::NotListed(id))?;
+    let line = file.members.get(&id).ok_or(Refusal::NotListed(id))?;
     if !is_local(&line.peer) && file.members.values().any(|it| is_local(&it.peer)) {
-        return Err(MachineObstacle::OtherHost {
+        return Err(Refusal::OtherHost {
             id,
             peer: line.peer.clone(),
         }
         .into());
     }
-    let port = replacement.listen.port();
+    let port = note.listen.port();
     if let Some(http) = line.http.as_ref().filter(|it| port_of(it) != Some(port)) {
-        return Err(MachineObstacle::OtherPort {
+        return Err(Refusal::OtherPort {
             http: http.clone(),
             port,
         }
@@ -57,7 +54,7 @@ pub(super) fn note(
     let stored = BTreeSet::from_iter(membership.nodes.keys().copied());
     let listed = BTreeSet::from_iter(file.members.keys().copied());
     if !stored.is_empty() && stored != listed && !may_be_behind {
-        return Err(MachineObstacle::OtherMembers {
+        return Err(Refusal::OtherMembers {
             stored,
             listed,
             may_be_behind: true,
@@ -65,8 +62,8 @@ pub(super) fn note(
         .into());
     }
     // The other members' `aspenctl` must reach it.
-    if replacement.listen.ip().is_loopback() {
-        replacement.listen = listen_address(&with_port(&line.peer, port));
+    if note.listen.ip().is_loopback() {
+        note.listen = listen_address(&with_port(&line.peer, port));
     }
     guess_ports(&mut file, &membership, id, port);
     let disorder = data.and_then(|it| SourceView::of(&it.state).disorder);
@@ -76,7 +73,7 @@ pub(super) fn note(
     } else {
         Role::Learner
     };
-    replacement.member = Some(MemberNote {
+    note.member = Some(MemberNote {
         file: file.to_text(),
         rejoins_as: has_lost_writes.then_some(role),
         has_shared_files: false,
@@ -101,14 +98,14 @@ fn guess_ports(file: &mut ClusterFile, membership: &Membership, own_id: u64, own
 }
 
 /// A variable or a flag of the service must not undo what the file says.
-pub(super) fn require_no_override(
+pub(in crate::ctl::machine) fn require_no_override(
     loaded: &LoadedConfig,
     unit: &str,
-) -> Result<(), MachineObstacle> {
+) -> Result<(), Refusal> {
     let mut contradictions = loaded.contradictions();
     contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
     match contradictions.first() {
-        Some(first) => Err(MachineObstacle::Settings {
+        Some(first) => Err(Refusal::Settings {
             unit: unit.to_owned(),
             why: format!("{first}; remove one of them"),
         }),
@@ -135,30 +132,26 @@ pub(super) fn describe(sheet: &mut FactSheet, note: &MemberNote, data: Option<&D
 }
 
 /// Removes a member that has lost writes, and sets its data aside, once the others have a leader.
-pub(super) fn leave_steps(replacement: &Replacement, file: &ClusterFile) -> [MachineStep; 2] {
-    let id = replacement.node_id;
+pub(super) fn leave_steps(note: &UpgradeNote, file: &ClusterFile) -> [Step; 2] {
+    let id = note.node_id;
     let others = file.members.keys().copied().filter(|it| *it != id);
     let access = ClusterAccess::to_lines(file, others.collect());
     [
-        MachineStep::RemoveMember {
+        Step::RemoveMember {
             access,
             id: Some(id),
         },
-        MachineStep::SetDataAside(DataDir::new(&replacement.data_dir)),
+        Step::SetDataAside(DataDir::new(&note.data_dir)),
     ]
 }
 
 /// Stores the member's peer address in place of the legacy text, or adds the member again.
-pub(super) fn add_step(
-    replacement: &Replacement,
-    file: &ClusterFile,
-    settings: &Sections,
-) -> MachineStep {
-    MachineStep::AddMember {
+pub(super) fn add_step(note: &UpgradeNote, file: &ClusterFile, settings: &Sections) -> Step {
+    Step::AddMember {
         access: ClusterAccess::to_all(file),
-        unit: replacement.service.unit(),
+        unit: note.service.unit(),
         settings: Box::new(settings.clone()),
-        peer: file.members[&replacement.node_id].peer.clone(),
-        role: replacement.member.as_ref().and_then(|it| it.rejoins_as),
+        peer: file.members[&note.node_id].peer.clone(),
+        role: note.member.as_ref().and_then(|it| it.rejoins_as),
     }
 }

@@ -4,8 +4,6 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::figures;
-use super::own_service::OwnService;
 use crate::config::rewrite::{self, NewSetting};
 use crate::config::sections::Sections;
 use crate::config::settings::Backend;
@@ -14,11 +12,13 @@ use crate::ctl::commands::verify_backup;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::read_text;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::figures;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::steps::files::text_with_sqlite;
-use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::steps::{Step, data};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::convert::preflight::RESERVE_BYTES;
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let settings = &own
         .loaded
         .as_ref()
-        .ok_or(MachineObstacle::NoSuchUnit(unit.clone()))?
+        .ok_or(Refusal::NoSuchUnit(unit.clone()))?
         .settings;
     let dir = own.data_dir();
     let from = backup_path(from, &dir)?;
@@ -64,8 +64,8 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
         ));
     }
     plan.steps.extend(own.stop_steps());
-    plan.steps.push(MachineStep::SetDataAside(dir.clone()));
-    plan.steps.push(MachineStep::Restore {
+    plan.steps.push(Step::SetDataAside(dir.clone()));
+    plan.steps.push(Step::Restore {
         from,
         dir: dir.clone(),
         node_id,
@@ -73,7 +73,7 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     });
     plan.steps.extend(choose_sqlite(&own, &facts));
     plan.steps.extend(own.start_steps());
-    plan.steps.push(MachineStep::AwaitSqlite {
+    plan.steps.push(Step::AwaitSqlite {
         unit: unit.clone(),
         settings: Box::new(settings.clone()),
     });
@@ -129,17 +129,13 @@ fn peer_address(settings: &Sections, data: Option<&DataSummary>) -> String {
 }
 
 /// Verifies the backup, which reads all of it.
-fn describe(
-    own: &OwnService,
-    from: &Path,
-    data: Option<&DataSummary>,
-) -> Result<MachinePlan, CtlError> {
+fn describe(own: &OwnService, from: &Path, data: Option<&DataSummary>) -> Result<Plan, CtlError> {
     let backup = verify_backup::examine(from)?;
-    let mut plan = MachinePlan {
+    let mut plan = Plan {
         found: FactSheet::new(format!("Found {}, and verified the backup.", own.service.unit())),
         after_failure: "The former data is set aside, not deleted. Remove the cause, and run the command again.".to_owned(),
         warnings: vec!["All that was written after the backup is taken out of service.".to_owned()],
-        ..MachinePlan::default()
+        ..Plan::default()
     };
     let made = backup
         .backed_up_at
@@ -169,17 +165,17 @@ fn describe(
 }
 
 /// A restore always writes SQLite.
-fn choose_sqlite(own: &OwnService, facts: &MachineFacts) -> Vec<MachineStep> {
+fn choose_sqlite(own: &OwnService, facts: &MachineFacts) -> Vec<Step> {
     let mut files = facts
         .node(&own.service.unit())
         .map(|it| it.setting_files())
         .unwrap_or_default();
     files.retain(|file| read_text(file).is_some_and(|text| text_with_sqlite(text.clone()) != text));
-    let mut steps: Vec<_> = files.into_iter().map(MachineStep::ChooseSqlite).collect();
+    let mut steps: Vec<_> = files.into_iter().map(Step::ChooseSqlite).collect();
     let file = own.config_file();
     if rewrite::names_other_backend(&file, Backend::Sqlite) {
         let settings = vec![NewSetting::text("cluster.storage_backend", "sqlite")];
-        steps.push(MachineStep::Configure { file, settings });
+        steps.push(Step::Configure { file, settings });
     }
     steps
 }

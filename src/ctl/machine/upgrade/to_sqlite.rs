@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{figures, note};
+use super::legacy_node;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::settings::Backend;
@@ -10,9 +10,10 @@ use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::FoundNode;
 use crate::ctl::machine::facts::read_text;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan};
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::figures;
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::steps::Step;
 use crate::ctl::machine::steps::files::text_with_sqlite;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -25,13 +26,13 @@ pub(super) fn is_due(node: &FoundNode) -> bool {
         && (durable::exists(&dir.redb()) || durable::exists(&dir.live_migration_unfinished()))
 }
 
-pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<MachinePlan, CtlError> {
+pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<Plan, CtlError> {
     let unit = &node.unit.name;
     let dir = DataDir::new(&node.data_dir);
-    let mut plan = MachinePlan {
+    let mut plan = Plan {
         found: FactSheet::new(format!("Found {unit}, which has this release on redb.")),
         after_failure: "No write is lost. Remove the cause, and run the command again.".to_owned(),
-        ..MachinePlan::default()
+        ..Plan::default()
     };
     let loaded = plan_settings(&mut plan, node, is_live)?;
     let text = format!(
@@ -44,7 +45,7 @@ pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<MachinePlan, CtlEr
     let is_migrating =
         node.unit.sub_state == "start" || durable::exists(&dir.live_migration_unfinished());
     if is_migrating && plan.steps.is_empty() {
-        plan.steps.push(MachineStep::Start(unit.clone()));
+        plan.steps.push(Step::Start(unit.clone()));
     } else {
         let data = DataSummary::read(&dir).ok().flatten();
         let obstacles = figures::add_start(&mut plan, &loaded, data.as_ref(), node.unit.is_up());
@@ -54,9 +55,9 @@ pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<MachinePlan, CtlEr
         if data.is_some_and(|it| it.membership.nodes.len() > 1) {
             plan.warnings.push("This node is a member of a cluster. Migrate one member at a time, so that the others serve.".into());
         }
-        plan.steps.push(MachineStep::Restart(unit.clone()));
+        plan.steps.push(Step::Restart(unit.clone()));
     }
-    plan.steps.push(MachineStep::AwaitSqlite {
+    plan.steps.push(Step::AwaitSqlite {
         unit: unit.clone(),
         settings: Box::new(loaded.settings),
     });
@@ -65,18 +66,18 @@ pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<MachinePlan, CtlEr
 
 /// Adds the steps that choose SQLite in every source, and returns the configuration after them.
 fn plan_settings(
-    plan: &mut MachinePlan,
+    plan: &mut Plan,
     node: &FoundNode,
     is_live: bool,
 ) -> Result<LoadedConfig, CtlError> {
     let unit = &node.unit.name;
-    let refuse = |error: ConfigError| note::settings_obstacle(unit, &error);
+    let refuse = |error: ConfigError| legacy_node::settings_refusal(unit, &error);
     let mut launch = node.launch();
     let (loaded, _) = launch.load(None).map_err(refuse)?;
 
     for file in node.setting_files() {
         if read_text(&file).is_some_and(|text| text_with_sqlite(text.clone()) != text) {
-            plan.steps.push(MachineStep::ChooseSqlite(file));
+            plan.steps.push(Step::ChooseSqlite(file));
         }
     }
     choose_sqlite(&mut launch);
@@ -93,14 +94,14 @@ fn plan_settings(
         let changed = with_settings(&text, &settings)?;
         if changed != text {
             let file = file.to_owned();
-            plan.steps.push(MachineStep::Configure { file, settings });
+            plan.steps.push(Step::Configure { file, settings });
         }
         planned = Some((file, changed));
     } else if is_live {
         let why =
             "it has no configuration file for --live; set ASPEN_MIGRATION__MODE=live in its unit"
                 .into();
-        return Err(MachineObstacle::Settings {
+        return Err(Refusal::Settings {
             unit: unit.clone(),
             why,
         }
@@ -114,7 +115,7 @@ fn plan_settings(
     Ok(loaded)
 }
 
-/// Changes `launch` as [`MachineStep::ChooseSqlite`] changes the files from which it comes.
+/// Changes `launch` as [`Step::ChooseSqlite`] changes the files from which it comes.
 fn choose_sqlite(launch: &mut Launch) {
     for (name, value) in &mut launch.variables {
         if name.ends_with("STORAGE_BACKEND") {

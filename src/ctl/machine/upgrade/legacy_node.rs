@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use super::figures::modified;
 use crate::config::ConfigError;
 use crate::config::launch::Launch;
 use crate::config::legacy::LegacySettings;
@@ -13,10 +12,11 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::replacement::{
-    DisplacedFile, FORMAT_VERSION, FormerNode, Replacement, SERVICE_SUFFIX,
+use crate::ctl::machine::figures::modified;
+use crate::ctl::machine::note::{
+    DisplacedFile, FORMAT_VERSION, LegacyNode, SERVICE_SUFFIX, UpgradeNote,
 };
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::ctl::machine::time_stamp;
@@ -25,20 +25,21 @@ use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file;
 
 /// The configuration that the packages install.
-pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../../packaging/config.toml");
+pub(in crate::ctl::machine) const PACKAGED_CONFIG: &str =
+    include_str!("../../../../packaging/config.toml");
 
 /// A replacement, and what only the first look at its legacy node shows.
-pub(super) struct Noted {
-    pub(super) replacement: Replacement,
+pub(super) struct NodeToUpgrade {
+    pub(super) note: UpgradeNote,
     pub(super) is_new: bool,
     pub(super) legacy_settings: LegacySettings,
     pub(super) warnings: Vec<String>,
 }
 
-impl Noted {
-    pub(super) fn earlier(replacement: &Replacement) -> Self {
+impl NodeToUpgrade {
+    pub(super) fn earlier(note: &UpgradeNote) -> Self {
         Self {
-            replacement: replacement.clone(),
+            note: note.clone(),
             is_new: false,
             legacy_settings: LegacySettings::default(),
             warnings: Vec::new(),
@@ -46,21 +47,21 @@ impl Noted {
     }
 }
 
-pub(super) fn translate(node: &FoundNode) -> Result<Translation, MachineObstacle> {
-    Translation::of(&node.launch()).map_err(|error| settings_obstacle(&node.unit.name, &error))
+pub(super) fn translate(node: &FoundNode) -> Result<Translation, Refusal> {
+    Translation::of(&node.launch()).map_err(|error| settings_refusal(&node.unit.name, &error))
 }
 
-pub(super) fn settings_obstacle(unit: &str, error: &ConfigError) -> MachineObstacle {
+pub(in crate::ctl::machine) fn settings_refusal(unit: &str, error: &ConfigError) -> Refusal {
     let why = match error {
         // The advice of that error is for a node's own start.
         ConfigError::Invalid(problems) => problems.iter().map(|it| format!("\n    {it}")).collect(),
         error => crate::telemetry::Chain(error).to_string(),
     };
     let unit = unit.to_owned();
-    MachineObstacle::Settings { unit, why }
+    Refusal::Settings { unit, why }
 }
 
-pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlError> {
+pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade, CtlError> {
     let translation = translate(node)?;
     require_data_on_disk(node, &translation)?;
     let data_dir = &node.data_dir;
@@ -68,7 +69,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
         .to_str()
         .is_none_or(|it| it.contains(char::is_control))
     {
-        return Err(MachineObstacle::UnusablePath(data_dir.clone()).into());
+        return Err(Refusal::UnusablePath(data_dir.clone()).into());
     }
     let service = choose_service(node, facts)?;
     let config_file = service.config_file();
@@ -78,14 +79,14 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
     {
         if translate(other).is_ok_and(|it| it.file.as_ref() == Some(&config_file)) {
             let other = other.unit.name.clone();
-            return Err(MachineObstacle::SharedConfig {
+            return Err(Refusal::SharedConfig {
                 file: config_file,
                 other,
             }
             .into());
         }
     }
-    let mut replacement = Replacement {
+    let mut note = UpgradeNote {
         version: FORMAT_VERSION,
         is_complete: false,
         stamp: time_stamp(),
@@ -100,13 +101,13 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
         service,
     };
     let mut warnings = Vec::new();
-    replacement.config = config_text(&replacement, &translation, &mut warnings)?;
-    if !replacement.shares_unit_name() && !node.unit.dependents.is_empty() {
+    note.config = config_text(&note, &translation, &mut warnings)?;
+    if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
         warnings.push(format!(
             "These units depend on {}, which no longer starts: {}. Have them name {} instead.",
             node.unit.name,
             node.unit.dependents.join(", "),
-            replacement.service.unit()
+            note.service.unit()
         ));
     }
     if !translation.skipped.is_empty() {
@@ -115,8 +116,8 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<Noted, CtlErr
             "These settings are left out, because neither release can read them: {names}."
         ));
     }
-    Ok(Noted {
-        replacement,
+    Ok(NodeToUpgrade {
+        note,
         is_new: true,
         legacy_settings: translation.legacy,
         warnings,
@@ -128,10 +129,7 @@ pub(super) fn node_id(node: &FoundNode, translation: &Translation) -> u64 {
     translation.id.or_else(stored).unwrap_or(1)
 }
 
-fn require_data_on_disk(
-    node: &FoundNode,
-    translation: &Translation,
-) -> Result<(), MachineObstacle> {
+fn require_data_on_disk(node: &FoundNode, translation: &Translation) -> Result<(), Refusal> {
     let has_files_elsewhere = translation
         .legacy
         .files
@@ -146,19 +144,16 @@ fn require_data_on_disk(
         return Ok(());
     }
     if node.process.is_some() {
-        return Err(MachineObstacle::InMemory(node.unit.name.clone()));
+        return Err(Refusal::InMemory(node.unit.name.clone()));
     }
-    Err(MachineObstacle::NoData(node.data_dir.clone()))
+    Err(Refusal::NoData(node.data_dir.clone()))
 }
 
 /// The only node of a machine gets `aspen-node.service`, which `aspenctl` asks by default.
 fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedService, CtlError> {
     let unit = &node.unit.name;
-    let replacements = facts
-        .replacements
-        .iter()
-        .filter(|it| it.legacy.unit != *unit);
-    let mut taken: Vec<_> = replacements.map(|it| it.service.unit()).collect();
+    let notes = facts.notes.iter().filter(|it| it.legacy.unit != *unit);
+    let mut taken: Vec<_> = notes.map(|it| it.service.unit()).collect();
     for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
         let has_own_data = other.has_run() && other.data_dir != node.data_dir;
         if has_own_data || other.process.is_some() {
@@ -171,7 +166,7 @@ fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedServ
         return Ok(default);
     }
     if taken.is_empty() && default_unit.load_state == "masked" {
-        return Err(MachineObstacle::Masked(default.unit()).into());
+        return Err(Refusal::Masked(default.unit()).into());
     }
     if taken.is_empty() && default_unit.file.as_deref().is_some_and(is_packaged_unit) {
         return Ok(default);
@@ -199,7 +194,7 @@ fn instance_name(unit: &str) -> String {
     own.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_")
 }
 
-fn former_node(node: &FoundNode, translation: &Translation) -> Result<FormerNode, CtlError> {
+fn former_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode, CtlError> {
     let dir = DataDir::new(&node.data_dir);
     let owner_of = |path: &Path| durable::metadata(path).map(|it| FileOwner::of(&it));
     let mut dir_owner = owner_of(dir.path()).map_err(CtlError::file("read", dir.path()))?;
@@ -208,7 +203,7 @@ fn former_node(node: &FoundNode, translation: &Translation) -> Result<FormerNode
     if dir.path() == PackagedService::default().state_dir() {
         dir_owner = file_owner;
     }
-    Ok(FormerNode {
+    Ok(LegacyNode {
         unit: node.unit.name.clone(),
         unit_file: node
             .unit
@@ -263,7 +258,7 @@ fn displaced_files(node: &FoundNode, service: &PackagedService) -> Vec<Displaced
 
 /// The path that a file of the legacy template `aspen-node@.service` has once it is copied for `unit`.
 /// Other files keep theirs.
-pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
+pub(in crate::ctl::machine) fn for_instance(file: &Path, unit: &str) -> PathBuf {
     if file == Path::new(LOCAL_UNITS).join(service::TEMPLATE) {
         return file.with_file_name(unit);
     }
@@ -276,11 +271,11 @@ pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 /// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
 /// and tokens. If it is the legacy node's own file, they go into the packaged one.
 fn config_text(
-    replacement: &Replacement,
+    note: &UpgradeNote,
     translation: &Translation,
     warnings: &mut Vec<String>,
 ) -> Result<String, CtlError> {
-    let service = &replacement.service;
+    let service = &note.service;
     let file = service.config_file();
     let mut settings = Vec::new();
     let mut text = rewrite::text_of(&file);
@@ -298,15 +293,15 @@ fn config_text(
         settings.push(NewSetting::path("log.file", &service.log_file()));
     }
     settings.extend([
-        NewSetting::number("node.id", replacement.node_id),
-        NewSetting::path("node.data_dir", &replacement.data_dir),
-        NewSetting::text("http.listen", &replacement.listen.to_string()),
+        NewSetting::number("node.id", note.node_id),
+        NewSetting::path("node.data_dir", &note.data_dir),
+        NewSetting::text("http.listen", &note.listen.to_string()),
         NewSetting::text("cluster.storage_backend", "sqlite"),
     ]);
     settings.extend_from_slice(&translation.others);
     with_settings(&text, &settings).map_err(|error| {
         let why = format!("{}: {error}", file.display());
-        MachineObstacle::Settings {
+        Refusal::Settings {
             unit: service.unit(),
             why,
         }

@@ -1,22 +1,28 @@
 //! `aspenctl upgrade`: chooses the node, and the procedure that fits it.
 
+mod config;
+pub(super) mod legacy_node;
+pub(super) mod member;
+pub(super) mod plan;
+mod to_sqlite;
+mod via;
+
 use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
 
-use super::take_over::TakeOverManner;
-use super::{member, note, take_over, to_sqlite, whole_cluster};
+use self::plan::UpgradeMode;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::file;
-use crate::ctl::machine::cluster::via::{self, RemoteMachines};
+use crate::ctl::machine::cluster::via::{RemoteMachines, parse_template};
+use crate::ctl::machine::cluster::{file, reports};
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
-use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::fs::durable;
@@ -34,7 +40,7 @@ pub(crate) struct UpgradeOptions {
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     cluster: Option<PathBuf>,
     /// Do it on every member, through this command, such as 'ssh {host}'
-    #[arg(long, value_name = "COMMAND", value_parser = via::parse_template, requires = "cluster", conflicts_with_all = ["unit", "id"])]
+    #[arg(long, value_name = "COMMAND", value_parser = parse_template, requires = "cluster", conflicts_with_all = ["unit", "id"])]
     via: Option<String>,
     /// The id of the node, if this machine has several
     #[arg(long)]
@@ -53,7 +59,7 @@ pub(crate) struct UpgradeOptions {
 enum Upgradable<'a> {
     Legacy(&'a FoundNode),
     /// An upgrade or a rollback has begun.
-    Unfinished(&'a Replacement),
+    Unfinished(&'a UpgradeNote),
     OnRedb(&'a FoundNode),
 }
 
@@ -61,23 +67,23 @@ impl Upgradable<'_> {
     fn unit(&self) -> &str {
         match self {
             Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
-            Self::Unfinished(replacement) => &replacement.legacy.unit,
+            Self::Unfinished(note) => &note.legacy.unit,
         }
     }
 
     fn id(&self) -> Option<u64> {
         match self {
-            Self::Legacy(node) => note::translate(node)
+            Self::Legacy(node) => legacy_node::translate(node)
                 .ok()
-                .map(|it| note::node_id(node, &it)),
-            Self::Unfinished(replacement) => Some(replacement.node_id),
+                .map(|it| legacy_node::node_id(node, &it)),
+            Self::Unfinished(note) => Some(note.node_id),
             Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
         }
     }
 
     fn is_named(&self, unit: &str) -> bool {
         match self {
-            Self::Unfinished(replacement) => replacement.concerns(unit),
+            Self::Unfinished(note) => note.concerns(unit),
             _ => self.unit() == unit,
         }
     }
@@ -88,8 +94,8 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
         let mut machines = RemoteMachines { template, file };
-        let plan = whole_cluster::upgrade(&mut machines, options.live)?;
-        return plan.carry_out(consent, json, || whole_cluster::summary(&machines.file));
+        let plan = via::plan(&mut machines, options.live)?;
+        return plan.carry_out(consent, json, || reports::summary(&machines.file));
     }
     let _lock = take_machine(consent)?;
     let mut unit = options.unit.as_deref().map(full_unit_name);
@@ -108,7 +114,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
             return without_id(&facts, id, other_id)?.carry_out(consent, json, FactSheet::default);
         }
     }
-    let manner = TakeOverManner {
+    let mode = UpgradeMode {
         is_live: options.live,
         stores_address: !options.with_others,
     };
@@ -117,25 +123,25 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
             without_candidate(&facts, unit.as_deref())?.carry_out(consent, json, FactSheet::default)
         }
         [Upgradable::Legacy(node)] => {
-            let mut noted = note::of(node, &facts)?;
+            let mut noted = legacy_node::of(node, &facts)?;
             if let Some(file) = cluster {
                 member::note(
-                    &mut noted.replacement,
+                    &mut noted.note,
                     file,
                     options.missed_change || options.with_others,
                 )?;
             }
-            let replacement = noted.replacement.clone();
-            let plan = take_over::plan(noted, &facts, manner)?;
-            plan.carry_out(consent, json, || take_over::summary(&replacement, &facts))
+            let note = noted.note.clone();
+            let plan = plan::plan(noted, &facts, mode)?;
+            plan.carry_out(consent, json, || plan::summary(&note, &facts))
         }
-        [Upgradable::Unfinished(replacement)] => {
-            let noted_secret = replacement.cluster_file().map(|it| it.secret);
+        [Upgradable::Unfinished(note)] => {
+            let noted_secret = note.cluster_file().map(|it| it.secret);
             if cluster.is_some_and(|file| Some(file.secret) != noted_secret) {
-                return Err(MachineObstacle::OtherClusterFile.into());
+                return Err(Refusal::OtherClusterFile.into());
             }
-            let plan = take_over::plan(note::Noted::earlier(replacement), &facts, manner)?;
-            plan.carry_out(consent, json, || take_over::summary(replacement, &facts))
+            let plan = plan::plan(legacy_node::NodeToUpgrade::earlier(note), &facts, mode)?;
+            plan.carry_out(consent, json, || plan::summary(note, &facts))
         }
         [Upgradable::OnRedb(node)] => {
             to_sqlite::plan(node, options.live)?
@@ -143,7 +149,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         }
         _ => {
             let units = candidates.iter().map(|it| it.unit().to_owned()).collect();
-            Err(MachineObstacle::SeveralNodes {
+            Err(Refusal::SeveralNodes {
                 command: "upgrade",
                 units,
             }
@@ -155,18 +161,18 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
 fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
     let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
     let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
-    for replacement in &facts.replacements {
-        let unit = &replacement.legacy.unit;
+    for note in &facts.notes {
+        let unit = &note.legacy.unit;
         let is_free = !durable::exists(&drop_ins::guard_file(unit));
         // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
         if let Some(node) = facts.running_legacy_node(unit).filter(|_| is_free) {
             found.push(Upgradable::Legacy(node));
-        } else if !replacement.is_complete {
-            found.push(Upgradable::Unfinished(replacement));
+        } else if !note.is_complete {
+            found.push(Upgradable::Unfinished(note));
         } else {
             continue;
         }
-        taken_dirs.push(&replacement.data_dir);
+        taken_dirs.push(&note.data_dir);
     }
     let own = facts
         .nodes
@@ -180,18 +186,18 @@ fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
 }
 
 /// Says why there is nothing to upgrade. That is no error if the upgrade is done.
-fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<MachinePlan, CtlError> {
+fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<Plan, CtlError> {
     let mut unsupervised = facts.unsupervised.iter();
     if let Some(process) = unsupervised.find(|it| unit.is_none() || it.unit.as_deref() == unit) {
         let data_dir = process.data_dir.clone();
-        return Err(MachineObstacle::Unsupervised {
+        return Err(Refusal::Unsupervised {
             pid: process.pid,
             data_dir,
         }
         .into());
     }
     let replaced = facts
-        .replacements
+        .notes
         .iter()
         .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
     let unit = replaced
@@ -214,7 +220,7 @@ fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<Machine
         })
         .collect();
     if !states.is_empty() {
-        return Ok(MachinePlan::nothing_to_do(&states.join("; ")));
+        return Ok(Plan::nothing_to_do(&states.join("; ")));
     }
     let mut legacy = facts
         .nodes
@@ -224,37 +230,33 @@ fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<Machine
     let obstacle = match (legacy.next(), unit.clone()) {
         (Some(node), _) => {
             // Its settings may be what hides its data.
-            note::translate(node)?;
-            MachineObstacle::NoNodeInUnit {
+            legacy_node::translate(node)?;
+            Refusal::NoNodeInUnit {
                 unit: node.unit.name.clone(),
                 looked_in: Some(node.data_dir.clone()),
             }
         }
         (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
-            MachineObstacle::NoSuchUnit(unit)
+            Refusal::NoSuchUnit(unit)
         }
-        (None, Some(unit)) => MachineObstacle::NoNodeInUnit {
+        (None, Some(unit)) => Refusal::NoNodeInUnit {
             unit,
             looked_in: None,
         },
-        (None, None) => MachineObstacle::NoNode,
+        (None, None) => Refusal::NoNode,
     };
     Err(obstacle.into())
 }
 
 /// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.
-fn without_id(
-    facts: &MachineFacts,
-    id: u64,
-    other_id: Option<u64>,
-) -> Result<MachinePlan, CtlError> {
-    if let Some(done) = facts.replacements.iter().find(|it| it.node_id == id) {
+fn without_id(facts: &MachineFacts, id: u64, other_id: Option<u64>) -> Result<Plan, CtlError> {
+    if let Some(done) = facts.notes.iter().find(|it| it.node_id == id) {
         let mut plan = without_candidate(facts, Some(&done.legacy.unit))?;
         plan.found.add_fields(json!({"port": done.listen.port()}));
         return Ok(plan);
     }
     match other_id {
-        Some(found) => Err(MachineObstacle::OtherId { wanted: id, found }.into()),
+        Some(found) => Err(Refusal::OtherId { wanted: id, found }.into()),
         None => without_candidate(facts, None),
     }
 }

@@ -9,7 +9,7 @@ use crate::os::exit::Exit;
 const BY_HAND: &str = "/usr/share/doc/aspen/docs/by-hand.md";
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::ctl) enum MachineObstacle {
+pub(in crate::ctl) enum Refusal {
     #[error("this command reads and changes services, so it needs root: run it with sudo")]
     NotRoot,
     #[error(
@@ -214,7 +214,7 @@ pub(in crate::ctl) enum MachineObstacle {
     NoData(PathBuf),
 }
 
-impl MachineObstacle {
+impl Refusal {
     pub(in crate::ctl) fn exit(&self) -> u8 {
         let exit = match self {
             Self::OfMember { exit, .. } => return *exit,
@@ -265,7 +265,7 @@ impl MachineObstacle {
 }
 
 /// One message for all of them.
-pub(in crate::ctl) fn message(obstacles: &[MachineObstacle]) -> String {
+pub(in crate::ctl) fn message(obstacles: &[Refusal]) -> String {
     if let [only] = obstacles {
         return format!("{only}\nNothing was changed.");
     }

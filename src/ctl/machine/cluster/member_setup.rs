@@ -10,7 +10,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file::http_of;
 use crate::ctl::machine::cluster::{certificates, host_of, listen_address, resolve};
 use crate::ctl::machine::service::{self, PackagedService};
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::steps::Step;
 use crate::ctl::machine::steps::files::InstalledFile;
 use crate::fs::durable::system_files::FileOwner;
 
@@ -18,18 +18,18 @@ const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 
 /// What a member needs besides its id and its data.
-pub(super) struct MemberSetup {
-    pub(super) settings: Vec<NewSetting>,
+pub(in crate::ctl::machine) struct MemberSetup {
+    pub(in crate::ctl::machine) settings: Vec<NewSetting>,
     /// The secrets as variables, for a check of the settings before the credentials are written.
-    pub(super) variables: BTreeMap<String, String>,
-    pub(super) steps: Vec<MachineStep>,
+    pub(in crate::ctl::machine) variables: BTreeMap<String, String>,
+    pub(in crate::ctl::machine) steps: Vec<Step>,
     /// What the file leaves unprotected.
-    pub(super) warning: Option<&'static str>,
+    pub(in crate::ctl::machine) warning: Option<&'static str>,
 }
 
 impl MemberSetup {
     /// For the member with the line `id`, whose API listens on `listen`.
-    pub(super) fn of(
+    pub(in crate::ctl::machine) fn of(
         file: &ClusterFile,
         id: u64,
         listen: SocketAddr,
@@ -74,7 +74,7 @@ impl MemberSetup {
             }
         }
         let purpose = "Install the cluster's secrets in /etc/credstore".to_owned();
-        let mut steps = vec![MachineStep::Install { files, purpose }];
+        let mut steps = vec![Step::Install { files, purpose }];
         if let Some(ca) = &file.ca {
             let dir = service.cluster_dir();
             settings.push(NewSetting::path("http.tls_key", &dir.join(KEY)));
@@ -103,7 +103,7 @@ impl MemberSetup {
     }
 }
 
-fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<MachineStep, CtlError> {
+fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<Step, CtlError> {
     let issued = certificates::issue(ca, names)?;
     let public = |name: &str, text| InstalledFile {
         path: dir.join(name),
@@ -119,7 +119,7 @@ fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<Machi
         }),
         ..public(KEY, issued.key)
     };
-    Ok(MachineStep::Install {
+    Ok(Step::Install {
         files: vec![
             public("ca.crt", certificates::authority_pem(ca)),
             key,

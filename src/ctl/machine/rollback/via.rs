@@ -1,23 +1,23 @@
 //! The rollback of a cluster with `--via`. One command has each member do one stage after another, in the order of
-//! `whole_cluster::rollback`.
+//! [`plan`].
 
 use std::path::Path;
 
 use clap::ValueEnum;
 use serde_json::json;
 
-use super::{give_back, whole_cluster};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file;
+use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::RemoteMachines;
 use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan};
-use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::transfer::{self, StoppedMember};
-use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::steps::{Step, data};
 use crate::fs::names::DataDir;
 
 /// A member's part in the rollback of its cluster.
@@ -43,10 +43,10 @@ pub(super) fn run_on_all(
     let file = match file {
         Some(path) => file::read(path)?,
         // The note has the legacy members. It is gone once this member is back.
-        None => match Replacement::read_all()
+        None => match UpgradeNote::read_all()
             .0
             .iter()
-            .find_map(Replacement::cluster_file)
+            .find_map(UpgradeNote::cluster_file)
         {
             Some(noted) => noted,
             None if !nix::unistd::geteuid().is_root() => {
@@ -58,73 +58,92 @@ pub(super) fn run_on_all(
         },
     };
     let machines = RemoteMachines { template, file };
-    whole_cluster::rollback(&machines)?.carry_out(consent, json, || {
+    plan(&machines)?.carry_out(consent, json, || {
         FactSheet::new("Done. The legacy nodes run, all with the same data.".to_owned())
     })
 }
 
+/// No legacy node starts before all members have the same files. So a member that has them is the source
+/// for the others, also in a later run.
+fn plan(machines: &RemoteMachines) -> Result<Plan, CtlError> {
+    let reports = machines.dry_run("rollback --stage check")?;
+    let mut plan = plan_of(machines, &reports, "rollback");
+    let with_state = |state: &str| members_with(&reports, |it| it["found"]["state"] == state);
+    let without_files = with_state("needs_files");
+    let with_files = with_state("has_files");
+    if !without_files.is_empty() {
+        if with_files.is_empty() && without_files.len() < reports.len() {
+            return Err(Refusal::UpgradeUnfinished.into());
+        }
+        plan.steps.push(Step::ShareLegacyFiles {
+            machines: Box::new(machines.clone()),
+            source: with_files.first().copied(),
+            targets: without_files,
+        });
+    }
+    let ids = members_with(&reports, has_steps);
+    plan.steps.extend(remote_step(
+        machines,
+        ids,
+        "rollback --stage finish",
+        "Start the legacy nodes",
+    ));
+    Ok(plan)
+}
+
 pub(super) fn run_stage(
     stage: RollbackStage,
-    replacement: &Replacement,
+    note: &UpgradeNote,
     facts: &MachineFacts,
     consent: &ConsentOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let dir = DataDir::new(&replacement.data_dir);
-    let mut plan = MachinePlan::default();
+    let dir = DataDir::new(&note.data_dir);
+    let mut plan = Plan::default();
     match stage {
-        RollbackStage::Check => plan = check(replacement, facts)?,
+        RollbackStage::Check => plan = check(note, facts)?,
         RollbackStage::Stop => {
-            plan.steps.push(MachineStep::save(
-                replacement,
-                false,
-                "Note that the rollback has begun",
-            ));
-            plan.steps.extend(give_back::stop_both(replacement));
+            plan.steps
+                .push(Step::save(note, false, "Note that the rollback has begun"));
+            plan.steps.extend(super::plan::stop_both(note));
             return plan.carry_out(consent, json, || {
                 let mut sheet = FactSheet::default();
-                sheet.add_fields(json!(StoppedMember::read(replacement)));
+                sheet.add_fields(json!(StoppedMember::read(note)));
                 sheet
             });
         }
         RollbackStage::Convert => {
-            let file = replacement
-                .cluster_file()
-                .ok_or(MachineObstacle::NoUpgrade)?;
+            let file = note.cluster_file().ok_or(Refusal::NoUpgrade)?;
             let file = Box::new(file);
-            plan.steps
-                .push(MachineStep::ConvertForMembers { dir, file });
+            plan.steps.push(Step::ConvertForMembers { dir, file });
         }
         RollbackStage::Send => {
             return transfer::send(&dir, &mut std::io::stdout().lock()).map(|()| true);
         }
-        RollbackStage::Receive => plan.steps.push(MachineStep::ReceiveLegacyFiles(dir)),
+        RollbackStage::Receive => plan.steps.push(Step::ReceiveLegacyFiles(dir)),
         RollbackStage::Finish => {
-            let mut replacement = replacement.clone();
-            if let Some(member) = &mut replacement.member {
+            let mut note = note.clone();
+            if let Some(member) = &mut note.member {
                 member.has_shared_files = true;
             }
-            plan = give_back::plan(&replacement, facts)?;
+            plan = super::plan::plan(&note, facts)?;
         }
     }
     plan.carry_out(consent, json, FactSheet::default)
 }
 
-fn check(replacement: &Replacement, facts: &MachineFacts) -> Result<MachinePlan, CtlError> {
-    let dir = DataDir::new(&replacement.data_dir);
-    let has_files = data::is_swapping(&dir) || replacement.has_shared_files();
+fn check(note: &UpgradeNote, facts: &MachineFacts) -> Result<Plan, CtlError> {
+    let dir = DataDir::new(&note.data_dir);
+    let has_files = data::is_swapping(&dir) || note.has_shared_files();
     let mut state = if has_files {
         "has_files"
     } else {
         "needs_files"
     };
-    if facts
-        .running_legacy_node(&replacement.legacy.unit)
-        .is_some()
-    {
+    if facts.running_legacy_node(&note.legacy.unit).is_some() {
         state = "runs";
     }
-    let mut plan = give_back::plan(replacement, facts)?;
+    let mut plan = super::plan::plan(note, facts)?;
     plan.found.add_fields(json!({"state": state}));
     Ok(plan)
 }

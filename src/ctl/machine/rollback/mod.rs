@@ -1,21 +1,23 @@
 //! `aspenctl rollback`: chooses the node, or has all members of a cluster go back.
 
+mod plan;
+mod via;
+
 use std::path::PathBuf;
 
 use clap::Args;
 
-use super::give_back;
-use super::rollback_of_member::{self, RollbackStage};
+use self::via::RollbackStage;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::via;
+use crate::ctl::machine::cluster::via::parse_template;
 use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
-use crate::ctl::machine::replacement::Replacement;
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
-use crate::ctl::machine::steps::MachineStep;
+use crate::ctl::machine::steps::Step;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
     runs on each of the others, too. With --via 'ssh {host}', one command does that.";
@@ -27,7 +29,7 @@ pub(crate) struct RollbackOptions {
     #[arg(long, value_name = "NAME")]
     unit: Option<String>,
     /// Do it on every member of a cluster, through this command, such as 'ssh {host}'
-    #[arg(long, value_name = "COMMAND", value_parser = via::parse_template, conflicts_with_all = ["unit", "id"])]
+    #[arg(long, value_name = "COMMAND", value_parser = parse_template, conflicts_with_all = ["unit", "id"])]
     via: Option<String>,
     /// The cluster file, if this machine is not a member
     #[arg(long, value_name = "FILE", value_parser = visible_path(), requires = "via")]
@@ -44,45 +46,38 @@ pub(crate) struct RollbackOptions {
 
 pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlError> {
     if let Some(template) = options.via.clone() {
-        return rollback_of_member::run_on_all(
-            template,
-            options.cluster.as_deref(),
-            &options.consent,
-            json,
-        );
+        return via::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }
     let _lock = take_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let facts = MachineFacts::read(unit.as_ref())?;
     facts.require_readable_notes()?;
-    let is_meant = |it: &&Replacement| unit.as_ref().is_none_or(|unit| it.concerns(unit));
-    let mut candidates: Vec<_> = facts.replacements.iter().filter(is_meant).collect();
+    let is_meant = |it: &&UpgradeNote| unit.as_ref().is_none_or(|unit| it.concerns(unit));
+    let mut candidates: Vec<_> = facts.notes.iter().filter(is_meant).collect();
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
             let mut legacy = facts.legacy_nodes().map(|node| &node.unit.name);
             let legacy = legacy.find(|name| unit.as_ref().is_none_or(|unit| unit == *name));
-            let legacy = legacy.ok_or(MachineObstacle::NoUpgrade)?;
-            let plan = MachinePlan::nothing_to_do(&format!("{legacy} is a legacy node"));
+            let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
+            let plan = Plan::nothing_to_do(&format!("{legacy} is a legacy node"));
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
-        [replacement] => match options.stage {
-            Some(stage) => {
-                rollback_of_member::run_stage(stage, replacement, &facts, &options.consent, json)
-            }
+        [note] => match options.stage {
+            Some(stage) => via::run_stage(stage, note, &facts, &options.consent, json),
             None => {
-                let mut plan = give_back::plan(replacement, &facts)?;
-                let needs_others = |it: &_| matches!(it, MachineStep::ExchangeLegacyFiles { .. });
+                let mut plan = plan::plan(note, &facts)?;
+                let needs_others = |it: &_| matches!(it, Step::ExchangeLegacyFiles { .. });
                 if plan.steps.iter().any(needs_others) {
                     plan.warnings.push(NEEDS_OTHERS.to_owned());
                 }
-                let summary = || give_back::summary(replacement, &facts);
+                let summary = || plan::summary(note, &facts);
                 plan.carry_out(&options.consent, json, summary)
             }
         },
         _ => {
             let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();
-            Err(MachineObstacle::SeveralNodes {
+            Err(Refusal::SeveralNodes {
                 command: "rollback",
                 units,
             }

@@ -7,19 +7,20 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::figures;
-use super::take_over::command_for;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::{programs, read_text, wrapper};
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan};
-use crate::ctl::machine::replacement::{FormerNode, Replacement};
+use crate::ctl::machine::figures;
+use crate::ctl::machine::note::{LegacyNode, UpgradeNote};
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::machine::steps::files::text_with_sqlite;
-use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::steps::{Step, data};
+use crate::ctl::machine::upgrade::legacy_node::for_instance;
+use crate::ctl::machine::upgrade::plan::command_for;
 use crate::format::Kind;
 use crate::format::entry::{Entry, Payload, Request};
 use crate::fs::durable;
@@ -31,36 +32,30 @@ use crate::storage::log;
 
 const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
 
-pub(super) fn plan(
-    replacement: &Replacement,
-    facts: &MachineFacts,
-) -> Result<MachinePlan, CtlError> {
-    let legacy = &replacement.legacy;
-    let service = replacement.service.unit();
-    let mut plan = MachinePlan {
+pub(super) fn plan(note: &UpgradeNote, facts: &MachineFacts) -> Result<Plan, CtlError> {
+    let legacy = &note.legacy;
+    let service = note.service.unit();
+    let mut plan = Plan {
         found: FactSheet::new(format!(
             "Found the upgrade of {} to the packaged {service}.",
             legacy.unit
         )),
         after_failure: format!(
             "No write is lost. Remove the cause and run {} again, or go forward with {}.",
-            command_for("rollback", replacement, facts),
-            command_for("upgrade", replacement, facts)
+            command_for("rollback", note, facts),
+            command_for("upgrade", note, facts)
         ),
-        ..MachinePlan::default()
+        ..Plan::default()
     };
     let program = legacy.program.display().to_string();
     let text = format!("{program}, as the user {}", legacy.user_name());
     let fields = json!({"unit": legacy.unit, "service": service, "program": program, "user": legacy.user_name()});
     plan.found.add("program", &text, fields);
-    let text = format!(
-        "id {}, will listen on {}",
-        replacement.node_id, legacy.listen
-    );
+    let text = format!("id {}, will listen on {}", note.node_id, legacy.listen);
     plan.found.add(
         "node",
         &text,
-        json!({"node_id": replacement.node_id, "listen": legacy.listen}),
+        json!({"node_id": note.node_id, "listen": legacy.listen}),
     );
 
     if facts.running_legacy_node(&legacy.unit).is_some() {
@@ -69,97 +64,91 @@ pub(super) fn plan(
             0,
             ": the legacy node runs, and is not restarted",
         );
-        plan.steps.extend(put_files_back(replacement));
-        plan.steps.push(MachineStep::remove_guard(&legacy.unit));
+        plan.steps.extend(put_files_back(note));
+        plan.steps.push(Step::remove_guard(&legacy.unit));
     } else {
-        require_legacy_files(replacement)?;
-        require_same_data(replacement, facts)?;
-        let backend_files = files_that_choose_redb(replacement, facts)?;
-        plan.steps.push(MachineStep::save(
-            replacement,
-            false,
-            "Note that the rollback has begun",
-        ));
-        plan.steps.extend(put_programs_back(legacy));
-        plan.steps.extend(stop_both(replacement));
-        plan_data(&mut plan, replacement)?;
-        plan.steps.extend(put_files_back(replacement));
+        require_legacy_files(note)?;
+        require_same_data(note, facts)?;
+        let backend_files = files_that_choose_redb(note, facts)?;
         plan.steps
-            .extend(backend_files.into_iter().map(MachineStep::ChooseSqlite));
-        plan.steps.extend(start_legacy_node(replacement));
+            .push(Step::save(note, false, "Note that the rollback has begun"));
+        plan.steps.extend(put_programs_back(legacy));
+        plan.steps.extend(stop_both(note));
+        plan_data(&mut plan, note)?;
+        plan.steps.extend(put_files_back(note));
+        plan.steps
+            .extend(backend_files.into_iter().map(Step::ChooseSqlite));
+        plan.steps.extend(start_legacy_node(note));
     }
-    let note = replacement.file();
-    let to = durable::unused_name(with_suffix(&note, ".rolled-back"));
-    plan.steps.push(MachineStep::Rename { from: note, to });
+    let from = note.file();
+    let to = durable::unused_name(with_suffix(&from, ".rolled-back"));
+    plan.steps.push(Step::Rename { from, to });
     Ok(plan)
 }
 
 /// Where a file of the legacy node is now.
-fn present_place(replacement: &Replacement, path: &Path) -> Option<PathBuf> {
-    let place = match replacement.displaced(path) {
-        Some(file) if file.is_aside() || replacement.is_complete => &file.aside,
+fn present_place(note: &UpgradeNote, path: &Path) -> Option<PathBuf> {
+    let place = match note.displaced(path) {
+        Some(file) if file.is_aside() || note.is_complete => &file.aside,
         _ => path,
     };
     durable::exists(place).then(|| place.to_owned())
 }
 
-fn require_legacy_files(replacement: &Replacement) -> Result<(), MachineObstacle> {
-    let legacy = &replacement.legacy;
+fn require_legacy_files(note: &UpgradeNote) -> Result<(), Refusal> {
+    let legacy = &note.legacy;
     let unit_file = legacy
         .unit_file
         .as_ref()
-        .ok_or(MachineObstacle::Overwritten("unit"))?;
+        .ok_or(Refusal::Overwritten("unit"))?;
     // An upgrade may have given the unit a copy of its template.
-    let copy = super::note::for_instance(unit_file, &legacy.unit);
-    if present_place(replacement, unit_file)
-        .or(present_place(replacement, &copy))
+    let copy = for_instance(unit_file, &legacy.unit);
+    if present_place(note, unit_file)
+        .or(present_place(note, &copy))
         .is_none()
     {
-        return Err(MachineObstacle::LegacyFileGone(unit_file.clone()));
+        return Err(Refusal::LegacyFileGone(unit_file.clone()));
     }
     if let Some(file) = legacy
         .config_file
         .as_ref()
-        .filter(|it| present_place(replacement, it).is_none())
+        .filter(|it| present_place(note, it).is_none())
     {
-        return Err(MachineObstacle::LegacyFileGone(file.clone()));
+        return Err(Refusal::LegacyFileGone(file.clone()));
     }
     let program = &legacy.program;
     if programs::is_packaged_node(program) {
         let kept = programs::kept_name(Path::new(NODE_PROGRAM));
         if !durable::exists(&kept) {
-            return Err(MachineObstacle::LegacyFileGone(kept));
+            return Err(Refusal::LegacyFileGone(kept));
         }
     } else if !durable::exists(program) && !durable::exists(&programs::kept_name(program)) {
-        return Err(MachineObstacle::LegacyFileGone(program.clone()));
+        return Err(Refusal::LegacyFileGone(program.clone()));
     }
     Ok(())
 }
 
 /// What is left in the former directory of a service that has moved may be old.
-fn require_same_data(
-    replacement: &Replacement,
-    facts: &MachineFacts,
-) -> Result<(), MachineObstacle> {
-    let service = facts.node(&replacement.service.unit());
-    let Some(service) = service.filter(|it| replacement.is_complete && it.has_run()) else {
+fn require_same_data(note: &UpgradeNote, facts: &MachineFacts) -> Result<(), Refusal> {
+    let service = facts.node(&note.service.unit());
+    let Some(service) = service.filter(|it| note.is_complete && it.has_run()) else {
         return Ok(());
     };
-    if durable::is_same_dir(&service.data_dir, &replacement.data_dir) {
+    if durable::is_same_dir(&service.data_dir, &note.data_dir) {
         return Ok(());
     }
-    Err(MachineObstacle::DataMoved {
-        former: replacement.data_dir.clone(),
+    Err(Refusal::DataMoved {
+        former: note.data_dir.clone(),
         present: service.data_dir.clone(),
     })
 }
 
 /// The files that must be edited, because they would override the backend that a drop-in chooses.
 fn files_that_choose_redb(
-    replacement: &Replacement,
+    note: &UpgradeNote,
     facts: &MachineFacts,
-) -> Result<Vec<PathBuf>, MachineObstacle> {
-    let legacy = &replacement.legacy;
+) -> Result<Vec<PathBuf>, Refusal> {
+    let legacy = &note.legacy;
     let mut command = legacy.command.clone();
     command
         .variables
@@ -172,7 +161,7 @@ fn files_that_choose_redb(
         return Ok(Vec::new());
     }
     let edited = wrapper::follow(&command, &text_with_sqlite);
-    let fixed = |file: &PathBuf, other| MachineObstacle::FixedBackend {
+    let fixed = |file: &PathBuf, other| Refusal::FixedBackend {
         unit: legacy.unit.clone(),
         file: file.clone(),
         other,
@@ -189,7 +178,7 @@ fn files_that_choose_redb(
         return Err(fixed(file, None));
     }
     files.retain(|file| {
-        let text = present_place(replacement, file).and_then(|place| read_text(&place));
+        let text = present_place(note, file).and_then(|place| read_text(&place));
         text.is_some_and(|text| text_with_sqlite(text.clone()) != text)
     });
     for other in facts.legacy_nodes() {
@@ -200,60 +189,60 @@ fn files_that_choose_redb(
     Ok(files)
 }
 
-fn put_programs_back(legacy: &FormerNode) -> Vec<MachineStep> {
+fn put_programs_back(legacy: &LegacyNode) -> Vec<Step> {
     let mut places = programs::hiding_places();
     places.extend(programs::SHARED_NAMES.map(|name| legacy.program.with_file_name(name)));
     places.sort();
     places.dedup();
     places.retain(|it| !durable::exists(it) && durable::exists(&programs::kept_name(it)));
-    let steps = places.into_iter().map(|to| MachineStep::Rename {
+    let steps = places.into_iter().map(|to| Step::Rename {
         from: programs::kept_name(&to),
         to,
     });
     steps.collect()
 }
 
-pub(super) fn stop_both(replacement: &Replacement) -> Vec<MachineStep> {
-    let legacy = &replacement.legacy.unit;
-    let service = replacement.service.unit();
-    let mut steps = vec![MachineStep::guard(&service)];
-    if !replacement.shares_unit_name() && !durable::exists(&drop_ins::guard_file(legacy)) {
-        steps.push(MachineStep::guard(legacy));
-        steps.push(MachineStep::Stop(legacy.clone()));
+pub(super) fn stop_both(note: &UpgradeNote) -> Vec<Step> {
+    let legacy = &note.legacy.unit;
+    let service = note.service.unit();
+    let mut steps = vec![Step::guard(&service)];
+    if !note.shares_unit_name() && !durable::exists(&drop_ins::guard_file(legacy)) {
+        steps.push(Step::guard(legacy));
+        steps.push(Step::Stop(legacy.clone()));
     }
     // Until then, a unit of this name is the legacy one.
     if durable::exists(&drop_ins::data_access_file(&service)) {
-        steps.push(MachineStep::Disable(service.clone()));
+        steps.push(Step::Disable(service.clone()));
     }
-    steps.push(MachineStep::Stop(service));
+    steps.push(Step::Stop(service));
     steps
 }
 
 /// Adds the steps that leave the data in files for the legacy node, what they cost, and that release's limits.
-fn plan_data(plan: &mut MachinePlan, replacement: &Replacement) -> Result<(), CtlError> {
-    let dir = DataDir::new(&replacement.data_dir);
-    let cluster = replacement.cluster_file().filter(|it| it.members.len() > 1);
+fn plan_data(plan: &mut Plan, note: &UpgradeNote) -> Result<(), CtlError> {
+    let dir = DataDir::new(&note.data_dir);
+    let cluster = note.cluster_file().filter(|it| it.members.len() > 1);
     let is_swapping = data::is_swapping(&dir);
     if is_swapping || !data::suits_legacy_node(&dir) {
         if !is_swapping {
-            check_present_data(plan, &dir, replacement, cluster.as_ref())?;
+            check_present_data(plan, &dir, note, cluster.as_ref())?;
         }
         match cluster {
-            Some(_) if replacement.has_shared_files() => {}
-            Some(file) => plan.steps.push(MachineStep::ExchangeLegacyFiles {
-                replacement: Box::new(replacement.clone()),
+            Some(_) if note.has_shared_files() => {}
+            Some(file) => plan.steps.push(Step::ExchangeLegacyFiles {
+                note: Box::new(note.clone()),
                 file: Box::new(file),
             }),
             None if is_swapping => {}
-            None => plan.steps.push(MachineStep::ConvertForLegacy {
+            None => plan.steps.push(Step::ConvertForLegacy {
                 dir: dir.clone(),
-                node_id: replacement.node_id,
+                node_id: note.node_id,
             }),
         }
-        plan.steps.push(MachineStep::SwapData(dir.clone()));
+        plan.steps.push(Step::SwapData(dir.clone()));
     }
-    let legacy = &replacement.legacy;
-    plan.steps.push(MachineStep::GiveData {
+    let legacy = &note.legacy;
+    plan.steps.push(Step::GiveData {
         dir,
         user: legacy.user_name().to_owned(),
         dir_owner: legacy.dir_owner,
@@ -263,16 +252,16 @@ fn plan_data(plan: &mut MachinePlan, replacement: &Replacement) -> Result<(), Ct
 }
 
 fn check_present_data(
-    plan: &mut MachinePlan,
+    plan: &mut Plan,
     dir: &DataDir,
-    replacement: &Replacement,
+    note: &UpgradeNote,
     cluster: Option<&ClusterFile>,
-) -> Result<(), MachineObstacle> {
+) -> Result<(), Refusal> {
     if cluster.is_none() && !durable::has_node_data(dir.path()) {
-        return Err(MachineObstacle::NoData(replacement.data_dir.clone()));
+        return Err(Refusal::NoData(note.data_dir.clone()));
     }
     if cluster.is_some() && durable::exists(&dir.live_migration_unfinished()) {
-        return Err(MachineObstacle::MemberMigrates);
+        return Err(Refusal::MemberMigrates);
     }
     // A start that is migrating may rename the files at this moment. The conversion checks again.
     let Ok(Some(data)) = DataSummary::read(dir) else {
@@ -280,29 +269,25 @@ fn check_present_data(
     };
     let members = &data.membership;
     match cluster {
-        Some(file) if replacement.is_complete => {
+        Some(file) if note.is_complete => {
             let mut ids: Vec<_> = data::legacy_ids(members, file).into_values().collect();
             ids.sort_unstable();
             if !ids.iter().eq(file.members.keys()) {
-                return Err(MachineObstacle::MembersChanged {
+                return Err(Refusal::MembersChanged {
                     present: members.nodes.keys().copied().collect(),
                     former: file.members.keys().copied().collect(),
                 });
             }
         }
         None if members.nodes.len() > 1 => {
-            return Err(MachineObstacle::RollbackOfMember(members.nodes.len()));
+            return Err(Refusal::RollbackOfMember(members.nodes.len()));
         }
         _ => {}
     }
     check_data(plan, dir, &data)
 }
 
-fn check_data(
-    plan: &mut MachinePlan,
-    dir: &DataDir,
-    data: &DataSummary,
-) -> Result<(), MachineObstacle> {
+fn check_data(plan: &mut Plan, dir: &DataDir, data: &DataSummary) -> Result<(), Refusal> {
     figures::add_data(&mut plan.found, data);
     // The writes of a live migration reach a state machine only with its copy.
     let copies = 1 + u64::from(durable::exists(&dir.live_migration_unfinished()));
@@ -349,10 +334,10 @@ fn most_pairs_in(path: &Path) -> usize {
 }
 
 /// Sets the service's own files aside, and gives the displaced ones their names again.
-fn put_files_back(replacement: &Replacement) -> Vec<MachineStep> {
-    let service = replacement.service.unit();
-    let mut own_files = vec![replacement.service.config_file()];
-    if replacement.shares_unit_name() {
+fn put_files_back(note: &UpgradeNote) -> Vec<Step> {
+    let service = note.service.unit();
+    let mut own_files = vec![note.service.config_file()];
+    if note.shares_unit_name() {
         let dir = drop_ins::dir_of(&service);
         let files = durable::list(&dir)
             .unwrap_or_default()
@@ -364,18 +349,18 @@ fn put_files_back(replacement: &Replacement) -> Vec<MachineStep> {
             }),
         );
     }
-    own_files.retain(|file| replacement.is_of_service(file));
+    own_files.retain(|file| note.is_of_service(file));
     let access = drop_ins::data_access_file(&service);
-    let mut steps = Vec::from_iter(MachineStep::remove_if_present(
+    let mut steps = Vec::from_iter(Step::remove_if_present(
         access,
         "End the packaged service's access to the data",
     ));
     for from in own_files {
-        let to = with_suffix(&from, &replacement.service_suffix());
-        steps.push(MachineStep::Rename { from, to });
+        let to = with_suffix(&from, &note.service_suffix());
+        steps.push(Step::Rename { from, to });
     }
-    for file in replacement.displaced.iter().filter(|file| file.is_aside()) {
-        steps.push(MachineStep::Rename {
+    for file in note.displaced.iter().filter(|file| file.is_aside()) {
+        steps.push(Step::Rename {
             from: file.aside.clone(),
             to: file.path.clone(),
         });
@@ -383,10 +368,10 @@ fn put_files_back(replacement: &Replacement) -> Vec<MachineStep> {
     steps
 }
 
-fn start_legacy_node(replacement: &Replacement) -> Vec<MachineStep> {
-    let legacy = &replacement.legacy;
+fn start_legacy_node(note: &UpgradeNote) -> Vec<Step> {
+    let legacy = &note.legacy;
     let unit = &legacy.unit;
-    let dir = DataDir::new(&replacement.data_dir);
+    let dir = DataDir::new(&note.data_dir);
     let mut variables = drop_ins::variable_line(BACKEND_VARIABLE, "sqlite");
     for (name, path) in [
         ("ASPEN_SQLITE_SM_PATH", dir.sqlite()),
@@ -398,24 +383,24 @@ fn start_legacy_node(replacement: &Replacement) -> Vec<MachineStep> {
     }
     let variables_file = drop_ins::on_sqlite_variables_file(unit);
     let purpose = format!("Choose the backend sqlite in {}", variables_file.display());
-    let drop_in = drop_ins::on_sqlite(unit, &lines_beside_package(replacement));
+    let drop_in = drop_ins::on_sqlite(unit, &lines_beside_package(note));
     let mut steps = vec![
-        MachineStep::write(variables_file, variables, &purpose),
-        MachineStep::write(
+        Step::write(variables_file, variables, &purpose),
+        Step::write(
             drop_ins::on_sqlite_file(unit),
             drop_in,
             &format!("Have {unit} read that file"),
         ),
     ];
-    if !replacement.shares_unit_name() {
-        steps.push(MachineStep::remove_guard(&replacement.service.unit()));
+    if !note.shares_unit_name() {
+        steps.push(Step::remove_guard(&note.service.unit()));
     }
-    steps.push(MachineStep::remove_guard(unit));
+    steps.push(Step::remove_guard(unit));
     if legacy.was_enabled {
-        steps.push(MachineStep::Enable(unit.clone()));
+        steps.push(Step::Enable(unit.clone()));
     }
-    steps.push(MachineStep::Start(unit.clone()));
-    steps.push(MachineStep::AwaitLegacy {
+    steps.push(Step::Start(unit.clone()));
+    steps.push(Step::AwaitLegacy {
         unit: unit.clone(),
         dir,
         listen: legacy.listen,
@@ -424,8 +409,8 @@ fn start_legacy_node(replacement: &Replacement) -> Vec<MachineStep> {
 }
 
 /// What a legacy unit needs because the package stays installed.
-fn lines_beside_package(replacement: &Replacement) -> Vec<String> {
-    let legacy = &replacement.legacy;
+fn lines_beside_package(note: &UpgradeNote) -> Vec<String> {
+    let legacy = &note.legacy;
     let packaged = PackagedService::default();
     let mut lines = Vec::new();
     if programs::is_packaged_node(&legacy.program) {
@@ -440,33 +425,33 @@ fn lines_beside_package(replacement: &Replacement) -> Vec<String> {
         return lines;
     }
     let has_packaged_config = legacy.config_file == Some(packaged.config_file());
-    if replacement.data_dir.starts_with(packaged.state_dir()) || has_packaged_config {
+    if note.data_dir.starts_with(packaged.state_dir()) || has_packaged_config {
         lines.push(
             "# The package has given /var/lib/aspen and /etc/aspen to this group.".to_owned(),
         );
         lines.push(format!("SupplementaryGroups={SERVICE_USER}"));
     }
-    if replacement.data_dir == packaged.state_dir() {
+    if note.data_dir == packaged.state_dir() {
         lines.push("# Each boot gives this directory to the package's user.".to_owned());
         lines.push("StateDirectory=aspen".to_owned());
     }
     lines
 }
 
-pub(super) fn summary(replacement: &Replacement, facts: &MachineFacts) -> FactSheet {
-    let unit = &replacement.legacy.unit;
+pub(super) fn summary(note: &UpgradeNote, facts: &MachineFacts) -> FactSheet {
+    let unit = &note.legacy.unit;
     let mut sheet = FactSheet::new(format!(
         "Done. The legacy node {unit} serves on {}.",
-        replacement.legacy.listen
+        note.legacy.listen
     ));
     if facts.running_legacy_node(unit).is_none() {
-        figures::add_result(&mut sheet, &DataDir::new(&replacement.data_dir));
+        figures::add_result(&mut sheet, &DataDir::new(&note.data_dir));
     }
-    let upgrade = command_for("upgrade", replacement, facts);
+    let upgrade = command_for("upgrade", note, facts);
     sheet.add(
         "forward",
         &upgrade,
-        json!({"unit": unit, "listen": replacement.legacy.listen, "upgrade": upgrade}),
+        json!({"unit": unit, "listen": note.legacy.listen, "upgrade": upgrade}),
     );
     sheet
 }

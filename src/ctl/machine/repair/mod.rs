@@ -9,17 +9,17 @@ use clap::builder::TypedValueParser as _;
 use indicatif::HumanCount;
 use serde_json::json;
 
-use super::figures;
-use super::own_service::OwnService;
 use crate::config::visible_path;
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan, take_machine};
+use crate::ctl::machine::figures;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
 use crate::ctl::machine::service::full_unit_name;
-use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::steps::{Step, data};
 use crate::ctl::machine::{systemd, time_stamp};
 use crate::format::wire::api::damage::Scrubbed;
 use crate::fs::durable;
@@ -89,18 +89,18 @@ fn repair(
     let unit = own.map(|own| own.service.unit());
     let mut plan = match find_damage(dir, own)? {
         Some(cause) => plan_rebuild(dir, cause, options.from.as_deref())?,
-        None if own.is_some_and(|own| !own.is_up) => MachinePlan {
+        None if own.is_some_and(|own| !own.is_up) => Plan {
             found: FactSheet::new("Found no damage, but the node does not run.".to_owned()),
-            ..MachinePlan::default()
+            ..Plan::default()
         },
         None => {
-            let plan = MachinePlan::nothing_to_do("the state machine has no damage");
+            let plan = Plan::nothing_to_do("the state machine has no damage");
             return plan.carry_out(&options.consent, json, FactSheet::default);
         }
     };
     if let Some(unit) = &unit {
-        plan.steps.insert(0, MachineStep::Stop(unit.clone()));
-        plan.steps.push(MachineStep::Start(unit.clone()));
+        plan.steps.insert(0, Step::Stop(unit.clone()));
+        plan.steps.push(Step::Start(unit.clone()));
     }
     plan.after_failure = "Nothing was deleted. Remove the cause, and run the command again.".into();
     plan.carry_out(&options.consent, json, || {
@@ -151,11 +151,7 @@ fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
     findings.join(": ")
 }
 
-fn plan_rebuild(
-    dir: &DataDir,
-    cause: String,
-    from: Option<&Path>,
-) -> Result<MachinePlan, CtlError> {
+fn plan_rebuild(dir: &DataDir, cause: String, from: Option<&Path>) -> Result<Plan, CtlError> {
     let log = RepairLog::read(dir)?;
     let mut found = FactSheet::new(format!("Found damage in {}.", log.state.display()));
     found.add(
@@ -198,10 +194,10 @@ fn plan_rebuild(
         cause,
         aside: durable::unused_name(dir.path().join(aside)),
     };
-    Ok(MachinePlan {
+    Ok(Plan {
         found,
-        steps: vec![MachineStep::Rebuild(rebuild)],
-        ..MachinePlan::default()
+        steps: vec![Step::Rebuild(rebuild)],
+        ..Plan::default()
     })
 }
 

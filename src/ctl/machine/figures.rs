@@ -10,8 +10,8 @@ use crate::config::LoadedConfig;
 use crate::config::sections::Sections;
 use crate::config::settings::MigrationMode;
 use crate::ctl::machine::facts::read_text;
-use crate::ctl::machine::obstacle::MachineObstacle;
-use crate::ctl::machine::plan::{FactSheet, MachinePlan};
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::data::SET_ASIDE;
 use crate::format::Kind;
 use crate::fs::durable;
@@ -53,7 +53,7 @@ pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
 }
 
 /// Adds that `dir` needs so many free bytes. Returns an obstacle if it lacks them.
-pub(super) fn add_space(sheet: &mut FactSheet, dir: &Path, needed: u64) -> Option<MachineObstacle> {
+pub(super) fn add_space(sheet: &mut FactSheet, dir: &Path, needed: u64) -> Option<Refusal> {
     let free = durable::free_space(dir).ok().flatten();
     let mut text = format!("{} needed", DecimalBytes(needed));
     if let Some(free) = free {
@@ -66,7 +66,7 @@ pub(super) fn add_space(sheet: &mut FactSheet, dir: &Path, needed: u64) -> Optio
     );
     let found = free.filter(|free| *free < needed)?;
     let dir = dir.to_owned();
-    Some(MachineObstacle::Space { dir, needed, found })
+    Some(Refusal::Space { dir, needed, found })
 }
 
 pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
@@ -76,16 +76,16 @@ pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
 
 /// Adds what a start with these settings costs, and the warnings of its dry run. Returns its obstacles.
 pub(super) fn add_start(
-    plan: &mut MachinePlan,
+    plan: &mut Plan,
     loaded: &LoadedConfig,
     data: Option<&DataSummary>,
     replaces_running_node: bool,
-) -> Vec<MachineObstacle> {
+) -> Vec<Refusal> {
     let forecast = StartForecast::of(loaded, replaces_running_node);
     plan.warnings.extend(forecast.warnings);
     let refusals = forecast.obstacles.into_iter();
     let mut obstacles: Vec<_> = refusals
-        .map(|(why, exit)| MachineObstacle::Start { why, exit })
+        .map(|(why, exit)| Refusal::Start { why, exit })
         .collect();
     let Some(data) = data.filter(|_| obstacles.is_empty()) else {
         return obstacles;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::obstacle::MachineObstacle;
+use super::refusal::Refusal;
 use super::service::PackagedService;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
@@ -23,7 +23,7 @@ use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::with_suffix;
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
-/// See [`Replacement::service_suffix`].
+/// See [`UpgradeNote::service_suffix`].
 pub(super) const SERVICE_SUFFIX: &str = ".upgrade-of-";
 /// It holds a configuration file and a unit's variables.
 const MAX_BYTES: u64 = 8 << 20;
@@ -32,7 +32,7 @@ pub(super) const FORMAT_VERSION: u32 = 1;
 
 /// A legacy node, and the packaged service that takes its place.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Replacement {
+pub(super) struct UpgradeNote {
     /// See [`FORMAT_VERSION`]. Release 0.5.0 writes none.
     #[serde(default = "first_version")]
     pub(super) version: u32,
@@ -40,7 +40,7 @@ pub(super) struct Replacement {
     pub(super) is_complete: bool,
     /// When it was noted, in a form for file names.
     pub(super) stamp: String,
-    pub(super) legacy: FormerNode,
+    pub(super) legacy: LegacyNode,
     pub(super) service: PackagedService,
     pub(super) node_id: u64,
     pub(super) listen: SocketAddr,
@@ -69,8 +69,8 @@ pub(super) struct UnreadableNote {
 }
 
 impl UnreadableNote {
-    pub(super) fn obstacle(&self) -> MachineObstacle {
-        MachineObstacle::UnreadableNote {
+    pub(super) fn obstacle(&self) -> Refusal {
+        Refusal::UnreadableNote {
             file: self.file.clone(),
             why: self.why.clone(),
         }
@@ -93,7 +93,7 @@ pub(super) struct MemberNote {
 
 /// What a legacy node needs to run again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct FormerNode {
+pub(super) struct LegacyNode {
     pub(super) unit: String,
     /// `None` if the package has overwritten it.
     pub(super) unit_file: Option<PathBuf>,
@@ -110,7 +110,7 @@ pub(super) struct FormerNode {
     pub(super) file_owner: FileOwner,
 }
 
-impl FormerNode {
+impl LegacyNode {
     pub(super) fn user_name(&self) -> &str {
         if self.user.is_empty() {
             "root"
@@ -138,7 +138,7 @@ impl DisplacedFile {
     }
 }
 
-impl Replacement {
+impl UpgradeNote {
     /// Those of this machine that were not rolled back.
     pub(super) fn read_all() -> (Vec<Self>, Vec<UnreadableNote>) {
         let mut names = durable::list(Path::new(DIRECTORY)).unwrap_or_default();
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(names.len(), 20);
         for name in names {
             let bytes = std::fs::read(dir.join(&name)).unwrap();
-            let note = Replacement::parse(&bytes).unwrap();
+            let note = UpgradeNote::parse(&bytes).unwrap();
             assert_eq!(note.version, 1);
             assert_eq!(note.is_complete, name.contains("-upgraded"), "{name}");
             assert_eq!(note.cluster_file().is_some(), name.starts_with("cluster"));
@@ -266,10 +266,10 @@ mod tests {
 
     #[test]
     fn a_note_of_a_later_format_is_not_called_corrupt() {
-        let why = Replacement::parse(br#"{"version": 2}"#).unwrap_err();
+        let why = UpgradeNote::parse(br#"{"version": 2}"#).unwrap_err();
         assert!(why.contains("later release"), "{why}");
         for bytes in ["", "[]", r#"{"version": 1}"#, r#"{"version": "2"}"#] {
-            let why = Replacement::parse(bytes.as_bytes()).unwrap_err();
+            let why = UpgradeNote::parse(bytes.as_bytes()).unwrap_err();
             assert!(!why.contains("later release"), "{why}");
         }
     }

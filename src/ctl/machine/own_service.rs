@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
-use super::note::settings_obstacle;
+use super::upgrade::legacy_node::settings_refusal;
 use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
-use crate::ctl::machine::obstacle::MachineObstacle;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
-use crate::ctl::machine::steps::{MachineStep, data};
+use crate::ctl::machine::steps::{Step, data};
 use crate::ctl::output;
 use crate::format::wire::api::answers::Status;
 use crate::fs::durable;
@@ -27,20 +27,17 @@ pub(super) struct OwnService {
 }
 
 impl OwnService {
-    pub(super) fn of(
-        service: PackagedService,
-        facts: &MachineFacts,
-    ) -> Result<Self, MachineObstacle> {
+    pub(super) fn of(service: PackagedService, facts: &MachineFacts) -> Result<Self, Refusal> {
         let unit = service.unit();
         if facts.legacy_nodes().any(|node| node.unit.name == unit) {
-            return Err(MachineObstacle::StillLegacy(unit));
+            return Err(Refusal::StillLegacy(unit));
         }
         if let Some(unfinished) = facts
-            .replacements
+            .notes
             .iter()
             .find(|it| !it.is_complete && it.concerns(&unit))
         {
-            return Err(MachineObstacle::StillLegacy(unfinished.legacy.unit.clone()));
+            return Err(Refusal::StillLegacy(unfinished.legacy.unit.clone()));
         }
         let node = facts.node(&unit);
         // The unit's own view: the credentials of a process are gone when it stops.
@@ -61,7 +58,7 @@ impl OwnService {
         if durable::exists(&service.config_file()) {
             let read = launch
                 .load(None)
-                .map_err(|error| settings_obstacle(&unit, &error))?;
+                .map_err(|error| settings_refusal(&unit, &error))?;
             loaded = Some(read.0);
         }
         let own = Self {
@@ -76,7 +73,7 @@ impl OwnService {
 
     /// A node must stay repairable without the note of its upgrade. The note is needed only while the
     /// machine itself shows that an upgrade or a rollback is unfinished.
-    fn require_no_note_needed(&self, facts: &MachineFacts) -> Result<(), MachineObstacle> {
+    fn require_no_note_needed(&self, facts: &MachineFacts) -> Result<(), Refusal> {
         let Some(note) = facts.unreadable_notes.first() else {
             return Ok(());
         };
@@ -102,15 +99,15 @@ impl OwnService {
         facts: &MachineFacts,
         unit: Option<String>,
         command: &'static str,
-    ) -> Result<Self, MachineObstacle> {
+    ) -> Result<Self, Refusal> {
         if let Some(unit) = unit {
-            let service = PackagedService::named(&unit).ok_or(MachineObstacle::NoSuchUnit(unit))?;
+            let service = PackagedService::named(&unit).ok_or(Refusal::NoSuchUnit(unit))?;
             return Self::of(service, facts);
         }
         let mut services = Self::in_use(facts);
         if services.len() > 1 {
             let units = services.iter().map(PackagedService::unit).collect();
-            return Err(MachineObstacle::SeveralNodes { command, units });
+            return Err(Refusal::SeveralNodes { command, units });
         }
         Self::of(services.pop().unwrap_or_default(), facts)
     }
@@ -148,17 +145,17 @@ impl OwnService {
     }
 
     /// No boot may start the node between these steps and those of [`Self::start_steps`].
-    pub(super) fn stop_steps(&self) -> [MachineStep; 2] {
+    pub(super) fn stop_steps(&self) -> [Step; 2] {
         let unit = self.service.unit();
-        [MachineStep::guard(&unit), MachineStep::Stop(unit)]
+        [Step::guard(&unit), Step::Stop(unit)]
     }
 
-    pub(super) fn start_steps(&self) -> [MachineStep; 3] {
+    pub(super) fn start_steps(&self) -> [Step; 3] {
         let unit = self.service.unit();
         [
-            MachineStep::remove_guard(&unit),
-            MachineStep::Enable(unit.clone()),
-            MachineStep::Start(unit),
+            Step::remove_guard(&unit),
+            Step::Enable(unit.clone()),
+            Step::Start(unit),
         ]
     }
 
