@@ -35,6 +35,20 @@ impl Launch {
         &self,
         planned: Option<(&Path, &str)>,
     ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
+        self.load_with_stores(planned, &CREDENTIAL_STORES.map(Path::new))
+    }
+
+    /// The configuration in `text`, without the credentials of this machine.
+    #[cfg(test)]
+    pub(crate) fn load_alone(&self, file: &Path, text: &str) -> Result<LoadedConfig, ConfigError> {
+        Ok(self.load_with_stores(Some((file, text)), &[])?.0)
+    }
+
+    fn load_with_stores(
+        &self,
+        planned: Option<(&Path, &str)>,
+        credential_stores: &[&Path],
+    ) -> Result<(LoadedConfig, Vec<ConfigProblem>), ConfigError> {
         let (overrides, legacy_flags) = self.flags()?;
         let variables = self.os_variables();
         let default_file = Path::new(DEFAULT_FILE);
@@ -46,7 +60,7 @@ impl Launch {
             overrides: &overrides,
             legacy_flags: &legacy_flags,
             default_file,
-            credential_stores: &CREDENTIAL_STORES.map(Path::new),
+            credential_stores,
             reader: ReadBy::Node,
             stored_id: &|_| None,
         };

@@ -76,7 +76,7 @@ pub(crate) fn code_of_src() -> Vec<Source> {
     let mut found = sources("src");
     let is_test = |path: &Path| {
         path.iter()
-            .any(|part| part == "tests" || part == "tests.rs")
+            .any(|part| part == "tests" || part == "tests.rs" || part == "samples.rs")
     };
     found.retain(|source| !is_test(&source.path));
     found
@@ -150,6 +150,28 @@ fn the_migration_plan_does_no_input_or_output() {
             "std::fs", "std::io", "durable", "Source::", "tracing", "unsafe", "static",
         ] {
             assert!(!code.contains(part), "{name}: {part}");
+        }
+    }
+}
+
+#[test]
+fn the_plans_of_aspenctl_do_no_input_or_output() {
+    let plans = ["upgrade", "rollback", "join", "restore", "repair"].map(|it| format!("{it}/plan"));
+    for name in plans
+        .iter()
+        .map(String::as_str)
+        .chain(["join/decision", "figures"])
+    {
+        let text = std::fs::read_to_string(format!("src/ctl/machine/{name}.rs")).unwrap();
+        for part in [
+            "std::fs",
+            "durable",
+            "::read",
+            "read_text",
+            "systemd",
+            ".load(",
+        ] {
+            assert!(!code(&text).contains(part), "{name}: {part}");
         }
     }
 }

@@ -1,24 +1,17 @@
-//! What plans and summaries say about a node's data: its size, and the space and time for a copy.
-
-use std::path::Path;
-use std::time::SystemTime;
+//! What a plan says about a node's data: its size, and the space and time for a copy.
 
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 
-use crate::config::LoadedConfig;
+use super::facts::start::{Space, StartFacts};
+use super::plan::{FactSheet, Plan};
+use super::refusal::Refusal;
 use crate::config::sections::Sections;
 use crate::config::settings::MigrationMode;
-use crate::ctl::machine::facts::read_text;
-use crate::ctl::machine::plan::{FactSheet, Plan};
-use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::data::SET_ASIDE;
+use crate::ctl::error::CtlError;
 use crate::format::Kind;
-use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
-use crate::migration::history::{Record, Verified};
+use crate::fs::names::parent;
 use crate::migration::summary::DataSummary;
-use crate::service::StartForecast;
 
 /// About half of what docs/benchmarks.md has, since a promise that is too short does more harm.
 const BYTES_PER_SECOND: u64 = 300_000_000;
@@ -34,7 +27,7 @@ pub(super) fn seconds_for_copy(data: &DataSummary) -> u64 {
 }
 
 pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
-    let dir = durable::parent(&data.state);
+    let dir = parent(&data.state);
     let engine = if data.engine == Kind::Sqlite {
         "sqlite"
     } else {
@@ -52,21 +45,22 @@ pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     sheet.add("data", &text, fields);
 }
 
-/// Adds that `dir` needs so many free bytes. Returns an obstacle if it lacks them.
-pub(super) fn add_space(sheet: &mut FactSheet, dir: &Path, needed: u64) -> Option<Refusal> {
-    let free = durable::free_space(dir).ok().flatten();
-    let mut text = format!("{} needed", DecimalBytes(needed));
-    if let Some(free) = free {
+/// Fails if the space is short.
+pub(super) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refusal> {
+    let mut text = format!("{} needed", DecimalBytes(space.needed));
+    if let Some(free) = space.free {
         text += &format!(", {} free", DecimalBytes(free));
     }
-    sheet.add(
-        "space",
-        &text,
-        json!({"needed_bytes": needed, "free_bytes": free}),
-    );
-    let found = free.filter(|free| *free < needed)?;
-    let dir = dir.to_owned();
-    Some(Refusal::Space { dir, needed, found })
+    let fields = json!({"needed_bytes": space.needed, "free_bytes": space.free});
+    sheet.add("space", &text, fields);
+    match space.free {
+        Some(found) if found < space.needed => Err(Refusal::Space {
+            dir: space.dir.clone(),
+            needed: space.needed,
+            found,
+        }),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
@@ -74,102 +68,46 @@ pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {
     sheet.add("downtime", &text, json!({"downtime_seconds": seconds}));
 }
 
-/// Adds what a start with these settings costs, and the warnings of its dry run. Returns its obstacles.
+/// Adds what a start costs, and the warnings of its dry run. Fails if the node would not start.
 pub(super) fn add_start(
     plan: &mut Plan,
-    loaded: &LoadedConfig,
+    start: &StartFacts,
     data: Option<&DataSummary>,
-    replaces_running_node: bool,
-) -> Vec<Refusal> {
-    let forecast = StartForecast::of(loaded, replaces_running_node);
-    plan.warnings.extend(forecast.warnings);
-    let refusals = forecast.obstacles.into_iter();
-    let mut obstacles: Vec<_> = refusals
-        .map(|(why, exit)| Refusal::Start { why, exit })
-        .collect();
-    let Some(data) = data.filter(|_| obstacles.is_empty()) else {
-        return obstacles;
+    mode: MigrationMode,
+) -> Result<(), CtlError> {
+    let forecast = &start.forecast;
+    if !forecast.obstacles.is_empty() {
+        let problems = forecast.obstacles.iter().cloned();
+        let refusals = problems.map(|(why, exit)| Refusal::Start { why, exit });
+        return Err(CtlError::Machine(refusals.collect()));
+    }
+    plan.warnings.extend_from_slice(&forecast.warnings);
+    let Some(data) = data else {
+        return Ok(());
     };
     let sheet = &mut plan.found;
     add_data(sheet, data);
-    if data.engine == Kind::Sqlite {
-        add_downtime(sheet, FIXED_SECONDS, "");
-    } else {
+    let mut seconds = FIXED_SECONDS;
+    let mut remark = "";
+    if let Some(space) = &start.space_for_migration {
         // A live start only warns of a lack of space, but its migration could not end.
-        obstacles.extend(add_space(
-            sheet,
-            &loaded.settings.node.data_dir,
-            data.bytes_for_copy(),
-        ));
-        let seconds = seconds_for_copy(data);
-        if loaded.settings.migration.mode == MigrationMode::Live {
-            add_downtime(
-                sheet,
-                FIXED_SECONDS,
-                "; the node then serves while it migrates",
-            );
-        } else if seconds >= LONG_SECONDS {
-            add_downtime(
-                sheet,
-                seconds,
-                "; with --live, the node serves while it migrates",
-            );
+        add_space(sheet, space)?;
+        if mode == MigrationMode::Live {
+            remark = "; the node then serves while it migrates";
         } else {
-            add_downtime(sheet, seconds, "");
+            seconds = seconds_for_copy(data);
+        }
+        if seconds >= LONG_SECONDS {
+            remark = "; with --live, the node serves while it migrates";
         }
     }
+    add_downtime(sheet, seconds, remark);
     for (at, step) in forecast.steps.iter().enumerate() {
         let label = if at == 0 { "the node" } else { "" };
-        sheet.add(
-            label,
-            &format!("will {step}"),
-            json!({"start": forecast.steps}),
-        );
+        let fields = json!({"start": forecast.steps});
+        sheet.add(label, &format!("will {step}"), fields);
     }
-    obstacles
-}
-
-/// Adds the result of a migration in `dir`: keys, verification and backups.
-pub(super) fn add_migration(sheet: &mut FactSheet, dir: &DataDir) {
-    let history = read_text(&dir.history()).unwrap_or_default();
-    let record = history
-        .lines()
-        .rev()
-        .find_map(|line| serde_json::from_str::<Record>(line).ok());
-    if let Some(record) = record {
-        let how = match record.verified {
-            Verified::Full => "all verified",
-            Verified::Sample => "a sample verified",
-            Verified::None => "not verified",
-        };
-        let text = format!("{} copied from redb, {how}", HumanCount(record.keys));
-        sheet.add(
-            "keys",
-            &text,
-            json!({"keys": record.keys, "verification": record.verified}),
-        );
-    } else if let Ok(Some(data)) = DataSummary::read(dir) {
-        let text = format!(
-            "{}; they were in SQLite already, so there is no copy of them",
-            HumanCount(data.keys)
-        );
-        sheet.add(
-            "keys",
-            &text,
-            json!({"keys": data.keys, "verification": null}),
-        );
-    }
-    let mut backups = durable::list(dir.path()).unwrap_or_default();
-    backups.retain(|name| name.to_string_lossy().contains(names::BACKUP_INFIX));
-    backups.sort();
-    let backups: Vec<_> = backups
-        .iter()
-        .map(|name| dir.path().join(name).display().to_string())
-        .collect();
-    for (at, backup) in backups.iter().enumerate() {
-        let label = if at == 0 { "backups" } else { "" };
-        sheet.add(label, backup, json!({"backups": backups}));
-    }
+    Ok(())
 }
 
 /// Adds what clients need, and whether legacy clients have it.
@@ -184,22 +122,4 @@ pub(super) fn add_clients(sheet: &mut FactSheet, settings: &Sections) {
     };
     let fields = json!({"legacy_clients_work": http.tls().is_none() && !needs_token});
     sheet.add("clients", text, fields);
-}
-
-/// Adds the data that `dir` has now, and where its former data is.
-pub(super) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
-    if let Ok(Some(data)) = DataSummary::read(dir) {
-        add_data(sheet, &data);
-    }
-    let mut names = durable::list(dir.path()).unwrap_or_default();
-    names.retain(|name| name.to_string_lossy().starts_with(SET_ASIDE));
-    let paths = names.iter().map(|name| dir.path().join(name));
-    if let Some(newest) = paths.max_by_key(|path| modified(path)) {
-        let path = newest.display().to_string();
-        sheet.add("set aside", &path, json!({"set_aside": path}));
-    }
-}
-
-pub(super) fn modified(path: &Path) -> Option<SystemTime> {
-    durable::metadata(path).and_then(|it| it.modified()).ok()
 }

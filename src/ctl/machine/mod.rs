@@ -2,7 +2,7 @@
 //!
 //! 1. `facts` reads the machine: its units, its processes, and the nodes among them.
 //! 2. Each command has a folder, and turns facts into a `plan` or a `refusal`. It changes nothing.
-//! 3. `plan` is printed and agreed to. `steps` has the kinds of step, and their one executor.
+//! 3. `plan` is printed and agreed to. `steps` has the kinds of step, and `executor` runs them.
 //!
 //! A procedure may be killed before any step, and the machine may lose its power. So each step is
 //! durable before the next begins, and a plan has only the steps that the machine still lacks.
@@ -11,8 +11,10 @@
 //! `service` the paths of a packaged service. `note` is what an upgrade notes for a rollback.
 //! `cluster` has the cluster file, and the ways to the other members.
 
+mod backend_choice;
 pub(super) mod cluster;
 mod drop_ins;
+mod executor;
 mod facts;
 mod figures;
 pub(super) mod join;
@@ -23,8 +25,11 @@ pub(super) mod refusal;
 pub(super) mod repair;
 pub(super) mod restore;
 pub(super) mod rollback;
+#[cfg(test)]
+mod samples;
 mod service;
 mod steps;
+mod summary;
 mod systemd;
 pub(super) mod upgrade;
 

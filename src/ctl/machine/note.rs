@@ -14,13 +14,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::drop_ins;
+use super::facts::files::FileListing;
 use super::refusal::Refusal;
-use super::service::PackagedService;
+use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::format::wire::api::requests::Role;
 use crate::fs::durable::{self, system_files::FileOwner};
-use crate::fs::names::with_suffix;
+use crate::fs::names::{parent, with_suffix};
 
 const DIRECTORY: &str = "/etc/aspen-upgrade";
 /// See [`UpgradeNote::service_suffix`].
@@ -69,7 +71,7 @@ pub(super) struct UnreadableNote {
 }
 
 impl UnreadableNote {
-    pub(super) fn obstacle(&self) -> Refusal {
+    pub(super) fn refusal(&self) -> Refusal {
         Refusal::UnreadableNote {
             file: self.file.clone(),
             why: self.why.clone(),
@@ -133,8 +135,8 @@ impl DisplacedFile {
         Self { path, aside }
     }
 
-    pub(super) fn is_aside(&self) -> bool {
-        durable::exists(&self.aside)
+    pub(super) fn is_aside(&self, files: &FileListing) -> bool {
+        files.has(&self.aside)
     }
 }
 
@@ -221,8 +223,38 @@ impl UpgradeNote {
     }
 
     /// Whether what is at `path` now has come with the upgrade, or after it.
-    pub(super) fn is_of_service(&self, path: &Path) -> bool {
-        durable::exists(path) && self.displaced(path).is_none_or(DisplacedFile::is_aside)
+    pub(super) fn is_of_service(&self, path: &Path, files: &FileListing) -> bool {
+        files.has(path) && self.displaced(path).is_none_or(|file| file.is_aside(files))
+    }
+
+    /// Where a file of the legacy node is now. `None` if it is gone.
+    pub(super) fn present_place(&self, path: &Path, files: &FileListing) -> Option<PathBuf> {
+        let place = match self.displaced(path) {
+            Some(file) if file.is_aside(files) || self.is_complete => &file.aside,
+            _ => path,
+        };
+        files.has(place).then(|| place.to_owned())
+    }
+
+    /// The directories whose files show how far an upgrade or a rollback has come. `programs` are the
+    /// paths at which a legacy program would hide a packaged one.
+    pub(super) fn directories(&self, programs: &[PathBuf]) -> BTreeSet<PathBuf> {
+        let legacy = &self.legacy;
+        let mut files = vec![
+            self.file(),
+            self.service.config_file(),
+            drop_ins::guard_file(&self.service.unit()),
+            drop_ins::guard_file(&legacy.unit),
+            Path::new(LOCAL_UNITS).join(&legacy.unit),
+            NODE_PROGRAM.into(),
+            legacy.program.clone(),
+        ];
+        files.extend(legacy.unit_file.clone());
+        files.extend(legacy.config_file.clone());
+        files.extend(self.displaced.iter().map(|file| file.path.clone()));
+        files.extend_from_slice(&legacy.drop_ins);
+        files.extend_from_slice(programs);
+        files.iter().map(|file| parent(file).to_owned()).collect()
     }
 
     /// The suffix under which a rollback sets the service's files aside.

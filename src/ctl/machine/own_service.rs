@@ -11,7 +11,7 @@ use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
-use crate::ctl::machine::steps::{Step, data};
+use crate::ctl::machine::steps::{FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::output;
 use crate::format::wire::api::answers::Status;
 use crate::fs::durable;
@@ -24,6 +24,8 @@ pub(super) struct OwnService {
     /// `None` if it has no configuration file yet.
     pub(super) loaded: Option<LoadedConfig>,
     pub(super) is_up: bool,
+    /// Whether a command that was interrupted keeps it from starting.
+    pub(super) is_guarded: bool,
 }
 
 impl OwnService {
@@ -62,6 +64,7 @@ impl OwnService {
             loaded = Some(read.0);
         }
         let own = Self {
+            is_guarded: durable::exists(&drop_ins::guard_file(&unit)),
             is_up: node.is_some_and(|it| it.unit.is_up()),
             service,
             launch,
@@ -82,9 +85,12 @@ impl OwnService {
         let is_legacy = facts.node(&unit).is_some_and(|node| node.is_legacy);
         let has_legacy_files =
             durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
-        if is_legacy || has_legacy_files || data::is_swapping(&dir) || data::suits_legacy_node(&dir)
+        if is_legacy
+            || has_legacy_files
+            || legacy_files::is_swapping(&dir)
+            || legacy_files::suits_legacy_node(&dir)
         {
-            return Err(note.obstacle());
+            return Err(note.refusal());
         }
         output::stderr_line(&format!(
             "Warning: {} cannot be read: {}. Only aspenctl upgrade and rollback need it.",
@@ -116,7 +122,7 @@ impl OwnService {
     pub(super) fn in_use(facts: &MachineFacts) -> Vec<PackagedService> {
         let is_in_use = |node: &&FoundNode| {
             let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
-            !node.is_legacy && (node.has_run() || has_lock || node.unit.is_enabled)
+            !node.is_legacy && (node.has_run || has_lock || node.unit.is_enabled)
         };
         let nodes = facts.nodes.iter().filter(is_in_use);
         nodes
@@ -147,19 +153,15 @@ impl OwnService {
     /// No boot may start the node between these steps and those of [`Self::start_steps`].
     pub(super) fn stop_steps(&self) -> [Step; 2] {
         let unit = self.service.unit();
-        [Step::guard(&unit), Step::Stop(unit)]
+        [FileStep::guard(&unit).into(), UnitStep::Stop(unit).into()]
     }
 
     pub(super) fn start_steps(&self) -> [Step; 3] {
         let unit = self.service.unit();
         [
-            Step::remove_guard(&unit),
-            Step::Enable(unit.clone()),
-            Step::Start(unit),
+            FileStep::remove_guard(&unit).into(),
+            UnitStep::Enable(unit.clone()).into(),
+            UnitStep::Start(unit).into(),
         ]
-    }
-
-    pub(super) fn is_guarded(&self) -> bool {
-        durable::exists(&drop_ins::guard_file(&self.service.unit()))
     }
 }

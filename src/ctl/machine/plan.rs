@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use super::refusal::Refusal;
-use super::steps::{self, Step};
+use super::steps::Step;
 use super::systemd;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -73,6 +73,14 @@ impl Plan {
         }
     }
 
+    pub(super) fn add(&mut self, step: impl Into<Step>) {
+        self.steps.push(step.into());
+    }
+
+    pub(super) fn add_all(&mut self, steps: impl IntoIterator<Item = impl Into<Step>>) {
+        self.steps.extend(steps.into_iter().map(Into::into));
+    }
+
     /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
     pub(super) fn carry_out(
         &self,
@@ -98,7 +106,7 @@ impl Plan {
             output::stderr_line(
                 "If this is interrupted, the node may stay down until you run it again.",
             );
-            steps::execute(&self.steps, &self.after_failure)?;
+            super::executor::execute(&self.steps, &self.after_failure)?;
             let summary = summary();
             if !json {
                 output::line(&format!("\n{}", summary.text()))?;

@@ -10,7 +10,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file::http_of;
 use crate::ctl::machine::cluster::{certificates, host_of, listen_address, resolve};
 use crate::ctl::machine::service::{self, PackagedService};
-use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::steps::FileStep;
 use crate::ctl::machine::steps::files::InstalledFile;
 use crate::fs::durable::system_files::FileOwner;
 
@@ -22,7 +22,7 @@ pub(in crate::ctl::machine) struct MemberSetup {
     pub(in crate::ctl::machine) settings: Vec<NewSetting>,
     /// The secrets as variables, for a check of the settings before the credentials are written.
     pub(in crate::ctl::machine) variables: BTreeMap<String, String>,
-    pub(in crate::ctl::machine) steps: Vec<Step>,
+    pub(in crate::ctl::machine) steps: Vec<FileStep>,
     /// What the file leaves unprotected.
     pub(in crate::ctl::machine) warning: Option<&'static str>,
 }
@@ -74,7 +74,7 @@ impl MemberSetup {
             }
         }
         let purpose = "Install the cluster's secrets in /etc/credstore".to_owned();
-        let mut steps = vec![Step::Install { files, purpose }];
+        let mut steps = vec![FileStep::Install { files, purpose }];
         if let Some(ca) = &file.ca {
             let dir = service.cluster_dir();
             settings.push(NewSetting::path("http.tls_key", &dir.join(KEY)));
@@ -103,7 +103,7 @@ impl MemberSetup {
     }
 }
 
-fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<Step, CtlError> {
+fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<FileStep, CtlError> {
     let issued = certificates::issue(ca, names)?;
     let public = |name: &str, text| InstalledFile {
         path: dir.join(name),
@@ -119,7 +119,7 @@ fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<Step,
         }),
         ..public(KEY, issued.key)
     };
-    Ok(Step::Install {
+    Ok(FileStep::Install {
         files: vec![
             public("ca.crt", certificates::authority_pem(ca)),
             key,

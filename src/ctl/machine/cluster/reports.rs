@@ -11,7 +11,7 @@ use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::cluster::with_port;
 use crate::ctl::machine::plan::{FactSheet, Plan};
-use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::steps::ClusterStep;
 
 /// The members whose report has what `is_wanted` accepts.
 pub(in crate::ctl::machine) fn members_with(
@@ -31,8 +31,8 @@ pub(in crate::ctl::machine) fn remote_step(
     ids: Vec<u64>,
     arguments: &str,
     what: &str,
-) -> Option<Step> {
-    (!ids.is_empty()).then(|| Step::Remote {
+) -> Option<ClusterStep> {
+    (!ids.is_empty()).then(|| ClusterStep::Remote {
         purpose: format!("{what} on {}", machines.hosts(&ids)),
         machines: Box::new(machines.clone()),
         ids,

@@ -2,11 +2,13 @@
 //!
 //! `processes` finds the nodes that run. `unit_command` reads what a unit would start, and `wrapper`
 //! follows that through shell scripts. `nodes` joins the two views. `programs` finds legacy programs
-//! that hide the packaged ones.
+//! that hide the packaged ones. `files` lists directories, and `start` makes the dry run of a start.
 
+pub(super) mod files;
 pub(super) mod nodes;
 pub(super) mod processes;
 pub(super) mod programs;
+pub(super) mod start;
 pub(super) mod unit_command;
 pub(super) mod wrapper;
 

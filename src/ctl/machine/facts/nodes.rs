@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use super::processes::NodeProcess;
 use super::wrapper::{self, WrappedNode};
-use super::{programs, unit_command};
+use super::{programs, read_text, unit_command};
+use crate::ctl::machine::backend_choice::chooses_redb;
+
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
@@ -12,8 +14,8 @@ use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::is_packaged_unit;
 use crate::ctl::machine::systemd::{self, UnitFacts};
-use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::fs::{durable, shell_quote};
 
 /// A service that runs a node, or would.
 #[derive(Clone, Debug)]
@@ -26,10 +28,12 @@ pub(in crate::ctl::machine) struct FoundNode {
     pub(crate) is_legacy: bool,
     /// It may hold no data, and may not exist.
     pub(crate) data_dir: PathBuf,
+    /// Whether a node has left files there.
+    pub(crate) has_run: bool,
 }
 
 /// All that the procedures know of nodes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::ctl::machine) struct MachineFacts {
     pub(crate) nodes: Vec<FoundNode>,
     /// Legacy nodes that run without a service of their own.
@@ -75,7 +79,7 @@ impl MachineFacts {
     /// For the commands that act on the notes.
     pub(crate) fn require_readable_notes(&self) -> Result<(), Refusal> {
         match self.unreadable_notes.first() {
-            Some(note) => Err(note.obstacle()),
+            Some(note) => Err(note.refusal()),
             None => Ok(()),
         }
     }
@@ -89,6 +93,15 @@ impl MachineFacts {
             .filter(|node| node.is_legacy && node.process.is_some())
     }
 
+    /// The command line that does `verb` for the legacy node `unit`.
+    pub(crate) fn command_for(&self, verb: &str, unit: &str) -> String {
+        let has_other_legacy_node = self.legacy_nodes().any(|node| node.unit.name != unit);
+        if has_other_legacy_node || self.notes.iter().any(|note| note.legacy.unit != unit) {
+            return format!("aspenctl {verb} --unit {}", shell_quote::word(unit));
+        }
+        format!("aspenctl {verb}")
+    }
+
     /// The legacy nodes that have run, and that no upgrade has begun to replace.
     pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(|node| {
@@ -96,7 +109,7 @@ impl MachineFacts {
             let mut unreadable = self.unreadable_notes.iter();
             let was_stopped_for_upgrade =
                 node.process.is_none() && unreadable.any(|it| it.legacy_unit == node.unit.name);
-            node.is_legacy && node.has_run() && !is_replaced && !was_stopped_for_upgrade
+            node.is_legacy && node.has_run && !is_replaced && !was_stopped_for_upgrade
         })
     }
 }
@@ -117,7 +130,9 @@ impl FoundNode {
             Some(process) => (process.is_legacy, process.data_dir.clone()),
             None => kind_and_dir_when_stopped(&unit, &wrapped)?,
         };
+        let dir = DataDir::new(&data_dir);
         Some(Self {
+            has_run: durable::exists(&dir.legacy_metadata()) || durable::has_node_data(&data_dir),
             unit,
             command,
             wrapped,
@@ -140,11 +155,6 @@ impl FoundNode {
         }
     }
 
-    pub(crate) fn has_run(&self) -> bool {
-        let dir = DataDir::new(&self.data_dir);
-        durable::exists(&dir.legacy_metadata()) || durable::has_node_data(dir.path())
-    }
-
     /// The files in which its variables and flags may be set.
     pub(crate) fn setting_files(&self) -> Vec<PathBuf> {
         let unit = &self.unit;
@@ -153,6 +163,13 @@ impl FoundNode {
             .chain(&unit.drop_ins)
             .chain(&unit.environment_files);
         files.chain(&self.wrapped.scripts).cloned().collect()
+    }
+
+    /// Those of them that choose redb. Reads them.
+    pub(crate) fn files_that_choose_redb(&self) -> Vec<PathBuf> {
+        let mut files = self.setting_files();
+        files.retain(|file| read_text(file).is_some_and(|text| chooses_redb(&text)));
+        files
     }
 }
 

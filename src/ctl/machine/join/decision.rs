@@ -11,52 +11,14 @@
 //! After a restore, two clusters answer. A restore skips ahead in the Raft log, so the one with the
 //! higher index is the newer, and counts.
 
-use crate::config::cluster_file::ClusterFile;
-use crate::ctl::error::CtlError;
+use serde::Serialize;
+
+use super::facts::JoinFacts;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::data;
 use crate::format::limits::MAX_VOTERS;
-use crate::format::wire::api::answers::{Member, Status};
+use crate::format::wire::api::answers::Member;
 use crate::format::wire::api::requests::Role;
-use crate::fs::durable;
-use crate::migration::summary::DataSummary;
-
-/// What the decision depends on.
-pub(super) struct JoinFacts<'a> {
-    file: &'a ClusterFile,
-    line: u64,
-    /// The id in the service's configuration, and whether that has `cluster.join`.
-    configured_id: u64,
-    is_joining: bool,
-    has_fitting_id: bool,
-    own: OwnData,
-    newest: Option<AnsweringCluster>,
-}
-
-/// The data on this machine.
-#[derive(Default)]
-struct OwnData {
-    /// Whether it has applied an entry, or cannot be read.
-    exists: bool,
-    /// Whether a node has run here, even if it has applied nothing.
-    has_files: bool,
-    cluster_id: Option<String>,
-    applied: Option<u64>,
-    /// Whether its node runs, and is neither barred nor damaged.
-    works: bool,
-    /// Whether its node runs, and is the only member of its cluster.
-    is_alone: bool,
-}
-
-struct AnsweringCluster {
-    id: String,
-    /// The lines of the file whose nodes belong to it.
-    lines: Vec<u64>,
-    /// `None` without a leader.
-    members: Option<Vec<Member>>,
-}
 
 /// How the machine becomes a member.
 pub(super) struct JoinDecision {
@@ -65,9 +27,7 @@ pub(super) struct JoinDecision {
     pub(super) access: Option<ClusterAccess>,
     /// `None` keeps the role that the cluster knows.
     pub(super) role: Option<Role>,
-    pub(super) keeps_data: bool,
-    /// Whether it starts empty, and waits to be added.
-    pub(super) joins: bool,
+    pub(super) action: JoinAction,
     pub(super) sets_data_aside: bool,
     /// The id of the cluster that it joins; else empty.
     pub(super) cluster_id: String,
@@ -76,95 +36,24 @@ pub(super) struct JoinDecision {
     pub(super) warnings: Vec<String>,
 }
 
-impl JoinDecision {
-    /// A word for programs.
-    pub(super) fn action(&self) -> &'static str {
-        match (self.keeps_data, self.joins) {
-            (true, _) => "keep",
-            (false, true) => "join",
-            (false, false) => "found",
-        }
-    }
-
-    pub(super) fn headline(&self, unit: &str) -> String {
-        match (self.action(), self.removes) {
-            ("keep", _) => format!("{unit} keeps its data, and gets the settings of the file."),
-            ("found", _) => format!("No cluster answers, so {unit} is a founder of a new one."),
-            (_, Some(former)) => {
-                format!("The cluster has a leader. {unit} replaces node {former}.")
-            }
-            (_, None) => format!("The cluster has a leader. {unit} joins it."),
-        }
-    }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum JoinAction {
+    /// It keeps its data and its id.
+    Keep,
+    /// It is one of the first members of a new cluster.
+    Found,
+    /// It starts empty, and waits to be added.
+    Join,
 }
 
-impl<'a> JoinFacts<'a> {
-    pub(super) fn read(
-        file: &'a ClusterFile,
-        line: u64,
-        service: &OwnService,
-    ) -> Result<Self, CtlError> {
-        let own_status = service.status();
-        let own = OwnData::read(service, own_status.as_ref());
-        let others = file.members.keys().copied().filter(|id| *id != line);
-        let settings = service.loaded.as_ref().map(|it| &it.settings);
-        let configured_id = settings.map_or(line, |it| it.node.id);
-        let is_joining = settings.is_some_and(|it| it.cluster.join);
-        // A node that was started alone by mistake is node 1 of a cluster that does not count.
-        let has_fitting_id = configured_id == line || is_joining;
-        let own_status = own_status.filter(|_| has_fitting_id);
-        let mut statuses = Vec::from_iter(own_status.map(|status| (line, status)));
-        for (id, answer) in ClusterAccess::to_lines(file, others.collect()).statuses()? {
-            match answer {
-                Ok(status) => statuses.push((id, status)),
-                Err(CtlError::NoAnswer(_) | CtlError::Refused { status: 503, .. }) => {}
-                // A member with data founds nothing, and may be the first to get new tokens or TLS.
-                Err(_) if own.exists => {}
-                Err(error) => {
-                    return Err(Refusal::Stranger {
-                        id,
-                        why: error.to_string(),
-                    }
-                    .into());
-                }
-            }
-        }
-        statuses.retain(|(_, status)| status.serving_cluster().is_some());
-        let newest = statuses
-            .iter()
-            .max_by_key(|(_, status)| status.last_log_index);
-        let newest = newest
-            .and_then(|(_, status)| status.cluster_id.clone())
-            .map(|id| {
-                let of_it = statuses
-                    .iter()
-                    .filter(|(_, it)| it.cluster_id.as_ref() == Some(&id));
-                let lines: Vec<_> = of_it.map(|(line, _)| *line).collect();
-                let members = ClusterAccess::to_lines(file, lines.clone()).members_soon();
-                AnsweringCluster {
-                    id,
-                    lines,
-                    members: members.map(|it| it.members),
-                }
-            });
-        Ok(Self {
-            file,
-            line,
-            configured_id,
-            is_joining,
-            has_fitting_id,
-            own,
-            newest,
-        })
-    }
-
+impl JoinFacts<'_> {
     pub(super) fn decide(&self, may_replace: bool) -> Result<JoinDecision, Refusal> {
         let mut decision = JoinDecision {
             id: self.line,
             access: None,
             role: None,
-            keeps_data: false,
-            joins: false,
+            action: JoinAction::Found,
             sets_data_aside: false,
             cluster_id: String::new(),
             removes: None,
@@ -215,7 +104,7 @@ impl<'a> JoinFacts<'a> {
             .copied()
             .filter(|line| *line != self.line);
         decision.access = Some(ClusterAccess::to_lines(self.file, others.collect()));
-        decision.joins = true;
+        decision.action = JoinAction::Join;
         decision.cluster_id.clone_from(&cluster.id);
         self.choose_identity(&mut decision, members, may_replace, is_own);
         if self.own.exists && !is_own {
@@ -234,7 +123,7 @@ impl<'a> JoinFacts<'a> {
 
     fn keep(&self, mut decision: JoinDecision) -> JoinDecision {
         decision.id = self.configured_id;
-        decision.keeps_data = true;
+        decision.action = JoinAction::Keep;
         let Some(cluster) = &self.newest else {
             return decision;
         };
@@ -291,40 +180,6 @@ impl<'a> JoinFacts<'a> {
         } else if former.is_some() || is_own || is_member(self.line) {
             decision.id = highest.max(self.configured_id) + 1;
             decision.removes = former.map(|it| it.id);
-        }
-    }
-}
-
-impl OwnData {
-    fn read(service: &OwnService, status: Option<&Status>) -> Self {
-        let dir = service.data_dir();
-        let has_files = durable::has_node_data(dir.path());
-        if let Some(status) = status {
-            return Self {
-                exists: status.last_applied.is_some_and(|index| index > 0)
-                    || status.barred.is_some(),
-                has_files,
-                cluster_id: status.cluster_id.clone(),
-                applied: status.last_applied,
-                works: status.barred.is_none()
-                    && status.integrity.damage.is_none()
-                    && status.leader.is_some(),
-                is_alone: status.members.len() == 1,
-            };
-        }
-        match DataSummary::read(&dir) {
-            Ok(Some(data)) => Self {
-                exists: data.applied.is_some_and(|id| id.index > 0),
-                has_files,
-                cluster_id: data.cluster_id,
-                applied: data.applied.map(|id| id.index),
-                ..Self::default()
-            },
-            _ => Self {
-                exists: has_files || data::is_setting_aside(&dir),
-                has_files,
-                ..Self::default()
-            },
         }
     }
 }

@@ -1,6 +1,14 @@
-//! `aspenctl join`: makes this machine a member of the cluster in a file. `decision` chooses how.
+//! `aspenctl join`: makes this machine a member of the cluster in a file.
+//!
+//! `facts` asks the members, `decision` chooses the id and the way to join, `config` works out the
+//! settings, and `plan` has the steps. `via` does it on all members.
 
+mod config;
 mod decision;
+mod facts;
+mod plan;
+#[cfg(test)]
+mod tests;
 mod via;
 
 use std::path::PathBuf;
@@ -8,27 +16,20 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::decision::{JoinDecision, JoinFacts};
+use self::decision::JoinDecision;
+use self::facts::JoinFacts;
+use super::cluster::via::{RemoteMachines, parse_template};
+use super::cluster::{file, host_of, is_local, port_of, reports};
+use super::facts::nodes::MachineFacts;
+use super::own_service::OwnService;
+use super::plan::{FactSheet, take_machine};
+use super::refusal::Refusal;
+use super::service::{self, PackagedService};
+use super::summary;
 use crate::config::cluster_file::ClusterFile;
-use crate::config::rewrite::{self, NewSetting, with_settings};
-use crate::config::sections::Sections;
-use crate::config::{ConfigError, visible_path};
+use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::listen_address;
-use crate::ctl::machine::cluster::member_setup::MemberSetup;
-use crate::ctl::machine::cluster::reports;
-use crate::ctl::machine::cluster::via::{RemoteMachines, parse_template};
-use crate::ctl::machine::cluster::{file, host_of, is_local, port_of};
-use crate::ctl::machine::facts::nodes::MachineFacts;
-use crate::ctl::machine::figures;
-use crate::ctl::machine::own_service::OwnService;
-use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
-use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{self, PackagedService};
-use crate::ctl::machine::steps::Step;
-use crate::ctl::machine::upgrade::legacy_node::{PACKAGED_CONFIG, settings_refusal};
-use crate::ctl::machine::upgrade::member;
 use crate::format::wire::api::requests::Role;
 
 /// Options of `aspenctl join`.
@@ -60,19 +61,30 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
             template,
             file: file::read(&options.file)?,
         };
-        let plan = via::plan(&mut machines, options.replace)?;
+        let arguments = if options.replace {
+            "join - --replace"
+        } else {
+            "join -"
+        };
+        let reports = machines.dry_run(arguments)?;
+        reports::take_ports(&mut machines, &reports);
+        let plan = via::plan(&machines, &reports, arguments);
         return plan.carry_out(consent, json, || reports::summary(&machines.file));
     }
     let _lock = take_machine(consent)?;
     service::owner()?;
     let mut file = file::read(&options.file)?;
     let line = own_line(&file, options.id)?;
-    let facts = MachineFacts::read(None)?;
-    let own = choose_service(&file, line, &facts)?;
+    let machine = MachineFacts::read(None)?;
+    let own = choose_service(&file, line, &machine)?;
     take_known_ports(&mut file, &own);
-    let join_facts = JoinFacts::read(&file, line, &own)?;
-    let decision = join_facts.decide(options.replace)?;
-    let plan = plan(&file, line, &own, &decision, options)?;
+    let facts = JoinFacts::read(&file, line, &own)?;
+    let mut decision = facts.decide(options.replace)?;
+    if options.learner {
+        decision.role = Some(Role::Learner);
+    }
+    let config = config::read(&file, line, &own, &decision)?;
+    let plan = plan::plan(&own, &file.members[&line].peer, &decision, config);
     plan.carry_out(consent, json, || summary(&file, &own, &decision))
 }
 
@@ -92,7 +104,7 @@ fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, Refusal> {
 fn choose_service(
     file: &ClusterFile,
     line: u64,
-    facts: &MachineFacts,
+    machine: &MachineFacts,
 ) -> Result<OwnService, Refusal> {
     let peer = &file.members[&line].peer;
     let on_this_host = file
@@ -100,13 +112,13 @@ fn choose_service(
         .values()
         .filter(|it| host_of(&it.peer) == host_of(peer));
     let is_only_member = on_this_host.count() == 1;
-    if let Some(legacy) = facts.legacy_nodes().next() {
+    if let Some(legacy) = machine.legacy_nodes().next() {
         return Err(Refusal::StillLegacy(legacy.unit.name.clone()));
     }
-    let in_use = OwnService::in_use(facts);
+    let in_use = OwnService::in_use(machine);
     let is_only_node = in_use.len() == 1;
     for service in in_use {
-        let own = OwnService::of(service, facts)?;
+        let own = OwnService::of(service, machine)?;
         let port = own
             .loaded
             .as_ref()
@@ -116,7 +128,7 @@ fn choose_service(
         }
     }
     let instance = (!is_only_member).then(|| line.to_string());
-    OwnService::of(PackagedService { instance }, facts)
+    OwnService::of(PackagedService { instance }, machine)
 }
 
 /// After an upgrade, the members have the ports of the legacy nodes, which the file need not name.
@@ -132,178 +144,6 @@ fn take_known_ports(file: &mut ClusterFile, own: &OwnService) {
     }
 }
 
-fn plan(
-    file: &ClusterFile,
-    line: u64,
-    own: &OwnService,
-    decision: &JoinDecision,
-    options: &JoinOptions,
-) -> Result<Plan, CtlError> {
-    let unit = own.service.unit();
-    let peer = file.members[&line].peer.clone();
-    let mut plan = Plan {
-        found: FactSheet::new(decision.headline(&unit)),
-        after_failure: "Nothing was deleted. Remove the cause, and run the command again. If \
- the cluster has known this machine with other data, add --replace."
-            .to_owned(),
-        warnings: decision.warnings.clone(),
-        ..Plan::default()
-    };
-    let id = decision.id;
-    let fields = json!({"unit": unit, "node_id": id, "peer": peer, "action": decision.action()});
-    plan.found.add(
-        "node",
-        &format!("id {id}, reached by peers at {peer}"),
-        fields,
-    );
-    let config = plan_config(file, line, own, decision)?;
-    let port = config.settings.http.listen.port();
-    plan.found.add_fields(json!({"port": port}));
-    plan.warnings.extend(config.warning.map(str::to_owned));
-    if let Some(present) = &own.loaded {
-        plan.warnings
-            .extend(replaced_secrets(&present.settings, &config.settings));
-    }
-    figures::add_clients(&mut plan.found, &config.settings);
-
-    // A member that serves with these settings only loads its new certificate.
-    let is_restarted =
-        !own.is_up || own.is_guarded() || decision.sets_data_aside || config.needs_restart;
-    if is_restarted {
-        plan.steps.extend(own.stop_steps());
-    }
-    plan.steps.extend(config.steps);
-    if let Some(access) = decision.access.clone().filter(|_| decision.sets_data_aside) {
-        plan.steps.push(Step::RemoveMember {
-            access,
-            id: decision.removes,
-        });
-        plan.steps.push(Step::SetDataAside(own.data_dir()));
-        plan.steps.push(Step::AssignCluster {
-            dir: own.data_dir(),
-            node_id: id,
-            cluster_id: decision.cluster_id.clone(),
-        });
-    }
-    if is_restarted {
-        plan.steps.extend(own.start_steps());
-    } else {
-        plan.steps.push(Step::Reload(unit.clone()));
-    }
-    if let Some(access) = decision.access.clone() {
-        let role = if options.learner {
-            Some(Role::Learner)
-        } else {
-            decision.role
-        };
-        let settings = Box::new(config.settings);
-        plan.steps.push(Step::AddMember {
-            access,
-            unit,
-            settings,
-            peer,
-            role,
-        });
-    }
-    Ok(plan)
-}
-
-/// An old file would bring back a token that the operator has withdrawn.
-fn replaced_secrets(present: &Sections, new: &Sections) -> Vec<String> {
-    let secrets = [
-        ("http.token", &present.http.token, &new.http.token),
-        (
-            "http.admin_token",
-            &present.http.admin_token,
-            &new.http.admin_token,
-        ),
-        (
-            "cluster.secret",
-            &present.cluster.secret,
-            &new.cluster.secret,
-        ),
-    ];
-    let mut warnings = Vec::new();
-    for (key, present, new) in secrets {
-        if present.is_some() && present != new {
-            warnings.push(format!(
-                "the file has another {key} than this node, and replaces it. If the node's is the \
-                 newer one, make a new file with aspenctl cluster-file."
-            ));
-        }
-    }
-    warnings
-}
-
-/// The service's settings as a member, and the steps that write them.
-struct MemberConfig {
-    settings: Sections,
-    needs_restart: bool,
-    warning: Option<&'static str>,
-    steps: Vec<Step>,
-}
-
-fn plan_config(
-    file: &ClusterFile,
-    line: u64,
-    own: &OwnService,
-    decision: &JoinDecision,
-) -> Result<MemberConfig, CtlError> {
-    let present = own.loaded.as_ref().map(|it| &it.settings);
-    let mut listen = listen_address(&file::http_of(file, line));
-    // An operator may have narrowed it to one of the machine's addresses.
-    if let Some(own) = present
-        .map(|it| it.http.listen)
-        .filter(|it| it.port() == listen.port() && !it.ip().is_loopback())
-    {
-        listen = own;
-    }
-    let setup = MemberSetup::of(file, line, listen, &own.service)?;
-    let mut settings = setup.settings;
-    settings.push(NewSetting::number("node.id", decision.id));
-    if decision.joins {
-        settings.push(NewSetting::boolean("cluster.join", true));
-    }
-    let path = own.config_file();
-    let mut steps = setup.steps;
-    let mut text = rewrite::text_of(&path);
-    if present.is_none() {
-        settings.push(NewSetting::path("log.file", &own.service.log_file()));
-        text = with_settings(PACKAGED_CONFIG, &settings)?;
-        let purpose = format!("Write {}", path.display());
-        steps.push(Step::write_with_mode(
-            path.clone(),
-            text.clone(),
-            0o640,
-            &purpose,
-        ));
-    } else if with_settings(&text, &settings)? != text {
-        text = with_settings(&text, &settings)?;
-        steps.push(Step::Configure {
-            file: path.clone(),
-            settings,
-        });
-    }
-
-    let unit = own.service.unit();
-    let mut launch = own.launch.clone();
-    launch.variables.extend(setup.variables);
-    let (loaded, conflicts) = launch
-        .load(Some((&path, &text)))
-        .map_err(|it| settings_refusal(&unit, &it))?;
-    if !conflicts.is_empty() {
-        return Err(settings_refusal(&unit, &ConfigError::Invalid(conflicts)).into());
-    }
-    member::require_no_override(&loaded, &unit)?;
-    Ok(MemberConfig {
-        needs_restart: present
-            .is_none_or(|it| !it.changes_that_need_a_restart(&loaded.settings).is_empty()),
-        warning: setup.warning,
-        settings: loaded.settings,
-        steps,
-    })
-}
-
 fn summary(file: &ClusterFile, own: &OwnService, decision: &JoinDecision) -> FactSheet {
     let unit = own.service.unit();
     let id = decision.id;
@@ -314,7 +154,7 @@ fn summary(file: &ClusterFile, own: &OwnService, decision: &JoinDecision) -> Fac
         ),
     });
     if decision.sets_data_aside {
-        figures::add_result(&mut sheet, &own.data_dir());
+        summary::add_result(&mut sheet, &own.data_dir());
     }
     if file.ca.is_some() {
         let ca = own

@@ -1,12 +1,18 @@
-//! `aspenctl rollback`: chooses the node, or has all members of a cluster go back.
+//! `aspenctl rollback`: `facts` reads the machine and `plan` decides the steps. `via` has all members of a
+//! cluster go back.
 
+mod facts;
 mod plan;
+#[cfg(test)]
+mod tests;
 mod via;
 
 use std::path::PathBuf;
 
 use clap::Args;
+use serde_json::json;
 
+use self::facts::RollbackFacts;
 use self::via::RollbackStage;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
@@ -17,7 +23,9 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
-use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::steps::{DataStep, Step};
+use crate::ctl::machine::summary;
+use crate::fs::names::DataDir;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
     runs on each of the others, too. With --via 'ssh {host}', one command does that.";
@@ -50,28 +58,29 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
     }
     let _lock = take_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
-    let facts = MachineFacts::read(unit.as_ref())?;
-    facts.require_readable_notes()?;
+    let machine = MachineFacts::read(unit.as_ref())?;
+    machine.require_readable_notes()?;
     let is_meant = |it: &&UpgradeNote| unit.as_ref().is_none_or(|unit| it.concerns(unit));
-    let mut candidates: Vec<_> = facts.notes.iter().filter(is_meant).collect();
+    let mut candidates: Vec<_> = machine.notes.iter().filter(is_meant).collect();
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
-            let mut legacy = facts.legacy_nodes().map(|node| &node.unit.name);
+            let mut legacy = machine.legacy_nodes().map(|node| &node.unit.name);
             let legacy = legacy.find(|name| unit.as_ref().is_none_or(|unit| unit == *name));
             let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
             let plan = Plan::nothing_to_do(&format!("{legacy} is a legacy node"));
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
         [note] => match options.stage {
-            Some(stage) => via::run_stage(stage, note, &facts, &options.consent, json),
+            Some(stage) => via::run_stage(stage, note, &machine, &options.consent, json),
             None => {
-                let mut plan = plan::plan(note, &facts)?;
-                let needs_others = |it: &_| matches!(it, Step::ExchangeLegacyFiles { .. });
+                let mut plan = plan::plan(&RollbackFacts::read(note, &machine)?, &machine)?;
+                let needs_others =
+                    |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
                 if plan.steps.iter().any(needs_others) {
                     plan.warnings.push(NEEDS_OTHERS.to_owned());
                 }
-                let summary = || plan::summary(note, &facts);
+                let summary = || summary(note, &machine);
                 plan.carry_out(&options.consent, json, summary)
             }
         },
@@ -84,4 +93,22 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             .into())
         }
     }
+}
+
+fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
+    let unit = &note.legacy.unit;
+    let mut sheet = FactSheet::new(format!(
+        "Done. The legacy node {unit} serves on {}.",
+        note.legacy.listen
+    ));
+    if machine.running_legacy_node(unit).is_none() {
+        summary::add_result(&mut sheet, &DataDir::new(&note.data_dir));
+    }
+    let upgrade = machine.command_for("upgrade", unit);
+    sheet.add(
+        "forward",
+        &upgrade,
+        json!({"unit": unit, "listen": note.legacy.listen, "upgrade": upgrade}),
+    );
+    sheet
 }

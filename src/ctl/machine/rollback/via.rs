@@ -6,18 +6,20 @@ use std::path::Path;
 use clap::ValueEnum;
 use serde_json::json;
 
+use super::facts::RollbackFacts;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file;
 use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
-use crate::ctl::machine::cluster::via::RemoteMachines;
+use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
+use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::transfer::{self, StoppedMember};
-use crate::ctl::machine::steps::{Step, data};
+use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, legacy_files};
 use crate::fs::names::DataDir;
 
 /// A member's part in the rollback of its cluster.
@@ -58,31 +60,31 @@ pub(super) fn run_on_all(
         },
     };
     let machines = RemoteMachines { template, file };
-    plan(&machines)?.carry_out(consent, json, || {
+    let reports = machines.dry_run("rollback --stage check")?;
+    plan(&machines, &reports)?.carry_out(consent, json, || {
         FactSheet::new("Done. The legacy nodes run, all with the same data.".to_owned())
     })
 }
 
 /// No legacy node starts before all members have the same files. So a member that has them is the source
 /// for the others, also in a later run.
-fn plan(machines: &RemoteMachines) -> Result<Plan, CtlError> {
-    let reports = machines.dry_run("rollback --stage check")?;
-    let mut plan = plan_of(machines, &reports, "rollback");
-    let with_state = |state: &str| members_with(&reports, |it| it["found"]["state"] == state);
+fn plan(machines: &RemoteMachines, reports: &MemberReports) -> Result<Plan, Refusal> {
+    let mut plan = plan_of(machines, reports, "rollback");
+    let with_state = |state: &str| members_with(reports, |it| it["found"]["state"] == state);
     let without_files = with_state("needs_files");
     let with_files = with_state("has_files");
     if !without_files.is_empty() {
         if with_files.is_empty() && without_files.len() < reports.len() {
-            return Err(Refusal::UpgradeUnfinished.into());
+            return Err(Refusal::UpgradeUnfinished);
         }
-        plan.steps.push(Step::ShareLegacyFiles {
+        plan.add(ClusterStep::ShareLegacyFiles {
             machines: Box::new(machines.clone()),
             source: with_files.first().copied(),
             targets: without_files,
         });
     }
-    let ids = members_with(&reports, has_steps);
-    plan.steps.extend(remote_step(
+    let ids = members_with(reports, has_steps);
+    plan.add_all(remote_step(
         machines,
         ids,
         "rollback --stage finish",
@@ -94,18 +96,22 @@ fn plan(machines: &RemoteMachines) -> Result<Plan, CtlError> {
 pub(super) fn run_stage(
     stage: RollbackStage,
     note: &UpgradeNote,
-    facts: &MachineFacts,
+    machine: &MachineFacts,
     consent: &ConsentOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
     let dir = DataDir::new(&note.data_dir);
     let mut plan = Plan::default();
     match stage {
-        RollbackStage::Check => plan = check(note, facts)?,
+        RollbackStage::Check => plan = check(note, machine)?,
         RollbackStage::Stop => {
-            plan.steps
-                .push(Step::save(note, false, "Note that the rollback has begun"));
-            plan.steps.extend(super::plan::stop_both(note));
+            plan.add(FileStep::save(
+                note,
+                false,
+                "Note that the rollback has begun",
+            ));
+            let files = FileListing::read(note.directories(&[]));
+            super::plan::stop_both(&mut plan, note, &files);
             return plan.carry_out(consent, json, || {
                 let mut sheet = FactSheet::default();
                 sheet.add_fields(json!(StoppedMember::read(note)));
@@ -115,35 +121,35 @@ pub(super) fn run_stage(
         RollbackStage::Convert => {
             let file = note.cluster_file().ok_or(Refusal::NoUpgrade)?;
             let file = Box::new(file);
-            plan.steps.push(Step::ConvertForMembers { dir, file });
+            plan.add(DataStep::ConvertForMembers { dir, file });
         }
         RollbackStage::Send => {
             return transfer::send(&dir, &mut std::io::stdout().lock()).map(|()| true);
         }
-        RollbackStage::Receive => plan.steps.push(Step::ReceiveLegacyFiles(dir)),
+        RollbackStage::Receive => plan.add(DataStep::ReceiveLegacyFiles(dir)),
         RollbackStage::Finish => {
             let mut note = note.clone();
             if let Some(member) = &mut note.member {
                 member.has_shared_files = true;
             }
-            plan = super::plan::plan(&note, facts)?;
+            plan = super::plan::plan(&RollbackFacts::read(&note, machine)?, machine)?;
         }
     }
     plan.carry_out(consent, json, FactSheet::default)
 }
 
-fn check(note: &UpgradeNote, facts: &MachineFacts) -> Result<Plan, CtlError> {
+fn check(note: &UpgradeNote, machine: &MachineFacts) -> Result<Plan, CtlError> {
     let dir = DataDir::new(&note.data_dir);
-    let has_files = data::is_swapping(&dir) || note.has_shared_files();
+    let has_files = legacy_files::is_swapping(&dir) || note.has_shared_files();
     let mut state = if has_files {
         "has_files"
     } else {
         "needs_files"
     };
-    if facts.running_legacy_node(&note.legacy.unit).is_some() {
+    if machine.running_legacy_node(&note.legacy.unit).is_some() {
         state = "runs";
     }
-    let mut plan = super::plan::plan(note, facts)?;
+    let mut plan = super::plan::plan(&RollbackFacts::read(note, machine)?, machine)?;
     plan.found.add_fields(json!({"state": state}));
     Ok(plan)
 }

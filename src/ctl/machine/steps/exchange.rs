@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::transfer::{self, StoppedMember};
-use super::{Step, data};
+use super::{FileStep, legacy_files};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::settings::Protection;
 use crate::ctl::error::CtlError;
@@ -112,13 +112,13 @@ impl Exchange<'_> {
         if let Some(member) = &mut changed.member {
             change(member);
         }
-        Step::save(&changed, false, "").run()?;
+        FileStep::save(&changed, false, "").run()?;
         *saved = changed;
         Ok(())
     }
 
     fn take_part(&self) -> Result<(), CtlError> {
-        if !data::is_swapping(&self.dir) {
+        if !legacy_files::is_swapping(&self.dir) {
             patiently(|| self.get_files())?;
         }
         if self.is_source.load(Ordering::SeqCst) {
@@ -141,7 +141,7 @@ impl Exchange<'_> {
             self.is_source.store(is_source, Ordering::SeqCst);
         }
         if is_source {
-            return data::convert_for_members(&self.dir, self.file);
+            return legacy_files::convert_for_members(&self.dir, self.file);
         }
         match self.ask(source, ExchangeRequest::Files) {
             Ok((reply, mut stream)) if reply.has_files => transfer::receive(&self.dir, &mut stream),
@@ -226,7 +226,7 @@ impl Exchange<'_> {
         let stream = stream.get_mut();
         let reply = ExchangeReply {
             progress: self.progress,
-            has_files: data::is_swapping(&self.dir),
+            has_files: legacy_files::is_swapping(&self.dir),
             is_source: self.is_source.load(Ordering::SeqCst),
         };
         if let ExchangeRequest::Report { has_files: id } = request

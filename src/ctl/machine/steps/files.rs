@@ -4,14 +4,137 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::config::rewrite::{self, NewSetting};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::backend_choice::with_sqlite;
+use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::read_text;
+use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
 use crate::fs::names::with_suffix;
 
-/// The names that a node takes for redb.
-const REDB_NAMES: [&str; 3] = ["redb", "persistent", "disk"];
+/// A change of a file outside the data directory.
+#[derive(Debug)]
+pub(in crate::ctl::machine) enum FileStep {
+    /// Makes or replaces a file that the command owns.
+    Write {
+        path: PathBuf,
+        text: String,
+        mode: u32,
+        purpose: String,
+    },
+    /// Removes such a file.
+    Remove { path: PathBuf, purpose: String },
+    /// Writes files that belong together. One that has other content is set aside.
+    Install {
+        files: Vec<InstalledFile>,
+        purpose: String,
+    },
+    /// Sets a file aside, or puts it back. It never replaces one.
+    Rename { from: PathBuf, to: PathBuf },
+    /// Copies the program of a running process.
+    KeepProgram { pid: i32, to: PathBuf },
+    /// Sets keys in a configuration file.
+    Configure {
+        file: PathBuf,
+        settings: Vec<NewSetting>,
+    },
+    /// Replaces redb by SQLite where a script, a unit or an environment file names the backend.
+    ChooseSqlite(PathBuf),
+}
+
+impl FileStep {
+    /// Writes a file that all may read.
+    pub(crate) fn write(path: PathBuf, text: String, purpose: &str) -> Self {
+        Self::write_with_mode(path, text, 0o644, purpose)
+    }
+
+    pub(crate) fn write_with_mode(path: PathBuf, text: String, mode: u32, purpose: &str) -> Self {
+        let purpose = purpose.to_owned();
+        Self::Write {
+            path,
+            text,
+            mode,
+            purpose,
+        }
+    }
+
+    pub(crate) fn set_aside(file: &DisplacedFile) -> Self {
+        Self::Rename {
+            from: file.path.clone(),
+            to: file.aside.clone(),
+        }
+    }
+
+    /// Saves `note`, with this value of `is_complete`.
+    pub(crate) fn save(note: &UpgradeNote, is_complete: bool, purpose: &str) -> Self {
+        let changed = UpgradeNote {
+            is_complete,
+            ..note.clone()
+        };
+        // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
+        let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
+        Self::write_with_mode(note.file(), text, durable::FILE_MODE, purpose)
+    }
+
+    pub(crate) fn guard(unit: &str) -> Self {
+        let purpose = format!("Keep {unit} from starting");
+        Self::write(drop_ins::guard_file(unit), drop_ins::guard(), &purpose)
+    }
+
+    pub(crate) fn remove_guard(unit: &str) -> Self {
+        Self::Remove {
+            path: drop_ins::guard_file(unit),
+            purpose: format!("Allow {unit} to start"),
+        }
+    }
+
+    pub(super) fn run(&self) -> Result<(), CtlError> {
+        match self {
+            Self::Write {
+                path, text, mode, ..
+            } => Ok(system_files::write_file(
+                path,
+                text.as_bytes(),
+                *mode,
+                None,
+            )?),
+            Self::Remove { path, .. } => remove(path),
+            Self::Install { files, .. } => files.iter().try_for_each(install),
+            Self::Rename { from, to } => rename(from, to),
+            Self::KeepProgram { pid, to } => keep_program(*pid, to),
+            Self::Configure { file, settings } => Ok(rewrite::set(file, settings).map(drop)?),
+            Self::ChooseSqlite(file) => choose_sqlite_in(file),
+        }
+    }
+}
+
+impl fmt::Display for FileStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Write { purpose, .. }
+            | Self::Remove { purpose, .. }
+            | Self::Install { purpose, .. } => f.write_str(purpose),
+            Self::Rename { from, to } => {
+                let name = to.file_name().unwrap_or_default();
+                write!(f, "Rename {} to {}", from.display(), name.display())
+            }
+            Self::KeepProgram { to, .. } => {
+                write!(f, "Keep the running program as {}", to.display())
+            }
+            Self::Configure { file, settings } => match settings.as_slice() {
+                [only] => write!(f, "Set {} in {}", only.key, file.display()),
+                _ => write!(f, "Change the settings in {}", file.display()),
+            },
+            Self::ChooseSqlite(file) => write!(
+                f,
+                "Change the backend to sqlite in {}, and keep a copy beside it",
+                file.display()
+            ),
+        }
+    }
+}
 
 /// A file with a secret or a certificate.
 pub(in crate::ctl::machine) struct InstalledFile {
@@ -28,7 +151,7 @@ impl fmt::Debug for InstalledFile {
     }
 }
 
-pub(super) fn install(file: &InstalledFile) -> Result<(), CtlError> {
+fn install(file: &InstalledFile) -> Result<(), CtlError> {
     let InstalledFile {
         path,
         text,
@@ -51,7 +174,7 @@ pub(super) fn install(file: &InstalledFile) -> Result<(), CtlError> {
 }
 
 /// Removes a file, and its directory if nothing else is in it.
-pub(super) fn remove(path: &Path) -> Result<(), CtlError> {
+fn remove(path: &Path) -> Result<(), CtlError> {
     if !durable::exists(path) {
         return Ok(());
     }
@@ -74,13 +197,13 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), CtlError> {
 }
 
 #[allow(clippy::disallowed_methods)] // only the kernel's link leads to a program that was removed
-pub(super) fn keep_program(pid: i32, to: &Path) -> Result<(), CtlError> {
+fn keep_program(pid: i32, to: &Path) -> Result<(), CtlError> {
     let link = format!("/proc/{pid}/exe");
     let program = std::fs::read(&link).map_err(CtlError::file("read", Path::new(&link)))?;
     Ok(system_files::write_file(to, &program, 0o755, None)?)
 }
 
-pub(super) fn choose_sqlite_in(file: &Path) -> Result<(), CtlError> {
+fn choose_sqlite_in(file: &Path) -> Result<(), CtlError> {
     let read_error = CtlError::file("read", file);
     let file = durable::follow(file).map_err(read_error)?;
     let metadata = durable::metadata(&file).map_err(read_error)?;
@@ -94,72 +217,4 @@ pub(super) fn choose_sqlite_in(file: &Path) -> Result<(), CtlError> {
     let copy = durable::unused_name(with_suffix(&file, ".on-redb"));
     system_files::write_file(&copy, &bytes, mode, owner)?;
     Ok(system_files::write_file(&file, &changed, mode, owner)?)
-}
-
-/// [`with_sqlite`] for text.
-pub(in crate::ctl::machine) fn text_with_sqlite(text: String) -> String {
-    String::from_utf8(with_sqlite(text.as_bytes())).unwrap_or(text)
-}
-
-/// Replaces redb by sqlite after the variable or the flag that chooses the backend. The text may have
-/// any encoding that extends ASCII.
-fn with_sqlite(text: &[u8]) -> Vec<u8> {
-    let mut result = Vec::new();
-    let mut rest = text;
-    while let Some((first, after_first)) = rest.split_first() {
-        let after_name =
-            after_word(rest, "storage_backend").or(after_word(rest, "storage-backend"));
-        let Some(after_name) = after_name else {
-            result.push(*first);
-            rest = after_first;
-            continue;
-        };
-        let gap = after_name
-            .iter()
-            .take_while(|it| b" =\"'".contains(it))
-            .count();
-        let value = &after_name[gap..];
-        result.extend(&rest[..rest.len() - value.len()]);
-        rest = value;
-        if let Some(after_value) = REDB_NAMES.iter().find_map(|name| after_word(value, name)) {
-            result.extend(b"sqlite");
-            rest = after_value;
-        }
-    }
-    result
-}
-
-/// What follows `word` at the beginning of `text`, in any case.
-fn after_word<'a>(text: &'a [u8], word: &str) -> Option<&'a [u8]> {
-    let (start, rest) = text.split_at_checked(word.len())?;
-    start.eq_ignore_ascii_case(word.as_bytes()).then_some(rest)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_value_of_the_backend_changes() {
-        for (text, expected) in [
-            (
-                "ASPEN_STORAGE_BACKEND=redb A=redb",
-                "ASPEN_STORAGE_BACKEND=sqlite A=redb",
-            ),
-            (
-                "ASPEN_CLUSTER__STORAGE_BACKEND = 'Disk'\r\n",
-                "ASPEN_CLUSTER__STORAGE_BACKEND = 'sqlite'\r\n",
-            ),
-            (
-                "x --storage-backend redb /redb",
-                "x --storage-backend sqlite /redb",
-            ),
-            (
-                "${ASPEN_STORAGE_BACKEND:-redb} ü",
-                "${ASPEN_STORAGE_BACKEND:-redb} ü",
-            ),
-        ] {
-            assert_eq!(text_with_sqlite(text.into()), expected);
-        }
-    }
 }

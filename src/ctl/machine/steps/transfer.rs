@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{data, files};
+use super::{data, files, legacy_files};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::via::RemoteMachines;
 use crate::ctl::machine::note::UpgradeNote;
@@ -69,7 +69,7 @@ pub(super) fn most_advanced(members: &BTreeMap<u64, StoppedMember>) -> Result<u6
 /// Writes the files, whether they are in place yet or not.
 pub(in crate::ctl::machine) fn send(dir: &DataDir, out: &mut impl Write) -> Result<(), CtlError> {
     for name in [names::LEGACY_SQLITE_LOG, names::STATE_MACHINE_SQLITE] {
-        let mut path = data::staging_dir(dir).path().join(name);
+        let mut path = legacy_files::staging_dir(dir).path().join(name);
         if !durable::exists(&path) {
             path = dir.path().join(name);
         }
@@ -85,7 +85,7 @@ pub(in crate::ctl::machine) fn send(dir: &DataDir, out: &mut impl Write) -> Resu
 
 /// Reads the files. The swap is due once both are there and verified.
 pub(super) fn receive(dir: &DataDir, input: &mut impl Read) -> Result<(), CtlError> {
-    let new = data::empty_staging_dir(dir)?;
+    let new = legacy_files::empty_staging_dir(dir)?;
     for (target, role) in [
         (new.legacy_sqlite_log(), FileRole::RaftLog),
         (new.sqlite(), FileRole::StateMachine),

@@ -1,23 +1,21 @@
 //! The steps that start and stop a unit, and wait for its node.
 
+use std::fmt;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::Step;
+use super::FileStep;
 use crate::config::sections::Sections;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::Client;
-use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::{ClusterAccess, patiently};
 use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::service::LOCAL_UNITS;
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
 use crate::ctl::{output, progress};
-use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::os::exit::Exit;
@@ -28,8 +26,73 @@ const LEGACY_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node whose unit does not wait for it may take to open its port.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A command to systemd, or a wait for the node of a unit.
+#[derive(Debug)]
+pub(in crate::ctl::machine) enum UnitStep {
+    Enable(String),
+    Disable(String),
+    Stop(String),
+    /// Starts a unit unless it runs, and waits until systemd calls it started.
+    Start(String),
+    Restart(String),
+    /// Has a running node load its secrets and its certificate.
+    Reload(String),
+    /// Waits until a node of this release serves from SQLite.
+    AwaitSqlite {
+        unit: String,
+        settings: Box<Sections>,
+    },
+    /// Waits until a legacy node serves from SQLite. Stops it if it does not use that data.
+    AwaitLegacy {
+        unit: String,
+        dir: DataDir,
+        listen: SocketAddr,
+    },
+}
+
+impl UnitStep {
+    pub(super) fn run(&self) -> Result<(), CtlError> {
+        match self {
+            Self::Enable(unit) => change_links(&["enable", "--force"], unit),
+            Self::Disable(unit) => change_links(&["disable"], unit),
+            Self::Stop(unit) => stop(unit),
+            Self::Start(unit) => start(unit),
+            Self::Restart(unit) => run_job("restart", unit),
+            Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
+            Self::AwaitSqlite { unit, settings } => await_sqlite(unit, settings),
+            Self::AwaitLegacy { unit, dir, listen } => await_legacy(unit, dir, *listen),
+        }
+    }
+
+    pub(super) fn changes_links(&self) -> bool {
+        matches!(self, Self::Enable(_) | Self::Disable(_))
+    }
+
+    /// Whether systemd must have read all earlier changes of the unit's files.
+    pub(crate) fn needs_current_unit(&self) -> bool {
+        matches!(self, Self::Stop(_) | Self::Start(_) | Self::Restart(_))
+    }
+}
+
+impl fmt::Display for UnitStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Enable(unit) => write!(f, "Enable {unit}"),
+            Self::Disable(unit) => write!(f, "Disable {unit}"),
+            Self::Stop(unit) => write!(f, "Stop {unit}"),
+            Self::Start(unit) => write!(f, "Start {unit}"),
+            Self::Restart(unit) => write!(f, "Restart {unit}"),
+            Self::Reload(unit) => write!(f, "Reload {unit}"),
+            Self::AwaitSqlite { .. } => f.write_str("Wait until it serves from SQLite"),
+            Self::AwaitLegacy { .. } => {
+                f.write_str("Wait until the legacy node serves from SQLite")
+            }
+        }
+    }
+}
+
 /// Enables or disables a unit. `systemctl` does not sync the links that it changes.
-pub(super) fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
+fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
     systemctl(&[verb, &["--no-reload", "--", unit]].concat())?;
     let units = Path::new(LOCAL_UNITS);
     for name in durable::list(units).map_err(CtlError::file("list", units))? {
@@ -48,16 +111,12 @@ pub(super) fn stop(unit: &str) -> Result<(), CtlError> {
     Ok(())
 }
 
-pub(super) fn start(unit: &str) -> Result<(), CtlError> {
+fn start(unit: &str) -> Result<(), CtlError> {
     // `start` would sit out the pause before an automatic restart.
     if UnitFacts::of(unit)?.sub_state.starts_with("auto-restart") {
         stop(unit)?;
     }
     run_job("start", unit)
-}
-
-pub(super) fn restart(unit: &str) -> Result<(), CtlError> {
-    run_job("restart", unit)
 }
 
 /// Shows the node's status line while systemd waits for it.
@@ -104,7 +163,7 @@ pub(super) fn failure_of(unit: &UnitFacts) -> CtlError {
     }
 }
 
-fn require_running(unit: &str) -> Result<(), CtlError> {
+pub(super) fn require_running(unit: &str) -> Result<(), CtlError> {
     let unit = UnitFacts::of(unit)?;
     if unit.has_ended() {
         return Err(failure_of(&unit));
@@ -112,7 +171,7 @@ fn require_running(unit: &str) -> Result<(), CtlError> {
     Ok(())
 }
 
-pub(super) fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
+fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
     await_port(unit, settings.http.listen, LISTEN_TIMEOUT)?;
     let client = Client::of_node(settings)?;
     let endpoint = &client.endpoints()[0];
@@ -135,43 +194,7 @@ pub(super) fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlErr
     }
 }
 
-pub(super) fn add_member(
-    access: &ClusterAccess,
-    unit: &str,
-    settings: &Sections,
-    peer: &str,
-    role: Option<Role>,
-) -> Result<(), CtlError> {
-    let client = Client::of_node(settings)?;
-    let own_status = || {
-        require_running(unit)?;
-        // After a reload, the node may still show its former certificate for a moment.
-        let status = status_of(&client, &client.endpoints()[0]);
-        let status = status.map_err(|error| CtlError::Transient(error.to_string()))?;
-        match &status.barred {
-            Some(why) => Err(CtlError::Data(format!(
-                "the cluster bars this node: {why}. aspenctl join --replace gives it a new id"
-            ))),
-            None => Ok(status),
-        }
-    };
-    patiently(own_status)?;
-    let added = access.add(settings.node.id, peer, role);
-    patiently(|| {
-        let status = own_status()?;
-        let has_data =
-            status.leader.is_some() && status.behind.is_none() && status.last_applied.is_some();
-        if added.is_ok() && !has_data {
-            return Err(CtlError::Transient(
-                "this node has not caught up yet".to_owned(),
-            ));
-        }
-        Ok(())
-    })?;
-    added
-}
-
-pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Result<(), CtlError> {
+fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Result<(), CtlError> {
     let deadline = Instant::now() + LEGACY_START_TIMEOUT;
     loop {
         require_running(unit)?;
@@ -188,7 +211,7 @@ pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Res
         sleep(POLL_INTERVAL);
     }
     // It would tell its clients that their keys are gone.
-    Step::guard(unit).run()?;
+    FileStep::guard(unit).run()?;
     systemctl(&["daemon-reload"])?;
     stop(unit)?;
     Err(CtlError::Partial {

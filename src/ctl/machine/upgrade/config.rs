@@ -1,6 +1,6 @@
 //! The configuration with which a packaged service takes over from a legacy node.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{legacy_node, member};
 use crate::config::launch::Launch;
@@ -8,89 +8,94 @@ use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::member_setup::MemberSetup;
+use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::Step;
-use crate::fs::durable;
 use crate::fs::names::with_suffix;
 use crate::http::ListenerAccess;
 use crate::telemetry::Chain;
 
-/// The settings, and the steps that put them in place.
-pub(super) struct SettledConfig {
+/// The service's configuration after the upgrade.
+pub(super) struct ServiceConfig {
     pub(super) loaded: LoadedConfig,
-    /// For the secrets and the certificate of a member.
-    pub(super) secret_steps: Vec<Step>,
-    pub(super) steps: Vec<Step>,
+    pub(super) origin: ConfigOrigin,
+    pub(super) text: String,
+    /// What this run changes in a file that an earlier one has written.
+    pub(super) changes: Vec<NewSetting>,
+    /// The secrets and the certificate of a member.
+    pub(super) member: Option<MemberSetup>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// A file that an earlier run has written stays, with the operator's corrections.
-pub(super) fn settle(
-    note: &mut UpgradeNote,
-    is_new: bool,
-    is_live: bool,
-    warnings: &mut Vec<String>,
-) -> Result<SettledConfig, CtlError> {
-    let file = note.service.config_file();
-    let rolled_back = with_suffix(&file, &note.service_suffix());
-    let mut steps = Vec::from_iter(note.displaced(&file).and_then(Step::set_aside));
-    let mut launch = launch_of(note);
-    let unit = note.service.unit();
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ConfigOrigin {
+    Note,
+    InPlace,
+    /// An unfinished rollback has given it this name.
+    SetAside(PathBuf),
+}
 
-    let mut written = None;
-    if !is_new && note.is_of_service(&file) {
-        written = Some(rewrite::text_of(&file));
-    } else if !is_new && durable::exists(&rolled_back) {
-        let text = rewrite::text_of(&rolled_back);
-        // A mistake in it must be reported under the name that it has now.
-        launch
-            .load(Some((&rolled_back, &text)))
-            .map_err(|it| legacy_node::settings_refusal(&unit, &it))?;
-        written = Some(text);
-        steps.push(Step::Rename {
-            from: rolled_back,
-            to: file.clone(),
-        });
-    }
-    let text = written.as_ref().unwrap_or(&note.config).clone();
-
-    let mut settings = Vec::new();
-    let mut secret_steps = Vec::new();
-    if is_live {
-        settings.push(NewSetting::text("migration.mode", "live"));
-    }
-    if let Some(cluster) = note.cluster_file() {
-        let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service)?;
-        settings.extend(setup.settings);
-        launch.variables.extend(setup.variables);
-        secret_steps = setup.steps;
-        if note.must_rejoin() {
-            settings.push(NewSetting::boolean("cluster.join", true));
+impl ServiceConfig {
+    pub(super) fn read(
+        note: &UpgradeNote,
+        files: &FileListing,
+        is_new: bool,
+        is_live: bool,
+    ) -> Result<Self, CtlError> {
+        let file = note.service.config_file();
+        let aside = with_suffix(&file, &note.service_suffix());
+        let mut launch = launch_of(note);
+        let mut origin = ConfigOrigin::Note;
+        let mut former_text = note.config.clone();
+        if !is_new && note.is_of_service(&file, files) {
+            origin = ConfigOrigin::InPlace;
+            former_text = rewrite::text_of(&file);
+        } else if !is_new && files.has(&aside) {
+            former_text = rewrite::text_of(&aside);
+            // A mistake in it must be reported under the name that it has now.
+            let loaded = launch.load(Some((&aside, &former_text)));
+            loaded.map_err(|error| legacy_node::settings_refusal(&note.service.unit(), &error))?;
+            origin = ConfigOrigin::SetAside(aside);
         }
-        warnings.extend(setup.warning.map(str::to_owned));
-    } else if let Ok((_, conflicts)) = launch.load(Some((&file, &text)))
-        && conflicts
-            .iter()
-            .any(|it| it.key.as_deref() == Some("http.listen"))
-    {
-        settings.push(NewSetting::boolean("http.insecure", true));
-        warnings.push(open_port_warning(note));
+
+        let mut changes = Vec::new();
+        let mut warnings = Vec::new();
+        let mut member = None;
+        if is_live {
+            changes.push(NewSetting::text("migration.mode", "live"));
+        }
+        if let Some(cluster) = note.cluster_file() {
+            let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service)?;
+            changes.extend_from_slice(&setup.settings);
+            launch.variables.extend(setup.variables.clone());
+            if note.must_rejoin() {
+                changes.push(NewSetting::boolean("cluster.join", true));
+            }
+            warnings.extend(setup.warning.map(str::to_owned));
+            member = Some(setup);
+        } else if let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
+            && conflicts
+                .iter()
+                .any(|conflict| conflict.key.as_deref() == Some("http.listen"))
+        {
+            changes.push(NewSetting::boolean("http.insecure", true));
+            warnings.push(open_port_warning(note));
+        }
+        let text = with_settings(&former_text, &changes)?;
+        if text == former_text {
+            changes.clear();
+        }
+        Ok(Self {
+            loaded: load_checked(note, &launch, &file, &text)?,
+            origin,
+            text,
+            changes,
+            member,
+            warnings,
+        })
     }
-    let changed = with_settings(&text, &settings)?;
-    let loaded = load_checked(note, &launch, &file, &changed)?;
-    if written.is_none() {
-        let purpose = format!("Write the same settings to {}", file.display());
-        note.config.clone_from(&changed);
-        steps.push(Step::write_with_mode(file, changed, 0o640, &purpose));
-    } else if changed != text {
-        steps.push(Step::Configure { file, settings });
-    }
-    Ok(SettledConfig {
-        loaded,
-        secret_steps,
-        steps,
-    })
 }
 
 fn load_checked(

@@ -12,12 +12,12 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
-use crate::ctl::machine::figures::modified;
 use crate::ctl::machine::note::{
     DisplacedFile, FORMAT_VERSION, LegacyNode, SERVICE_SUFFIX, UpgradeNote,
 };
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
+use crate::ctl::machine::summary::modified;
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::ctl::machine::time_stamp;
 use crate::fs::durable::{self, system_files::FileOwner};
@@ -155,7 +155,7 @@ fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedServ
     let notes = facts.notes.iter().filter(|it| it.legacy.unit != *unit);
     let mut taken: Vec<_> = notes.map(|it| it.service.unit()).collect();
     for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
-        let has_own_data = other.has_run() && other.data_dir != node.data_dir;
+        let has_own_data = other.has_run && other.data_dir != node.data_dir;
         if has_own_data || other.process.is_some() {
             taken.push(other.unit.name.clone());
         }

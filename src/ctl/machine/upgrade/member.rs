@@ -13,7 +13,7 @@ use crate::ctl::machine::cluster::{is_local, listen_address, port_of, with_port}
 use crate::ctl::machine::note::{MemberNote, UpgradeNote};
 use crate::ctl::machine::plan::FactSheet;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::steps::{ClusterStep, DataStep, Step};
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
@@ -137,17 +137,18 @@ pub(super) fn leave_steps(note: &UpgradeNote, file: &ClusterFile) -> [Step; 2] {
     let others = file.members.keys().copied().filter(|it| *it != id);
     let access = ClusterAccess::to_lines(file, others.collect());
     [
-        Step::RemoveMember {
+        ClusterStep::RemoveMember {
             access,
             id: Some(id),
-        },
-        Step::SetDataAside(DataDir::new(&note.data_dir)),
+        }
+        .into(),
+        DataStep::SetAside(DataDir::new(&note.data_dir)).into(),
     ]
 }
 
 /// Stores the member's peer address in place of the legacy text, or adds the member again.
-pub(super) fn add_step(note: &UpgradeNote, file: &ClusterFile, settings: &Sections) -> Step {
-    Step::AddMember {
+pub(super) fn add_step(note: &UpgradeNote, file: &ClusterFile, settings: &Sections) -> ClusterStep {
+    ClusterStep::AddMember {
         access: ClusterAccess::to_all(file),
         unit: note.service.unit(),
         settings: Box::new(settings.clone()),

@@ -1,9 +1,18 @@
-//! `aspenctl upgrade`: chooses the node, and the procedure that fits it.
+//! `aspenctl upgrade`.
+//!
+//! - `candidates` finds the node to work on.
+//! - `legacy_node` makes the note of a legacy node, and `member` adds what a cluster needs.
+//! - `facts` reads the rest, with `config` for the service's settings, and `plan` decides the steps.
+//! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
 
+mod candidates;
 mod config;
+mod facts;
 pub(super) mod legacy_node;
 pub(super) mod member;
-pub(super) mod plan;
+mod plan;
+#[cfg(test)]
+mod tests;
 mod to_sqlite;
 mod via;
 
@@ -12,20 +21,23 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::plan::UpgradeMode;
+use self::candidates::{Upgradable, candidates, without_candidate, without_id};
+use self::facts::UpgradeFacts;
+use self::legacy_node::NodeToUpgrade;
+use self::to_sqlite::RedbNodeFacts;
+use super::cluster::via::{RemoteMachines, parse_template};
+use super::cluster::{file, reports};
+use super::facts::nodes::MachineFacts;
+use super::note::UpgradeNote;
+use super::plan::{FactSheet, take_machine};
+use super::refusal::Refusal;
+use super::service::full_unit_name;
+use super::summary;
+use super::systemd::UnitFacts;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::via::{RemoteMachines, parse_template};
-use crate::ctl::machine::cluster::{file, reports};
-use crate::ctl::machine::drop_ins;
-use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
-use crate::ctl::machine::note::UpgradeNote;
-use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
-use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::full_unit_name;
-use crate::ctl::machine::systemd::UnitFacts;
-use crate::fs::durable;
+use crate::fs::names::DataDir;
 
 /// Options of `aspenctl upgrade`.
 #[derive(Args, Debug)]
@@ -55,46 +67,15 @@ pub(crate) struct UpgradeOptions {
     consent: ConsentOptions,
 }
 
-/// A node that is not yet where an upgrade leads.
-enum Upgradable<'a> {
-    Legacy(&'a FoundNode),
-    /// An upgrade or a rollback has begun.
-    Unfinished(&'a UpgradeNote),
-    OnRedb(&'a FoundNode),
-}
-
-impl Upgradable<'_> {
-    fn unit(&self) -> &str {
-        match self {
-            Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
-            Self::Unfinished(note) => &note.legacy.unit,
-        }
-    }
-
-    fn id(&self) -> Option<u64> {
-        match self {
-            Self::Legacy(node) => legacy_node::translate(node)
-                .ok()
-                .map(|it| legacy_node::node_id(node, &it)),
-            Self::Unfinished(note) => Some(note.node_id),
-            Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
-        }
-    }
-
-    fn is_named(&self, unit: &str) -> bool {
-        match self {
-            Self::Unfinished(note) => note.concerns(unit),
-            _ => self.unit() == unit,
-        }
-    }
-}
-
 pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
         let mut machines = RemoteMachines { template, file };
-        let plan = via::plan(&mut machines, options.live)?;
+        let arguments = via::arguments(options.live);
+        let reports = machines.dry_run(arguments)?;
+        reports::take_ports(&mut machines, &reports);
+        let plan = via::plan(&machines, &reports, arguments)?;
         return plan.carry_out(consent, json, || reports::summary(&machines.file));
     }
     let _lock = take_machine(consent)?;
@@ -103,160 +84,74 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         // It may be an alias.
         unit = Some(UnitFacts::of(name)?.name);
     }
-    let facts = MachineFacts::read(unit.as_ref())?;
-    facts.require_readable_notes()?;
-    let mut candidates = candidates(&facts);
+    let machine = MachineFacts::read(unit.as_ref())?;
+    machine.require_readable_notes()?;
+    let mut candidates = candidates(&machine);
     candidates.retain(|it| unit.as_ref().is_none_or(|unit| it.is_named(unit)));
     if let Some(id) = options.id {
         let other_id = candidates.first().and_then(Upgradable::id);
         candidates.retain(|it| it.id() == Some(id));
         if candidates.is_empty() {
-            return without_id(&facts, id, other_id)?.carry_out(consent, json, FactSheet::default);
+            return without_id(&machine, id, other_id)?.carry_out(
+                consent,
+                json,
+                FactSheet::default,
+            );
         }
     }
-    let mode = UpgradeMode {
-        is_live: options.live,
-        stores_address: !options.with_others,
-    };
-    match candidates.as_slice() {
+    let node = match candidates.as_slice() {
         [] => {
-            without_candidate(&facts, unit.as_deref())?.carry_out(consent, json, FactSheet::default)
+            let plan = without_candidate(&machine, unit.as_deref())?;
+            return plan.carry_out(consent, json, FactSheet::default);
         }
-        [Upgradable::Legacy(node)] => {
-            let mut noted = legacy_node::of(node, &facts)?;
+        [Upgradable::Legacy(found)] => {
+            let mut node = legacy_node::of(found, &machine)?;
             if let Some(file) = cluster {
-                member::note(
-                    &mut noted.note,
-                    file,
-                    options.missed_change || options.with_others,
-                )?;
+                let may_be_behind = options.missed_change || options.with_others;
+                member::note(&mut node.note, file, may_be_behind)?;
             }
-            let note = noted.note.clone();
-            let plan = plan::plan(noted, &facts, mode)?;
-            plan.carry_out(consent, json, || plan::summary(&note, &facts))
+            node
         }
         [Upgradable::Unfinished(note)] => {
-            let noted_secret = note.cluster_file().map(|it| it.secret);
+            let noted_secret = note.cluster_file().map(|file| file.secret);
             if cluster.is_some_and(|file| Some(file.secret) != noted_secret) {
                 return Err(Refusal::OtherClusterFile.into());
             }
-            let plan = plan::plan(legacy_node::NodeToUpgrade::earlier(note), &facts, mode)?;
-            plan.carry_out(consent, json, || plan::summary(note, &facts))
+            NodeToUpgrade::earlier(note)
         }
-        [Upgradable::OnRedb(node)] => {
-            to_sqlite::plan(node, options.live)?
-                .carry_out(consent, json, || to_sqlite::summary(node))
+        [Upgradable::OnRedb(found)] => {
+            let plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
+            return plan.carry_out(consent, json, || to_sqlite::summary(found));
         }
         _ => {
-            let units = candidates.iter().map(|it| it.unit().to_owned()).collect();
-            Err(Refusal::SeveralNodes {
-                command: "upgrade",
-                units,
-            }
-            .into())
+            let units = candidates
+                .iter()
+                .map(|node| node.unit().to_owned())
+                .collect();
+            let command = "upgrade";
+            return Err(Refusal::SeveralNodes { command, units }.into());
         }
-    }
-}
-
-fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
-    let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
-    let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
-    for note in &facts.notes {
-        let unit = &note.legacy.unit;
-        let is_free = !durable::exists(&drop_ins::guard_file(unit));
-        // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
-        if let Some(node) = facts.running_legacy_node(unit).filter(|_| is_free) {
-            found.push(Upgradable::Legacy(node));
-        } else if !note.is_complete {
-            found.push(Upgradable::Unfinished(note));
-        } else {
-            continue;
-        }
-        taken_dirs.push(&note.data_dir);
-    }
-    let own = facts
-        .nodes
-        .iter()
-        .filter(|node| !node.is_legacy && !taken_dirs.contains(&&node.data_dir));
-    found.extend(
-        own.filter(|node| to_sqlite::is_due(node))
-            .map(Upgradable::OnRedb),
-    );
-    found
-}
-
-/// Says why there is nothing to upgrade. That is no error if the upgrade is done.
-fn without_candidate(facts: &MachineFacts, unit: Option<&str>) -> Result<Plan, CtlError> {
-    let mut unsupervised = facts.unsupervised.iter();
-    if let Some(process) = unsupervised.find(|it| unit.is_none() || it.unit.as_deref() == unit) {
-        let data_dir = process.data_dir.clone();
-        return Err(Refusal::Unsupervised {
-            pid: process.pid,
-            data_dir,
-        }
-        .into());
-    }
-    let replaced = facts
-        .notes
-        .iter()
-        .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
-    let unit = replaced
-        .map(|it| it.service.unit())
-        .or(unit.map(str::to_owned));
-    let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
-    let upgraded = facts
-        .nodes
-        .iter()
-        .filter(is_meant)
-        .filter(|node| !node.is_legacy && node.has_run());
-    let states: Vec<_> = upgraded
-        .map(|node| {
-            let state = if node.unit.is_up() {
-                ""
-            } else {
-                ", and is stopped"
-            };
-            format!("{} has this release on SQLite{state}", node.unit.name)
-        })
-        .collect();
-    if !states.is_empty() {
-        return Ok(Plan::nothing_to_do(&states.join("; ")));
-    }
-    let mut legacy = facts
-        .nodes
-        .iter()
-        .filter(is_meant)
-        .filter(|node| node.is_legacy);
-    let obstacle = match (legacy.next(), unit.clone()) {
-        (Some(node), _) => {
-            // Its settings may be what hides its data.
-            legacy_node::translate(node)?;
-            Refusal::NoNodeInUnit {
-                unit: node.unit.name.clone(),
-                looked_in: Some(node.data_dir.clone()),
-            }
-        }
-        (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
-            Refusal::NoSuchUnit(unit)
-        }
-        (None, Some(unit)) => Refusal::NoNodeInUnit {
-            unit,
-            looked_in: None,
-        },
-        (None, None) => Refusal::NoNode,
     };
-    Err(obstacle.into())
+    let note = node.note.clone();
+    let facts = UpgradeFacts::read(node, &machine, options.live)?;
+    let plan = plan::plan(facts, &machine, !options.with_others)?;
+    plan.carry_out(consent, json, || summary(&note, &machine))
 }
 
-/// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.
-fn without_id(facts: &MachineFacts, id: u64, other_id: Option<u64>) -> Result<Plan, CtlError> {
-    if let Some(done) = facts.notes.iter().find(|it| it.node_id == id) {
-        let mut plan = without_candidate(facts, Some(&done.legacy.unit))?;
-        plan.found.add_fields(json!({"port": done.listen.port()}));
-        return Ok(plan);
+fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
+    let service = note.service.unit();
+    let mut sheet = FactSheet::new(format!(
+        "Done. {service} serves from SQLite on {}.",
+        note.listen
+    ));
+    summary::add_migration(&mut sheet, &DataDir::new(&note.data_dir));
+    let config = note.service.config_file().display().to_string();
+    let fields = json!({"service": service, "listen": note.listen, "config": config});
+    sheet.add("settings", &config, fields);
+    let mut rollback = machine.command_for("rollback", &note.legacy.unit);
+    if note.listed_members() > 1 {
+        "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
     }
-    match other_id {
-        Some(found) => Err(Refusal::OtherId { wanted: id, found }.into()),
-        None => without_candidate(facts, None),
-    }
+    sheet.add("way back", &rollback, json!({"rollback": rollback}));
+    sheet
 }

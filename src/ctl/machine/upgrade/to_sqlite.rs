@@ -1,86 +1,125 @@
-//! The plan for a node of this release on redb: choose SQLite, and restart.
+//! The upgrade of a node of this release on redb: choose SQLite, and restart.
+
+use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::legacy_node;
+use super::legacy_node::settings_refusal;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::sections::Sections;
 use crate::config::settings::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::backend_choice::text_with_sqlite;
 use crate::ctl::machine::facts::nodes::FoundNode;
-use crate::ctl::machine::facts::read_text;
-use crate::ctl::machine::figures;
+use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::Step;
-use crate::ctl::machine::steps::files::text_with_sqlite;
+use crate::ctl::machine::steps::{FileStep, UnitStep};
+use crate::ctl::machine::{figures, summary};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::summary::DataSummary;
 
+pub(super) struct RedbNodeFacts {
+    pub(super) unit: String,
+    /// Scripts, units and environment files.
+    pub(super) files_that_choose_redb: Vec<PathBuf>,
+    pub(super) config_change: Option<ConfigChange>,
+    /// After these changes.
+    pub(super) settings: Sections,
+    pub(super) data: Option<DataSummary>,
+    /// `None` if the node has begun to migrate, and needs no restart.
+    pub(super) start: Option<StartFacts>,
+}
+
+/// A configuration file, and the keys to set in it.
+type ConfigChange = (PathBuf, Vec<NewSetting>);
+
 /// Whether the node's data is not all in SQLite yet.
 pub(super) fn is_due(node: &FoundNode) -> bool {
     let dir = DataDir::new(&node.data_dir);
-    node.has_run()
+    node.has_run
         && (durable::exists(&dir.redb()) || durable::exists(&dir.live_migration_unfinished()))
 }
 
-pub(super) fn plan(node: &FoundNode, is_live: bool) -> Result<Plan, CtlError> {
-    let unit = &node.unit.name;
-    let dir = DataDir::new(&node.data_dir);
+impl RedbNodeFacts {
+    pub(super) fn read(node: &FoundNode, is_live: bool) -> Result<Self, CtlError> {
+        let dir = DataDir::new(&node.data_dir);
+        let files_that_choose_redb = node.files_that_choose_redb();
+        let (loaded, config_change) = load_with_sqlite(node, is_live)?;
+        let is_migrating =
+            node.unit.sub_state == "start" || durable::exists(&dir.live_migration_unfinished());
+        let data = DataSummary::read(&dir).ok().flatten();
+        let mut start = None;
+        if !is_migrating || !files_that_choose_redb.is_empty() || config_change.is_some() {
+            start = Some(StartFacts::read(&loaded, data.as_ref(), node.unit.is_up()));
+        }
+        Ok(Self {
+            unit: node.unit.name.clone(),
+            files_that_choose_redb,
+            config_change,
+            settings: loaded.settings,
+            data,
+            start,
+        })
+    }
+}
+
+/// Reads and changes nothing.
+pub(super) fn plan(facts: &RedbNodeFacts) -> Result<Plan, CtlError> {
+    let RedbNodeFacts { unit, settings, .. } = facts;
     let mut plan = Plan {
         found: FactSheet::new(format!("Found {unit}, which has this release on redb.")),
         after_failure: "No write is lost. Remove the cause, and run the command again.".to_owned(),
         ..Plan::default()
     };
-    let loaded = plan_settings(&mut plan, node, is_live)?;
     let text = format!(
         "id {}, listening on {}",
-        loaded.settings.node.id, loaded.settings.http.listen
+        settings.node.id, settings.http.listen
     );
-    let fields = json!({"unit": unit, "node_id": loaded.settings.node.id, "listen": loaded.settings.http.listen});
+    let fields = json!({"unit": unit, "node_id": settings.node.id, "listen": settings.http.listen});
     plan.found.add("node", &text, fields);
 
-    let is_migrating =
-        node.unit.sub_state == "start" || durable::exists(&dir.live_migration_unfinished());
-    if is_migrating && plan.steps.is_empty() {
-        plan.steps.push(Step::Start(unit.clone()));
-    } else {
-        let data = DataSummary::read(&dir).ok().flatten();
-        let obstacles = figures::add_start(&mut plan, &loaded, data.as_ref(), node.unit.is_up());
-        if !obstacles.is_empty() {
-            return Err(CtlError::Machine(obstacles));
-        }
-        if data.is_some_and(|it| it.membership.nodes.len() > 1) {
+    plan.add_all(
+        facts
+            .files_that_choose_redb
+            .iter()
+            .cloned()
+            .map(FileStep::ChooseSqlite),
+    );
+    if let Some((file, settings)) = facts.config_change.clone() {
+        plan.add(FileStep::Configure { file, settings });
+    }
+    if let Some(start) = &facts.start {
+        let data = facts.data.as_ref();
+        figures::add_start(&mut plan, start, data, settings.migration.mode)?;
+        if data.is_some_and(|data| data.membership.nodes.len() > 1) {
             plan.warnings.push("This node is a member of a cluster. Migrate one member at a time, so that the others serve.".into());
         }
-        plan.steps.push(Step::Restart(unit.clone()));
+        plan.add(UnitStep::Restart(unit.clone()));
+    } else {
+        plan.add(UnitStep::Start(unit.clone()));
     }
-    plan.steps.push(Step::AwaitSqlite {
+    plan.add(UnitStep::AwaitSqlite {
         unit: unit.clone(),
-        settings: Box::new(loaded.settings),
+        settings: Box::new(settings.clone()),
     });
     Ok(plan)
 }
 
-/// Adds the steps that choose SQLite in every source, and returns the configuration after them.
-fn plan_settings(
-    plan: &mut Plan,
+/// The configuration once every source chooses SQLite, and what its file needs for that.
+fn load_with_sqlite(
     node: &FoundNode,
     is_live: bool,
-) -> Result<LoadedConfig, CtlError> {
+) -> Result<(LoadedConfig, Option<ConfigChange>), CtlError> {
     let unit = &node.unit.name;
-    let refuse = |error: ConfigError| legacy_node::settings_refusal(unit, &error);
+    let refuse = |error: ConfigError| settings_refusal(unit, &error);
     let mut launch = node.launch();
     let (loaded, _) = launch.load(None).map_err(refuse)?;
-
-    for file in node.setting_files() {
-        if read_text(&file).is_some_and(|text| text_with_sqlite(text.clone()) != text) {
-            plan.steps.push(Step::ChooseSqlite(file));
-        }
-    }
     choose_sqlite(&mut launch);
+    let mut change = None;
     let mut planned = None;
     if let Some(file) = loaded.regular_file() {
         let mut settings = Vec::new();
@@ -93,17 +132,16 @@ fn plan_settings(
         let text = rewrite::text_of(file);
         let changed = with_settings(&text, &settings)?;
         if changed != text {
-            let file = file.to_owned();
-            plan.steps.push(Step::Configure { file, settings });
+            change = Some((file.to_owned(), settings));
         }
         planned = Some((file, changed));
     } else if is_live {
+        let unit = unit.clone();
         let why =
-            "it has no configuration file for --live; set ASPEN_MIGRATION__MODE=live in its unit"
-                .into();
+            "it has no configuration file for --live; set ASPEN_MIGRATION__MODE=live in its unit";
         return Err(Refusal::Settings {
-            unit: unit.clone(),
-            why,
+            unit,
+            why: why.into(),
         }
         .into());
     }
@@ -112,10 +150,10 @@ fn plan_settings(
     if !conflicts.is_empty() {
         return Err(refuse(ConfigError::Invalid(conflicts)).into());
     }
-    Ok(loaded)
+    Ok((loaded, change))
 }
 
-/// Changes `launch` as [`Step::ChooseSqlite`] changes the files from which it comes.
+/// Changes `launch` as [`FileStep::ChooseSqlite`] changes the files from which it comes.
 fn choose_sqlite(launch: &mut Launch) {
     for (name, value) in &mut launch.variables {
         if name.ends_with("STORAGE_BACKEND") {
@@ -135,7 +173,7 @@ fn choose_sqlite(launch: &mut Launch) {
 
 pub(super) fn summary(node: &FoundNode) -> FactSheet {
     let mut sheet = FactSheet::new(format!("Done. {} serves from SQLite.", node.unit.name));
-    figures::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
+    summary::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
     let page = "/usr/share/doc/aspen/docs/by-hand.md";
     sheet.add(
         "way back",

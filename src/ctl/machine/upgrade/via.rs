@@ -4,38 +4,36 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::reports::{
-    has_steps, members_with, plan_of, remote_step, take_ports,
-};
+use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::Step;
+use crate::ctl::machine::steps::ClusterStep;
 
-/// All members at the same time: the releases cannot talk to each other. `machines` gets the ports that
-/// the legacy nodes have.
-pub(super) fn plan(machines: &mut RemoteMachines, is_live: bool) -> Result<Plan, CtlError> {
-    let mut arguments = "upgrade --cluster - --with-others".to_owned();
+/// The arguments of the command on each member.
+pub(super) fn arguments(is_live: bool) -> &'static str {
     if is_live {
-        arguments += " --live";
+        "upgrade --cluster - --with-others --live"
+    } else {
+        "upgrade --cluster - --with-others"
     }
-    let reports = machines.dry_run(&arguments)?;
-    take_ports(machines, &reports);
-    require_fitting_members(machines, &reports)?;
-    let mut plan = plan_of(machines, &reports, "upgrade");
+}
+
+/// All members at the same time: the releases cannot talk to each other.
+pub(super) fn plan(
+    machines: &RemoteMachines,
+    reports: &MemberReports,
+    arguments: &str,
+) -> Result<Plan, Refusal> {
+    require_fitting_members(machines, reports)?;
+    let mut plan = plan_of(machines, reports, "upgrade");
     let what = "Replace the legacy nodes, at the same time,";
-    plan.steps.extend(remote_step(
-        machines,
-        members_with(&reports, has_steps),
-        &arguments,
-        what,
-    ));
-    plan.steps
-        .push(Step::StoreAddresses(ClusterAccess::to_all(&machines.file)));
-    plan.steps
-        .push(Step::CompareData(ClusterAccess::to_all(&machines.file)));
+    let ids = members_with(reports, has_steps);
+    plan.add_all(remote_step(machines, ids, arguments, what));
+    let access = ClusterAccess::to_all(&machines.file);
+    plan.add(ClusterStep::StoreAddresses(access.clone()));
+    plan.add(ClusterStep::CompareData(access));
     Ok(plan)
 }
 

@@ -1,0 +1,186 @@
+//! Reads what a repair depends on: the damage, the Raft log, and a backup that the log continues.
+
+use std::cmp::Reverse;
+use std::path::{Path, PathBuf};
+
+use crate::ctl::commands::verify_backup;
+use crate::ctl::connection::client::{Client, HttpRequest};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::facts::start::Space;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::steps::data;
+use crate::ctl::machine::time_stamp;
+use crate::format::wire::api::damage::Scrubbed;
+use crate::fs::durable;
+use crate::fs::names::{self, DataDir};
+use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::os::exit::Exit;
+use crate::raft::{RebuildError, RepairLog};
+
+/// Where `aspen-backup.service` puts its backups.
+const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
+
+/// A damaged state machine, and what it can be rebuilt from.
+pub(super) struct DamageFacts {
+    pub(super) state: PathBuf,
+    pub(super) cause: String,
+    pub(super) last_log_index: Option<u64>,
+    /// `None` if the Raft log has every entry.
+    pub(super) backup: Option<ChosenBackup>,
+    /// An unused name for the damaged files.
+    pub(super) aside: PathBuf,
+}
+
+pub(super) struct ChosenBackup {
+    pub(super) path: PathBuf,
+    pub(super) applied: u64,
+    pub(super) keys: u64,
+    pub(super) space: Space,
+}
+
+impl DamageFacts {
+    /// `None` without damage. Fails if a backup is needed or named, and none fits.
+    pub(super) fn read(
+        dir: &DataDir,
+        own: Option<&OwnService>,
+        from: Option<&Path>,
+    ) -> Result<Option<Self>, CtlError> {
+        let Some(cause) = find_damage(dir, own)? else {
+            return Ok(None);
+        };
+        let log = RepairLog::read(dir)?;
+        let mut backup = None;
+        if from.is_some() || !log.is_whole() {
+            backup = Some(choose_backup(dir, &log, from)?);
+        }
+        let aside = format!("{}-damaged-{}", data::SET_ASIDE, time_stamp());
+        Ok(Some(Self {
+            state: log.state.clone(),
+            cause,
+            last_log_index: log.last().map(|last| last.index),
+            backup,
+            aside: durable::unused_name(dir.path().join(aside)),
+        }))
+    }
+}
+
+/// What is wrong with the state machine, if anything. Reads all of it, unless its node knows already.
+fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>, CtlError> {
+    if let Some((own, status)) = own.and_then(|own| Some((own, own.status()?)))
+        && let Some(loaded) = &own.loaded
+    {
+        if let Some(damage) = status.integrity.damage {
+            return Ok(Some(damage.cause));
+        }
+        let client = Client::of_node(&loaded.settings)?;
+        let request = HttpRequest::post("/admin/scrub", None);
+        let scrubbed: Scrubbed = client.ask_long(&client.endpoints()[0], request)?;
+        return Ok(scrubbed.damage);
+    }
+    let log = RepairLog::read(dir)?;
+    if !durable::exists(&log.state) {
+        return Ok((!log.is_whole()).then(|| "it is missing".to_owned()));
+    }
+    match verify_backup::read_all(&log.state) {
+        Ok(verified) if verified.is_empty() && log.is_whole() => Ok(None),
+        Ok(_) => Ok(log.continues(&log.state).err().map(|it| finding_in(&it))),
+        Err(error) if [Exit::Data.code(), Exit::Io.code()].contains(&error.exit()) => {
+            Ok(Some(finding_in(&error)))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The message of `error` and of its causes, each without its advice, in one line.
+fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut findings = Vec::new();
+    for cause in std::iter::successors(Some(error), |&it| it.source()) {
+        let message = cause.to_string().replace('\n', " ");
+        let end = ["; ", ". "].iter().filter_map(|it| message.find(it)).min();
+        findings.push(message[..end.unwrap_or(message.len())].to_owned());
+    }
+    findings.join(": ")
+}
+
+/// The newest sound backup that `log` continues.
+fn choose_backup(
+    dir: &DataDir,
+    log: &RepairLog,
+    from: Option<&Path>,
+) -> Result<ChosenBackup, CtlError> {
+    let from = from.map(std::path::absolute).transpose();
+    let from = from.map_err(CtlError::file("find", Path::new(".")))?;
+    let from = from.map(|it| durable::follow(&it).map_err(CtlError::file("read", &it)));
+    let from = from.transpose()?;
+    let is_named = from.as_ref().is_some_and(|it| !durable::is_dir(it));
+    let searched = match &from {
+        Some(from) => from.display().to_string(),
+        None => format!("{} and {NIGHTLY_BACKUPS}", dir.path().display()),
+    };
+    let candidates = match from {
+        Some(file) if is_named => vec![verify_backup::resolve_path(&file)?],
+        Some(directory) => files_in(&directory),
+        None => [files_in(dir.path()), files_in(Path::new(NIGHTLY_BACKUPS))].concat(),
+    };
+    let mut fitting = Vec::new();
+    let mut rejected = Vec::new();
+    for path in candidates {
+        match log.continues(&path) {
+            Ok(applied) => fitting.push((applied.index, path)),
+            Err(error @ RebuildError::Misfit(_)) => rejected.push(error.to_string()),
+            Err(error) if is_named => return Err(error.into()),
+            // It is no state machine.
+            Err(_) => {}
+        }
+    }
+    fitting.sort_by_key(|(applied, _)| Reverse(*applied));
+    for (applied, path) in fitting {
+        match verify_backup::read_all(&path) {
+            Ok(verified) => {
+                let bytes = durable::metadata(&path).map_or(0, |file| file.len());
+                return Ok(ChosenBackup {
+                    path,
+                    applied,
+                    keys: verified.keys,
+                    space: Space::read(dir.path(), bytes + RESERVE_BYTES),
+                });
+            }
+            Err(error) => rejected.push(finding_in(&error)),
+        }
+    }
+    Err(no_backup_fits(log, &searched, &rejected))
+}
+
+/// The files that may be backups.
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let mut files = durable::list(dir).unwrap_or_default();
+    files.sort();
+    files.retain(|name| {
+        let name = name.to_string_lossy();
+        !data::is_replaced(&name) && !name.contains(names::TEMPORARY)
+    });
+    let files = files.into_iter().map(|name| dir.join(name));
+    files
+        .filter(|it| durable::require_file(it).is_ok())
+        .collect()
+}
+
+fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlError {
+    let mut lines = vec![match log.purged() {
+        Some(purged) => format!(
+            "no sound backup meets the Raft log, which begins after entry {purged}. Nothing was changed."
+        ),
+        None => "no sound backup meets the Raft log. Nothing was changed.".to_owned(),
+    }];
+    lines.push(format!("  looked at {searched}"));
+    lines.extend(rejected.iter().map(|why| format!("  {why}")));
+    let advice = if log.is_whole() {
+        "The log has every entry, so no backup is needed: leave out --from"
+    } else {
+        "If you have a backup elsewhere, name it with --from. A member whose cluster serves comes back \
+         with aspenctl join --replace CLUSTER-FILE. Otherwise restore a backup (aspenctl restore), or \
+         save all that is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
+    };
+    lines.push(advice.to_owned());
+    CtlError::Data(lines.join("\n"))
+}

@@ -1,0 +1,79 @@
+//! The plan of `repair`. It reads and changes nothing.
+
+use indicatif::HumanCount;
+use serde_json::json;
+
+use super::facts::DamageFacts;
+use crate::ctl::machine::figures;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::steps::{DataStep, UnitStep};
+use crate::fs::names::DataDir;
+use crate::raft::Rebuild;
+
+/// `own` is the service whose data is in `dir`. Without one, the operator stops and starts the node.
+pub(super) fn plan(
+    dir: &DataDir,
+    own: Option<&OwnService>,
+    damage: Option<DamageFacts>,
+) -> Result<Plan, Refusal> {
+    let found = match &damage {
+        Some(damage) => describe(dir, damage)?,
+        None if own.is_some_and(|own| !own.is_up) => {
+            FactSheet::new("Found no damage, but the node does not run.".to_owned())
+        }
+        None => return Ok(Plan::nothing_to_do("the state machine has no damage")),
+    };
+    let mut plan = Plan {
+        found,
+        after_failure: "Nothing was deleted. Remove the cause, and run the command again.".into(),
+        ..Plan::default()
+    };
+    if let Some(own) = own {
+        plan.add(UnitStep::Stop(own.service.unit()));
+    }
+    if let Some(damage) = damage {
+        plan.add(DataStep::Rebuild(Rebuild {
+            dir: dir.clone(),
+            backup: damage.backup.map(|backup| backup.path),
+            cause: damage.cause,
+            aside: damage.aside,
+        }));
+    }
+    if let Some(own) = own {
+        plan.add(UnitStep::Start(own.service.unit()));
+    }
+    Ok(plan)
+}
+
+/// Fails if the space is short.
+fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
+    let mut found = FactSheet::new(format!("Found damage in {}.", damage.state.display()));
+    let fields = json!({"damage": damage.cause, "data_dir": dir.path()});
+    found.add("damage", &damage.cause, fields);
+    let mut first = 0;
+    let mut since = "";
+    if let Some(backup) = &damage.backup {
+        first = backup.applied + 1;
+        since = " since";
+        let text = format!(
+            "{} keys in {}",
+            HumanCount(backup.keys),
+            backup.path.display()
+        );
+        found.add("backup", &text, json!({"backup": backup.path}));
+        figures::add_space(&mut found, &backup.space)?;
+    }
+    let entries = damage.last_log_index.map_or(0, |last| last + 1 - first);
+    let text = match entries {
+        0 => format!("has no entry{since}, so no write is lost"),
+        1 => format!("has the one entry{since}, so no write is lost"),
+        _ => format!(
+            "has all {} entries{since}, so no write is lost",
+            HumanCount(entries)
+        ),
+    };
+    found.add("Raft log", &text, json!({"entries": entries}));
+    Ok(found)
+}

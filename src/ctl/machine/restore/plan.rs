@@ -1,0 +1,138 @@
+//! The plan of `restore --replace`. It reads and changes nothing.
+//!
+//! The service is guarded from before its stop until the restore is complete. Otherwise a boot would
+//! start an empty node on the directory that was cleared for the backup.
+
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::config::rewrite::NewSetting;
+use crate::config::sections::Sections;
+use crate::ctl::machine::facts::start::Space;
+use crate::ctl::machine::figures;
+use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep};
+use crate::fs::shell_quote;
+use crate::migration::summary::DataSummary;
+
+pub(super) struct RestoreFacts {
+    pub(super) settings: Sections,
+    pub(super) backup: PathBuf,
+    pub(super) backup_keys: u64,
+    pub(super) backed_up_at: Option<String>,
+    /// What `aspenctl verify --json` says about the backup.
+    pub(super) backup_report: Value,
+    /// The present data, if it can be read.
+    pub(super) data: Option<DataSummary>,
+    pub(super) space: Space,
+    /// Scripts, units and environment files.
+    pub(super) files_that_choose_redb: Vec<PathBuf>,
+    pub(super) config_names_other_backend: bool,
+}
+
+impl RestoreFacts {
+    pub(super) fn is_member(&self) -> bool {
+        let stored = self
+            .data
+            .as_ref()
+            .map_or(0, |data| data.membership.nodes.len());
+        self.settings.cluster.initial_members.len() > 1 || stored > 1
+    }
+}
+
+pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refusal> {
+    let dir = own.data_dir();
+    let peer = peer_address(&facts.settings, facts.data.as_ref());
+    let mut plan = describe(own, facts, &peer)?;
+    plan.add_all(own.stop_steps());
+    plan.add(DataStep::SetAside(dir.clone()));
+    plan.add(DataStep::Restore {
+        from: facts.backup.clone(),
+        dir,
+        node_id: facts.settings.node.id,
+        peer,
+    });
+    // A restore always writes SQLite.
+    plan.add_all(
+        facts
+            .files_that_choose_redb
+            .iter()
+            .cloned()
+            .map(FileStep::ChooseSqlite),
+    );
+    if facts.config_names_other_backend {
+        plan.add(FileStep::Configure {
+            file: own.config_file(),
+            settings: vec![NewSetting::text("cluster.storage_backend", "sqlite")],
+        });
+    }
+    plan.add_all(own.start_steps());
+    plan.add(UnitStep::AwaitSqlite {
+        unit: own.service.unit(),
+        settings: Box::new(facts.settings.clone()),
+    });
+    Ok(plan)
+}
+
+/// What the other members need after the restore.
+pub(super) fn join_command(own: &OwnService) -> String {
+    let file = shell_quote::path(&own.service.cluster_file());
+    format!("aspenctl join {file} --replace")
+}
+
+/// A plan without steps. Fails if the space is short.
+fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, Refusal> {
+    let unit = own.service.unit();
+    let mut found = FactSheet::new(format!("Found {unit}, and verified the backup."));
+    let mut text = format!("{} keys in {}", facts.backup_keys, facts.backup.display());
+    if let Some(at) = &facts.backed_up_at {
+        text += &format!(", made at {at}");
+    }
+    found.add(
+        "backup",
+        &text,
+        json!({"backup": facts.backup_report, "unit": unit}),
+    );
+    if let Some(data) = &facts.data {
+        figures::add_data(&mut found, data);
+    }
+    figures::add_space(&mut found, &facts.space)?;
+    let id = facts.settings.node.id;
+    let text = format!("id {id}, reached by peers at {peer}");
+    found.add("node", &text, json!({"node_id": id, "peer": peer}));
+
+    let mut warnings =
+        vec!["All that was written after the backup is taken out of service.".to_owned()];
+    if facts.is_member() {
+        warnings.push(format!(
+            "This begins a new cluster, so restore on one member only. Stop the clients: the others take \
+             writes that will be lost, until you run this on each: {}",
+            join_command(own)
+        ));
+    }
+    Ok(Plan {
+        found,
+        warnings,
+        after_failure: "The former data is set aside, not deleted. Remove the cause, and run the command again.".to_owned(),
+        ..Plan::default()
+    })
+}
+
+/// Where the other members reach this node: as it is configured, else as it is stored.
+fn peer_address(settings: &Sections, data: Option<&DataSummary>) -> String {
+    let id = settings.node.id;
+    let listen = settings.cluster.peer_listen;
+    let configured = settings
+        .cluster
+        .initial_members
+        .get(&id)
+        .map(|it| it.peer.clone());
+    let stored = data
+        .and_then(|it| it.membership.nodes.get(&id))
+        .map(|it| it.addr.clone());
+    let stored = stored.filter(|address| address.ends_with(&format!(":{}", listen.port())));
+    configured.or(stored).unwrap_or_else(|| listen.to_string())
+}

@@ -1,0 +1,223 @@
+//! Reads all that the plan of a rollback depends on.
+
+use std::path::{Path, PathBuf};
+
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::backend_choice::{chooses_redb, text_with_sqlite};
+use crate::ctl::machine::facts::files::FileListing;
+use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::facts::start::Space;
+use crate::ctl::machine::facts::{programs, read_text, wrapper};
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::service::NODE_PROGRAM;
+use crate::ctl::machine::steps::legacy_files;
+use crate::ctl::machine::upgrade::legacy_node::for_instance;
+use crate::format::entry::{Entry, Payload, Request};
+use crate::fs::durable;
+use crate::fs::names::DataDir;
+use crate::migration::legacy::limits::DataShape;
+use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::summary::DataSummary;
+use crate::storage::log;
+
+pub(super) const BACKEND_VARIABLE: &str = "ASPEN_STORAGE_BACKEND";
+
+pub(super) struct RollbackFacts {
+    pub(super) note: UpgradeNote,
+    pub(super) files: FileListing,
+    /// The paths at which a legacy program hides a packaged one.
+    pub(super) hiding_places: Vec<PathBuf>,
+    /// Whether the package has the path of the legacy program.
+    pub(super) is_program_overwritten: bool,
+    /// The files that must be edited, because they would override the backend that a drop-in chooses.
+    pub(super) files_that_choose_redb: Vec<PathBuf>,
+    pub(super) data: DataState,
+}
+
+/// What the data directory holds.
+pub(super) enum DataState {
+    /// The legacy node has never been stopped.
+    InUseByLegacyNode,
+    /// The files of a legacy node on SQLite, and no others.
+    FitsLegacyNode,
+    /// Such files are ready, or half in place.
+    Swapping,
+    Empty,
+    /// Files that must be converted. The figures are missing if a start renames them at this moment.
+    ToConvert {
+        is_live_migration: bool,
+        figures: Option<Box<DataFigures>>,
+    },
+}
+
+pub(super) struct DataFigures {
+    pub(super) summary: DataSummary,
+    /// The writes of a live migration reach a state machine only with its copy, so it needs two.
+    pub(super) copies: u64,
+    pub(super) space: Space,
+    pub(super) shape: DataShape,
+}
+
+impl RollbackFacts {
+    /// Fails if the legacy node could not run again.
+    pub(super) fn read(note: &UpgradeNote, machine: &MachineFacts) -> Result<Self, CtlError> {
+        let hiding_places = programs::hiding_places();
+        let mut facts = Self {
+            note: note.clone(),
+            files: FileListing::read(note.directories(&hiding_places)),
+            hiding_places,
+            is_program_overwritten: programs::is_packaged_node(&note.legacy.program),
+            files_that_choose_redb: Vec::new(),
+            data: DataState::InUseByLegacyNode,
+        };
+        if machine.running_legacy_node(&note.legacy.unit).is_none() {
+            facts.require_legacy_files()?;
+            require_same_data(note, machine)?;
+            facts.files_that_choose_redb = files_that_choose_redb(note, &facts.files, machine)?;
+            facts.data = DataState::read(&DataDir::new(&note.data_dir));
+        }
+        Ok(facts)
+    }
+
+    pub(super) fn require_legacy_files(&self) -> Result<(), Refusal> {
+        let legacy = &self.note.legacy;
+        let is_present = |path: &Path| self.note.present_place(path, &self.files).is_some();
+        let gone = |path: &Path| Err(Refusal::LegacyFileGone(path.to_owned()));
+        let Some(unit_file) = &legacy.unit_file else {
+            return Err(Refusal::Overwritten("unit"));
+        };
+        // An upgrade may have given the unit a copy of its template.
+        if !is_present(unit_file) && !is_present(&for_instance(unit_file, &legacy.unit)) {
+            return gone(unit_file);
+        }
+        if let Some(file) = &legacy.config_file
+            && !is_present(file)
+        {
+            return gone(file);
+        }
+        if self.is_program_overwritten {
+            let kept = programs::kept_name(Path::new(NODE_PROGRAM));
+            if !self.files.has(&kept) {
+                return gone(&kept);
+            }
+        } else if !self.files.has(&legacy.program)
+            && !self.files.has(&programs::kept_name(&legacy.program))
+        {
+            return gone(&legacy.program);
+        }
+        Ok(())
+    }
+}
+
+impl DataState {
+    fn read(dir: &DataDir) -> Self {
+        if legacy_files::is_swapping(dir) {
+            return Self::Swapping;
+        }
+        if legacy_files::suits_legacy_node(dir) {
+            return Self::FitsLegacyNode;
+        }
+        if !durable::has_node_data(dir.path()) {
+            return Self::Empty;
+        }
+        let is_live_migration = durable::exists(&dir.live_migration_unfinished());
+        let copies = 1 + u64::from(is_live_migration);
+        // The conversion checks again.
+        let summary = DataSummary::read(dir).ok().flatten();
+        let figures = summary.map(|summary| DataFigures {
+            copies,
+            space: Space::read(dir.path(), copies * summary.bytes_for_copy()),
+            shape: DataShape {
+                snapshot_bytes: summary.legacy_snapshot_bytes(),
+                members: summary.membership.nodes.len(),
+                most_pairs: most_pairs_in(&summary.log),
+            },
+            summary,
+        });
+        Self::ToConvert {
+            is_live_migration,
+            figures: figures.map(Box::new),
+        }
+    }
+}
+
+/// The pairs of the largest `SetMulti` in a Raft log, as far as it can be read beside its node.
+fn most_pairs_in(path: &Path) -> usize {
+    let Ok(stored) = StoredLog::peek(path) else {
+        return 0;
+    };
+    let mut most = 0;
+    let mut count = |entry: Entry| {
+        if let Payload::Normal(Request::SetMulti { pairs }) = &entry.payload {
+            most = most.max(pairs.len());
+        }
+    };
+    let _ = stored.for_each_entry(0, &mut count);
+    let in_wal = log::entries_in_wal(path, &stored.records, stored.last);
+    in_wal.into_iter().flatten().for_each(count);
+    most
+}
+
+/// What is left in the former directory of a service that has moved may be old.
+fn require_same_data(note: &UpgradeNote, machine: &MachineFacts) -> Result<(), Refusal> {
+    let service = machine.node(&note.service.unit());
+    let Some(service) = service.filter(|it| note.is_complete && it.has_run) else {
+        return Ok(());
+    };
+    if durable::is_same_dir(&service.data_dir, &note.data_dir) {
+        return Ok(());
+    }
+    Err(Refusal::DataMoved {
+        former: note.data_dir.clone(),
+        present: service.data_dir.clone(),
+    })
+}
+
+fn files_that_choose_redb(
+    note: &UpgradeNote,
+    listing: &FileListing,
+    machine: &MachineFacts,
+) -> Result<Vec<PathBuf>, Refusal> {
+    let legacy = &note.legacy;
+    let mut command = legacy.command.clone();
+    command
+        .variables
+        .insert(BACKEND_VARIABLE.into(), "sqlite".into());
+    let is_on_sqlite = |node: &wrapper::WrappedNode| {
+        let backend = node.launch.variables.get(BACKEND_VARIABLE);
+        backend.is_some_and(|it| it.to_ascii_lowercase().starts_with("sql"))
+    };
+    if is_on_sqlite(&wrapper::follow(&command, &|text| text)) {
+        return Ok(Vec::new());
+    }
+    let edited = wrapper::follow(&command, &text_with_sqlite);
+    let fixed = |file: &PathBuf, other| Refusal::FixedBackend {
+        unit: legacy.unit.clone(),
+        file: file.clone(),
+        other,
+    };
+    let mut files = edited.scripts.clone();
+    if command
+        .arguments
+        .iter()
+        .any(|word| word.contains(BACKEND_VARIABLE))
+    {
+        files.extend(legacy.unit_file.iter().chain(&legacy.drop_ins).cloned());
+    }
+    if let Some(file) = files.first().filter(|_| !is_on_sqlite(&edited)) {
+        return Err(fixed(file, None));
+    }
+    files.retain(|file| {
+        let text = note
+            .present_place(file, listing)
+            .and_then(|place| read_text(&place));
+        text.is_some_and(|text| chooses_redb(&text))
+    });
+    for other in machine.legacy_nodes() {
+        if let Some(file) = other.setting_files().iter().find(|it| files.contains(it)) {
+            return Err(fixed(file, Some(other.unit.name.clone())));
+        }
+    }
+    Ok(files)
+}

@@ -1,0 +1,205 @@
+//! The plans of a rollback, from tables of facts.
+#![allow(clippy::unwrap_used)]
+
+use super::facts::{DataFigures, DataState, RollbackFacts};
+use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::plan::Plan;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::samples::{self, LEGACY_PROGRAM, assert_order, assert_steps};
+use crate::format::Kind;
+use crate::migration::legacy::limits::DataShape;
+
+/// What an upgrade has left, for either name of the legacy unit.
+const UPGRADED: [&str; 7] = [
+    "/etc/aspen/config.toml",
+    "/etc/aspen/config.toml.before-upgrade",
+    "/usr/local/bin/aspen-node.legacy",
+    "aspen-node.service.before-upgrade",
+    "aspen-node.service.d/10-aspenctl-upgrade.conf",
+    "kv.service",
+    "kv.service.d/zz-aspenctl-guard.conf",
+];
+
+type Change = fn(&mut RollbackFacts);
+
+fn to_convert(members: &[u64], free: u64) -> DataState {
+    let figures = DataFigures {
+        summary: samples::data(Kind::Sqlite, members),
+        copies: 1,
+        space: samples::space(free),
+        shape: DataShape {
+            snapshot_bytes: 1000,
+            members: members.len(),
+            most_pairs: 1,
+        },
+    };
+    DataState::ToConvert {
+        is_live_migration: false,
+        figures: Some(Box::new(figures)),
+    }
+}
+
+fn upgraded(note: &str) -> RollbackFacts {
+    let note = samples::note(note);
+    RollbackFacts {
+        files: samples::files(&note, &UPGRADED),
+        hiding_places: vec![LEGACY_PROGRAM.into()],
+        is_program_overwritten: false,
+        files_that_choose_redb: Vec::new(),
+        data: to_convert(&[1, 2, 3][..note.listed_members()], 100),
+        note,
+    }
+}
+
+fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
+    let mut facts = upgraded(note);
+    change(&mut facts);
+    facts.require_legacy_files()?;
+    super::plan::plan(&facts, &MachineFacts::default())
+}
+
+fn without(facts: &mut RollbackFacts, part: &str) {
+    let mut paths = UPGRADED.to_vec();
+    paths.retain(|path| !path.contains(part));
+    facts.files = samples::files(&facts.note, &paths);
+}
+
+#[test]
+fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
+    assert_steps(
+        &plan("aspen-node-upgraded", |_| {}).unwrap(),
+        &[
+            "Note that the rollback has begun",
+            "Rename /usr/local/bin/aspen-node.legacy",
+            "Keep aspen-node.service from starting",
+            "Disable aspen-node.service",
+            "Stop aspen-node.service",
+            "Copy all keys",
+            "Set the present data files aside",
+            "Give the data",
+            "End the packaged service's access",
+            "Rename /etc/aspen/config.toml to",
+            "Rename /etc/aspen/config.toml.before-upgrade",
+            "Rename /etc/systemd/system/aspen-node.service.before-upgrade",
+            "Choose the backend sqlite",
+            "Have aspen-node.service read that file",
+            "Allow aspen-node.service to start",
+            "Enable aspen-node.service",
+            "Start aspen-node.service",
+            "Wait until the legacy node",
+            "Rename /etc/aspen-upgrade/aspen-node.service.json",
+        ],
+    );
+}
+
+#[test]
+fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
+    let cases: [(&str, Change, &[&str], &[&str]); 8] = [
+        (
+            "kv-upgraded",
+            |_| {},
+            &[
+                "Stop aspen-node",
+                "Allow aspen-node",
+                "Allow kv",
+                "Start kv",
+            ],
+            &["Keep kv"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| without(facts, "guard"),
+            &["Keep kv", "Stop kv", "Copy"],
+            &[],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::InUseByLegacyNode,
+            &["Allow kv"],
+            &["Stop", "Start", "Copy"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::Swapping,
+            &["Set the present"],
+            &["Copy"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::FitsLegacyNode,
+            &["Give"],
+            &["Copy", "Set the present"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.files_that_choose_redb = vec!["/opt/run".into()],
+            &["Change the backend", "Allow kv"],
+            &[],
+        ),
+        (
+            "cluster-upgraded-2",
+            |_| {},
+            &["Stop", "Wait until all members", "Set the present"],
+            &["Copy"],
+        ),
+        (
+            "cluster-rollback-interrupted-2",
+            |facts| facts.data = DataState::Swapping,
+            &["Set the present"],
+            &["Wait until all"],
+        ),
+    ];
+    for (note, change, present, absent) in cases {
+        assert_order(&plan(note, change).unwrap(), present, absent);
+    }
+}
+
+#[test]
+fn a_rollback_that_could_not_end_is_refused() {
+    let cases: [(&str, Change, &str); 8] = [
+        (
+            "kv-upgraded",
+            |facts| without(facts, "kv.service"),
+            "kv.service, which is gone",
+        ),
+        (
+            "kv-upgraded",
+            |facts| without(facts, "legacy"),
+            "aspen-node, which is gone",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.is_program_overwritten = true,
+            "/usr/bin/aspen-node.legacy",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.note.legacy.unit_file = None,
+            "has overwritten",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = DataState::Empty,
+            "no state machine",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = to_convert(&[1], 99),
+            "Make room",
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.data = to_convert(&[1, 2], 100),
+            "upgraded alone",
+        ),
+        (
+            "cluster-upgraded-1",
+            |facts| facts.data = to_convert(&[1, 2], 100),
+            "members [1, 2] now",
+        ),
+    ];
+    for (note, change, part) in cases {
+        let refusal = plan(note, change).err().unwrap().to_string();
+        assert!(refusal.contains(part), "{part}: {refusal}");
+    }
+}

@@ -1,0 +1,115 @@
+//! Facts for the tests of the plans: an ordinary machine, which each case changes a little.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use super::facts::files::FileListing;
+use super::facts::start::Space;
+use super::note::UpgradeNote;
+use super::own_service::OwnService;
+use super::plan::Plan;
+use super::service::PackagedService;
+use crate::config::LoadedConfig;
+use crate::config::launch::Launch;
+use crate::format::Kind;
+use crate::format::raft_metadata::{Membership, NodeAddress};
+use crate::migration::summary::DataSummary;
+
+pub(super) const UNITS: &str = "/etc/systemd/system";
+pub(super) const LEGACY_PROGRAM: &str = "/usr/local/bin/aspen-node";
+
+/// A note that release 0.5.0 has written, such as `kv-upgraded`.
+pub(super) fn note(name: &str) -> UpgradeNote {
+    let path = format!("tests/fixtures/release-0.5.0/machines/{name}.note.json");
+    let bytes = std::fs::read(common::paths::repository().join(path)).unwrap();
+    UpgradeNote::parse(&bytes).unwrap()
+}
+
+/// A machine on which just these files exist. A relative path is that of a unit or a drop-in.
+pub(super) fn files(note: &UpgradeNote, paths: &[&str]) -> FileListing {
+    let paths: BTreeSet<_> = paths.iter().map(|it| Path::new(UNITS).join(it)).collect();
+    FileListing::with_paths(note.directories(&[LEGACY_PROGRAM.into()]), paths)
+}
+
+pub(super) fn config(text: &str) -> LoadedConfig {
+    let launch = Launch {
+        directory: "/".into(),
+        ..Launch::default()
+    };
+    let file = Path::new("/etc/aspen/config.toml");
+    launch.load_alone(file, text).unwrap()
+}
+
+/// The state machine of a cluster with these members.
+pub(super) fn data(engine: Kind, members: &[u64]) -> DataSummary {
+    let mut membership = Membership::default();
+    for id in members {
+        let addr = format!("10.0.0.{id}:7000");
+        membership.nodes.insert(*id, NodeAddress { addr });
+    }
+    DataSummary {
+        state: "/data/state-machine".into(),
+        log: "/data/raft-log".into(),
+        engine,
+        keys: 700,
+        bytes: 3_000_000,
+        applied: None,
+        cluster_id: None,
+        membership,
+    }
+}
+
+pub(super) fn space(free: u64) -> Space {
+    Space {
+        dir: PathBuf::from("/data"),
+        needed: 100,
+        free: Some(free),
+    }
+}
+
+/// `aspen-node.service`, running.
+pub(super) fn own_service() -> OwnService {
+    OwnService {
+        service: PackagedService::default(),
+        launch: Launch::default(),
+        loaded: Some(config("[node]\ndata_dir = '/data'")),
+        is_up: true,
+        is_guarded: false,
+    }
+}
+
+pub(super) fn steps(plan: &Plan) -> Vec<String> {
+    plan.steps.iter().map(ToString::to_string).collect()
+}
+
+/// The plan has exactly one step for each of `beginnings`, in their order.
+#[track_caller]
+pub(super) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
+    let steps = steps(plan);
+    let fits = steps.len() == beginnings.len()
+        && steps
+            .iter()
+            .zip(beginnings)
+            .all(|(step, start)| step.starts_with(start));
+    assert!(fits, "expected {beginnings:#?}, found {steps:#?}");
+}
+
+/// The plan has steps with these `beginnings` in this order, and none that begins with one of `absent`.
+#[track_caller]
+pub(super) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
+    let steps = steps(plan);
+    let mut rest = steps.iter();
+    for start in beginnings {
+        assert!(
+            rest.any(|step| step.starts_with(start)),
+            "{start}: {steps:#?}"
+        );
+    }
+    for start in absent {
+        assert!(
+            !steps.iter().any(|step| step.starts_with(start)),
+            "{start}: {steps:#?}"
+        );
+    }
+}

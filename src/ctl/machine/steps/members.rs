@@ -1,0 +1,144 @@
+//! The steps that change the members of a cluster, or that run a command on their machines.
+
+use std::fmt;
+
+use super::transfer;
+use super::units::require_running;
+use crate::config::sections::Sections;
+use crate::ctl::connection::client::Client;
+use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::access::{ClusterAccess, patiently};
+use crate::ctl::machine::cluster::via::{self, RemoteMachines};
+use crate::format::wire::api::requests::Role;
+
+/// A request to the cluster, or to the machines of its members.
+#[derive(Debug)]
+pub(in crate::ctl::machine) enum ClusterStep {
+    /// Has the cluster store the peer address of each line.
+    StoreAddresses(ClusterAccess),
+    /// Waits until the cluster has a leader, and has it remove the member `id`, if there is one.
+    RemoveMember {
+        access: ClusterAccess,
+        id: Option<u64>,
+    },
+    /// Has the cluster add the node of `unit`, or store its address, and waits until it takes part.
+    /// Without a `role`, it must be a member already.
+    AddMember {
+        access: ClusterAccess,
+        unit: String,
+        settings: Box<Sections>,
+        peer: String,
+        role: Option<Role>,
+    },
+    CompareData(ClusterAccess),
+    /// Runs `aspenctl` on the machines of these members, at the same time.
+    Remote {
+        machines: Box<RemoteMachines>,
+        ids: Vec<u64>,
+        arguments: String,
+        purpose: String,
+    },
+    /// See [`transfer::share`].
+    ShareLegacyFiles {
+        machines: Box<RemoteMachines>,
+        source: Option<u64>,
+        targets: Vec<u64>,
+    },
+}
+
+impl ClusterStep {
+    pub(super) fn run(&self) -> Result<(), CtlError> {
+        match self {
+            Self::StoreAddresses(access) => access.store_addresses(),
+            Self::RemoveMember { access, id } => match id {
+                Some(id) => access.remove(*id),
+                None => access.members().map(drop),
+            },
+            Self::AddMember {
+                access,
+                unit,
+                settings,
+                peer,
+                role,
+            } => add_member(access, unit, settings, peer, *role),
+            Self::CompareData(access) => via::compare_data(access),
+            Self::Remote {
+                machines,
+                ids,
+                arguments,
+                ..
+            } => machines.run(ids, arguments).map(drop),
+            Self::ShareLegacyFiles {
+                machines,
+                source,
+                targets,
+            } => transfer::share(machines, *source, targets),
+        }
+    }
+}
+
+impl fmt::Display for ClusterStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::StoreAddresses(_) => {
+                f.write_str("Have the cluster store the members' peer addresses")
+            }
+            Self::RemoveMember { id: Some(id), .. } => {
+                write!(f, "Have the other members remove node {id}")
+            }
+            Self::RemoveMember { id: None, .. } => {
+                f.write_str("Make sure that the cluster has a leader")
+            }
+            Self::AddMember {
+                role: None, peer, ..
+            } => write!(f, "Have the cluster store the peer address {peer}"),
+            Self::AddMember { settings, .. } => write!(
+                f,
+                "Have the cluster add node {}, and wait for its data",
+                settings.node.id
+            ),
+            Self::CompareData(_) => f.write_str("Compare the data of all members"),
+            Self::Remote { purpose, .. } => f.write_str(purpose),
+            Self::ShareLegacyFiles { .. } => {
+                f.write_str("Stop all members, and give each the data of the most advanced one")
+            }
+        }
+    }
+}
+
+fn add_member(
+    access: &ClusterAccess,
+    unit: &str,
+    settings: &Sections,
+    peer: &str,
+    role: Option<Role>,
+) -> Result<(), CtlError> {
+    let client = Client::of_node(settings)?;
+    let own_status = || {
+        require_running(unit)?;
+        // After a reload, the node may still show its former certificate for a moment.
+        let status = status_of(&client, &client.endpoints()[0]);
+        let status = status.map_err(|error| CtlError::Transient(error.to_string()))?;
+        match &status.barred {
+            Some(why) => Err(CtlError::Data(format!(
+                "the cluster bars this node: {why}. aspenctl join --replace gives it a new id"
+            ))),
+            None => Ok(status),
+        }
+    };
+    patiently(own_status)?;
+    let added = access.add(settings.node.id, peer, role);
+    patiently(|| {
+        let status = own_status()?;
+        let has_data =
+            status.leader.is_some() && status.behind.is_none() && status.last_applied.is_some();
+        if added.is_ok() && !has_data {
+            return Err(CtlError::Transient(
+                "this node has not caught up yet".to_owned(),
+            ));
+        }
+        Ok(())
+    })?;
+    added
+}

@@ -1,0 +1,157 @@
+//! Which nodes of the machine an upgrade could work on, or why there is none.
+
+use serde_json::json;
+
+use super::{legacy_node, to_sqlite};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::plan::Plan;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::fs::durable;
+
+/// A node that is not yet where an upgrade leads.
+pub(super) enum Upgradable<'a> {
+    Legacy(&'a FoundNode),
+    /// An upgrade or a rollback has begun.
+    Unfinished(&'a UpgradeNote),
+    OnRedb(&'a FoundNode),
+}
+
+impl Upgradable<'_> {
+    pub(super) fn unit(&self) -> &str {
+        match self {
+            Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
+            Self::Unfinished(note) => &note.legacy.unit,
+        }
+    }
+
+    pub(super) fn id(&self) -> Option<u64> {
+        match self {
+            Self::Legacy(node) => legacy_node::translate(node)
+                .ok()
+                .map(|it| legacy_node::node_id(node, &it)),
+            Self::Unfinished(note) => Some(note.node_id),
+            Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
+        }
+    }
+
+    pub(super) fn is_named(&self, unit: &str) -> bool {
+        match self {
+            Self::Unfinished(note) => note.concerns(unit),
+            _ => self.unit() == unit,
+        }
+    }
+}
+
+pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
+    let mut found: Vec<_> = facts.legacy_nodes().map(Upgradable::Legacy).collect();
+    let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
+    for note in &facts.notes {
+        let unit = &note.legacy.unit;
+        let is_free = !durable::exists(&drop_ins::guard_file(unit));
+        // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
+        if let Some(node) = facts.running_legacy_node(unit).filter(|_| is_free) {
+            found.push(Upgradable::Legacy(node));
+        } else if !note.is_complete {
+            found.push(Upgradable::Unfinished(note));
+        } else {
+            continue;
+        }
+        taken_dirs.push(&note.data_dir);
+    }
+    let own = facts
+        .nodes
+        .iter()
+        .filter(|node| !node.is_legacy && !taken_dirs.contains(&&node.data_dir));
+    found.extend(
+        own.filter(|node| to_sqlite::is_due(node))
+            .map(Upgradable::OnRedb),
+    );
+    found
+}
+
+/// Says why there is nothing to upgrade. That is no error if the upgrade is done.
+pub(super) fn without_candidate(
+    facts: &MachineFacts,
+    unit: Option<&str>,
+) -> Result<Plan, CtlError> {
+    let mut unsupervised = facts.unsupervised.iter();
+    if let Some(process) = unsupervised.find(|it| unit.is_none() || it.unit.as_deref() == unit) {
+        let data_dir = process.data_dir.clone();
+        return Err(Refusal::Unsupervised {
+            pid: process.pid,
+            data_dir,
+        }
+        .into());
+    }
+    let replaced = facts
+        .notes
+        .iter()
+        .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
+    let unit = replaced
+        .map(|it| it.service.unit())
+        .or(unit.map(str::to_owned));
+    let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
+    let upgraded = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| !node.is_legacy && node.has_run);
+    let states: Vec<_> = upgraded
+        .map(|node| {
+            let state = if node.unit.is_up() {
+                ""
+            } else {
+                ", and is stopped"
+            };
+            format!("{} has this release on SQLite{state}", node.unit.name)
+        })
+        .collect();
+    if !states.is_empty() {
+        return Ok(Plan::nothing_to_do(&states.join("; ")));
+    }
+    let mut legacy = facts
+        .nodes
+        .iter()
+        .filter(is_meant)
+        .filter(|node| node.is_legacy);
+    let obstacle = match (legacy.next(), unit.clone()) {
+        (Some(node), _) => {
+            // Its settings may be what hides its data.
+            legacy_node::translate(node)?;
+            Refusal::NoNodeInUnit {
+                unit: node.unit.name.clone(),
+                looked_in: Some(node.data_dir.clone()),
+            }
+        }
+        (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
+            Refusal::NoSuchUnit(unit)
+        }
+        (None, Some(unit)) => Refusal::NoNodeInUnit {
+            unit,
+            looked_in: None,
+        },
+        (None, None) => Refusal::NoNode,
+    };
+    Err(obstacle.into())
+}
+
+/// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.
+pub(super) fn without_id(
+    facts: &MachineFacts,
+    id: u64,
+    other_id: Option<u64>,
+) -> Result<Plan, CtlError> {
+    if let Some(done) = facts.notes.iter().find(|it| it.node_id == id) {
+        let mut plan = without_candidate(facts, Some(&done.legacy.unit))?;
+        plan.found.add_fields(json!({"port": done.listen.port()}));
+        return Ok(plan);
+    }
+    match other_id {
+        Some(found) => Err(Refusal::OtherId { wanted: id, found }.into()),
+        None => without_candidate(facts, None),
+    }
+}

@@ -1,0 +1,197 @@
+//! Reads all that the plan of an upgrade depends on.
+
+use std::path::{Path, PathBuf};
+
+use super::config::ServiceConfig;
+use super::legacy_node::{NodeToUpgrade, for_instance};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::files::FileListing;
+use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::facts::start::StartFacts;
+use crate::ctl::machine::facts::{programs, read_text};
+use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
+use crate::ctl::machine::service::{self, LOCAL_UNITS};
+use crate::ctl::machine::steps::legacy_files;
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::fs::durable::{self, system_files::FileOwner};
+use crate::fs::names::DataDir;
+use crate::migration::summary::DataSummary;
+
+/// The packaged units wait for it, and nothing else on the machine may have asked for it yet.
+pub(super) const NETWORK: &str = "network-online.target";
+
+pub(super) struct UpgradeFacts {
+    pub(super) note: UpgradeNote,
+    /// Whether no earlier command has begun on this node.
+    pub(super) is_new: bool,
+    pub(super) warnings: Vec<String>,
+    pub(super) files: FileListing,
+    pub(super) config: ServiceConfig,
+    /// The user of the packaged services.
+    pub(super) owner: FileOwner,
+    /// The text of the drop-in that lets the service use the data.
+    pub(super) drop_in: String,
+    /// The units that matter here, and that run or are starting.
+    pub(super) running_units: Vec<String>,
+    pub(super) legacy_program: LegacyProgram,
+    /// The paths at which a legacy program hides a packaged one.
+    pub(super) hiding_places: Vec<PathBuf>,
+    pub(super) template: LegacyTemplate,
+    /// Whether the legacy unit's file is a symbolic link.
+    pub(super) is_unit_linked: bool,
+    pub(super) data: Option<DataSummary>,
+    /// Whether a rollback has left the data files half exchanged.
+    pub(super) is_swapping: bool,
+    /// `None` where a dry run of the start would tell nothing.
+    pub(super) start: Option<StartFacts>,
+}
+
+/// The package overwrites a legacy program that has its path.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LegacyProgram {
+    OnDisk,
+    OnlyInProcess(i32),
+    Lost,
+}
+
+/// A legacy template `aspen-node@.service` hides the packaged one. Each of its instances gets a copy,
+/// which works as before, and then the template is set aside.
+#[derive(Debug, Default)]
+pub(super) struct LegacyTemplate {
+    pub(super) missing_copies: Vec<TemplateCopy>,
+    /// The template and its drop-ins.
+    pub(super) files: Vec<DisplacedFile>,
+}
+
+#[derive(Debug)]
+pub(super) struct TemplateCopy {
+    pub(super) unit: String,
+    pub(super) from: PathBuf,
+    pub(super) to: PathBuf,
+    pub(super) text: String,
+}
+
+impl UpgradeFacts {
+    pub(super) fn read(
+        node: NodeToUpgrade,
+        machine: &MachineFacts,
+        is_live: bool,
+    ) -> Result<Self, CtlError> {
+        let note = node.note;
+        let owner = service::owner()?;
+        let hiding_places = programs::hiding_places();
+        let files = FileListing::read(note.directories(&hiding_places));
+        let mut config = ServiceConfig::read(&note, &files, node.is_new, is_live)?;
+        config.loaded = config.loaded.with_legacy(node.legacy_settings);
+        let names = [
+            note.legacy.unit.clone(),
+            note.service.unit(),
+            NETWORK.into(),
+        ];
+        let running = UnitFacts::of_all(&names)?
+            .into_iter()
+            .filter(UnitFacts::is_up);
+        let dir = DataDir::new(&note.data_dir);
+        let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&note.legacy.unit));
+        let mut facts = Self {
+            is_new: node.is_new,
+            warnings: node.warnings,
+            owner,
+            drop_in: drop_ins::data_access(
+                &note.service,
+                owner,
+                &note.data_dir,
+                &note.hidden_variables,
+            ),
+            running_units: running.map(|unit| unit.name).collect(),
+            legacy_program: legacy_program(&note, machine),
+            hiding_places,
+            template: LegacyTemplate::read(&note, machine),
+            is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
+            // If the files cannot be read, the dry run of the start says why.
+            data: DataSummary::read(&dir).ok().flatten(),
+            is_swapping: legacy_files::is_swapping(&dir),
+            start: None,
+            note,
+            files,
+            config,
+        };
+        facts.start = facts.read_start(machine);
+        Ok(facts)
+    }
+
+    pub(super) fn is_up(&self, unit: &str) -> bool {
+        self.running_units.iter().any(|running| running == unit)
+    }
+
+    fn read_start(&self, machine: &MachineFacts) -> Option<StartFacts> {
+        let legacy = machine.node(&self.note.legacy.unit);
+        let is_legacy_up = legacy.is_some_and(|node| node.is_legacy && node.unit.is_up());
+        let is_service_up = !is_legacy_up && self.is_up(&self.note.service.unit());
+        if is_service_up || self.is_swapping || self.note.must_rejoin() {
+            return None;
+        }
+        let is_in_use = is_legacy_up || legacy_files::is_catching_up();
+        Some(StartFacts::read(
+            &self.config.loaded,
+            self.data.as_ref(),
+            is_in_use,
+        ))
+    }
+}
+
+fn legacy_program(note: &UpgradeNote, machine: &MachineFacts) -> LegacyProgram {
+    let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
+    if !programs::is_packaged_node(&note.legacy.program) || durable::exists(&kept) {
+        return LegacyProgram::OnDisk;
+    }
+    let node = machine.running_legacy_node(&note.legacy.unit);
+    match node.and_then(|node| node.process.as_ref()) {
+        Some(process) if process.lost_program.is_some() => {
+            LegacyProgram::OnlyInProcess(process.pid)
+        }
+        _ => LegacyProgram::Lost,
+    }
+}
+
+impl LegacyTemplate {
+    fn read(note: &UpgradeNote, machine: &MachineFacts) -> Self {
+        if note.service.instance.is_none() {
+            return Self::default();
+        }
+        let template = Path::new(LOCAL_UNITS).join(service::TEMPLATE);
+        let mut missing_copies = Vec::new();
+        let mut originals = Vec::new();
+        for node in &machine.nodes {
+            let unit = &node.unit.name;
+            if !node.is_legacy || !unit.starts_with("aspen-node@") {
+                continue;
+            }
+            for file in node.unit.drop_ins.iter().chain([&template]) {
+                let copy = for_instance(file, unit);
+                if copy == *file {
+                    continue;
+                }
+                let Some(text) = read_text(file) else {
+                    continue;
+                };
+                if !durable::exists(&copy) {
+                    missing_copies.push(TemplateCopy {
+                        unit: unit.clone(),
+                        from: file.clone(),
+                        to: copy,
+                        text,
+                    });
+                }
+                originals.push(file.clone());
+            }
+        }
+        originals.sort();
+        originals.dedup();
+        Self {
+            missing_copies,
+            files: originals.into_iter().map(DisplacedFile::new).collect(),
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! The plans of an upgrade, from tables of facts.
+#![allow(clippy::unwrap_used)]
+
+use super::config::{ConfigOrigin, ServiceConfig};
+use super::facts::{LegacyProgram, LegacyTemplate, NETWORK, UpgradeFacts};
+use super::to_sqlite::{self, RedbNodeFacts};
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::facts::start::StartFacts;
+use crate::ctl::machine::plan::Plan;
+use crate::ctl::machine::samples::{self, LEGACY_PROGRAM, assert_order, assert_steps};
+use crate::format::Kind;
+use crate::format::wire::api::requests::Role;
+use crate::fs::durable::system_files::FileOwner;
+use crate::os::exit::Exit;
+
+const CONFIG: &str = "/etc/aspen/config.toml";
+const CONFIG_ASIDE: &str = "/etc/aspen/config.toml.before-upgrade";
+const UNIT_ASIDE: &str = "aspen-node.service.before-upgrade";
+const GUARD: &str = "aspen-node.service.d/zz-aspenctl-guard.conf";
+const ACCESS: &str = "aspen-node.service.d/10-aspenctl-upgrade.conf";
+
+type Change = fn(&mut UpgradeFacts);
+
+/// The running legacy node of a recorded note, before any change.
+fn untouched(note: &str) -> UpgradeFacts {
+    let note = samples::note(note);
+    UpgradeFacts {
+        is_new: true,
+        warnings: Vec::new(),
+        files: samples::files(&note, &[CONFIG, &note.legacy.unit, LEGACY_PROGRAM]),
+        config: ServiceConfig {
+            loaded: samples::config(&note.config),
+            origin: ConfigOrigin::Note,
+            text: note.config.clone(),
+            changes: Vec::new(),
+            member: None,
+            warnings: Vec::new(),
+        },
+        owner: FileOwner { uid: 7, gid: 7 },
+        drop_in: String::new(),
+        running_units: vec![note.legacy.unit.clone(), NETWORK.into()],
+        legacy_program: LegacyProgram::OnDisk,
+        hiding_places: vec![LEGACY_PROGRAM.into()],
+        template: LegacyTemplate::default(),
+        is_unit_linked: false,
+        data: Some(samples::data(Kind::Redb, &[1])),
+        is_swapping: false,
+        start: Some(StartFacts::default()),
+        note,
+    }
+}
+
+/// An earlier run has left these files.
+fn resume(facts: &mut UpgradeFacts, files: &[&str]) {
+    facts.is_new = false;
+    facts.config.origin = ConfigOrigin::InPlace;
+    facts.files = samples::files(&facts.note, &[&[CONFIG, CONFIG_ASIDE], files].concat());
+}
+
+fn plan(note: &str, change: Change) -> Result<Plan, CtlError> {
+    let mut facts = untouched(note);
+    change(&mut facts);
+    super::plan::plan(facts, &MachineFacts::default(), true)
+}
+
+#[test]
+fn the_legacy_unit_is_guarded_from_before_its_stop_until_its_file_is_aside() {
+    assert_steps(
+        &plan("aspen-node-upgraded", |_| {}).unwrap(),
+        &[
+            "Note the way back",
+            "Keep aspen-node.service from starting",
+            "Rename /etc/aspen/config.toml",
+            "Write the same settings",
+            "Stop aspen-node.service",
+            "Rename /etc/systemd/system/aspen-node.service",
+            "Give the data to the user aspen",
+            "Let the packaged",
+            "Allow aspen-node.service to start",
+            "Enable aspen-node.service",
+            "Start aspen-node.service",
+            "Rename /usr/local/bin/aspen-node",
+            "Wait until it serves",
+            "Note that the upgrade is complete",
+        ],
+    );
+}
+
+#[test]
+fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
+    let cases: [(&str, Change, &[&str], &[&str]); 9] = [
+        (
+            "kv-upgraded",
+            |_| {},
+            &["Keep kv", "Stop kv", "Start aspen-node", "Disable kv"],
+            &["Allow", "Stop aspen-node"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.is_unit_linked = true,
+            &["Stop kv"],
+            &["Disable"],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.running_units = vec!["aspen-node.service".into()],
+            &["Start network", "Stop kv", "Stop aspen-node"],
+            &[],
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.legacy_program = LegacyProgram::OnlyInProcess(7),
+            &["Keep the running program", "Stop kv"],
+            &[],
+        ),
+        (
+            "aspen-node-upgraded",
+            |facts| resume(facts, &[GUARD, UNIT_ASIDE]),
+            &["Stop", "Give", "Allow"],
+            &["Rename", "Write"],
+        ),
+        (
+            "aspen-node-upgraded",
+            |facts| resume(facts, &[GUARD, UNIT_ASIDE, ACCESS]),
+            &["Stop", "Allow", "Start"],
+            &[],
+        ),
+        (
+            "aspen-node-upgraded",
+            |facts| resume(facts, &[UNIT_ASIDE, ACCESS]),
+            &["Enable", "Start", "Wait"],
+            &["Stop", "Keep"],
+        ),
+        (
+            "aspen-node-upgraded",
+            |facts| {
+                resume(
+                    facts,
+                    &[
+                        GUARD,
+                        UNIT_ASIDE,
+                        "aspen-node.service.d/zz-aspenctl-rollback.conf",
+                    ],
+                );
+                facts.is_swapping = true;
+            },
+            &["Stop", "Set the present data files aside", "Remove", "Give"],
+            &[],
+        ),
+        (
+            "cluster-upgraded-1",
+            |facts| facts.note.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
+            &[
+                "Stop",
+                "Have the other members remove node 1",
+                "Set the data aside",
+                "Start",
+                "Have the cluster add",
+            ],
+            &[],
+        ),
+    ];
+    for (note, change, present, absent) in cases {
+        assert_order(&plan(note, change).unwrap(), present, absent);
+    }
+}
+
+#[test]
+fn a_node_that_would_not_start_is_refused() {
+    let cases: [(Change, Exit, &str); 3] = [
+        (
+            |facts| facts.data = Some(samples::data(Kind::Redb, &[1, 2])),
+            Exit::Config,
+            "one of 2 members",
+        ),
+        (
+            |facts| facts.start.as_mut().unwrap().space_for_migration = Some(samples::space(99)),
+            Exit::Io,
+            "Make room",
+        ),
+        (
+            |facts| {
+                facts.start.as_mut().unwrap().forecast.obstacles = vec![("torn".into(), Exit::Data)]
+            },
+            Exit::Data,
+            "would not start: torn",
+        ),
+    ];
+    for (change, exit, part) in cases {
+        let error = plan("kv-upgraded", change).err().unwrap();
+        assert_eq!(error.exit(), exit.code(), "{error}");
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
+
+#[test]
+fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
+    let mut facts = RedbNodeFacts {
+        unit: "aspen-node.service".into(),
+        files_that_choose_redb: vec!["/etc/default/aspen-node".into()],
+        config_change: None,
+        settings: samples::config("").settings,
+        data: Some(samples::data(Kind::Redb, &[1])),
+        start: Some(StartFacts::default()),
+    };
+    assert_steps(
+        &to_sqlite::plan(&facts).unwrap(),
+        &["Change the backend", "Restart", "Wait"],
+    );
+    facts.files_that_choose_redb.clear();
+    facts.start = None;
+    assert_steps(&to_sqlite::plan(&facts).unwrap(), &["Start", "Wait"]);
+}
