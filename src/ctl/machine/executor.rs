@@ -1,37 +1,157 @@
-//! Runs the steps of a plan.
+//! Runs the steps of a plan, and brings back what ran before if one fails.
+//!
+//! An undo is itself a list of steps. It is tried once, and is never undone. Whatever has happened, the
+//! error says which node serves now, as the machine shows it.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use signal_hook::consts::SIGHUP;
 
+use super::facts::processes::NodeProcess;
+use super::plan::Plan;
 use super::steps::Step;
-use super::systemd::systemctl;
+use super::systemd::{UnitFacts, systemctl};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable::system_files;
 use crate::telemetry::Chain;
 
-/// Does the steps in their order. The error of a step ends with `after_failure`.
-pub(super) fn execute(steps: &[Step], after_failure: &str) -> Result<(), CtlError> {
+/// How a plan is undone.
+pub(super) enum Undo {
+    /// Each step that has begun is [reversed](Step::reversal), the last one first. This would lose the
+    /// writes of a node that has served other data in between.
+    Reverse,
+    /// The opposite command reads the machine, and plans as it would after an interruption. It converts
+    /// the data, so every write stays.
+    Opposite(Box<dyn Fn() -> Result<Vec<Step>, CtlError>>),
+}
+
+struct FailedStep {
+    /// Counted from 1.
+    number: usize,
+    error: Box<CtlError>,
+}
+
+pub(super) fn execute(plan: &Plan) -> Result<(), CtlError> {
     // A lost connection must not leave the node down. Without the handler, it only may.
     let _ = signal_hook::flag::register(SIGHUP, Arc::default());
+    let mut reversals = Vec::new();
+    let result = run_steps("step", &plan.steps, |number, step| {
+        if let Some(Undo::Reverse) = plan.undo_of_step(number) {
+            reversals.push(step.reversal()?);
+        }
+        Ok(())
+    });
+    let Err(failed) = result else {
+        return Ok(());
+    };
+    let mut lines = vec![format!(
+        "step {} failed: {}",
+        failed.number,
+        Chain(&*failed.error)
+    )];
+    let mut advice = plan.after_failure.as_str();
+    if let Some(undo) = plan.undo_of_step(failed.number) {
+        output::stderr_line(&format!(
+            "[{}/{}] Failed. Undoing the command.",
+            failed.number,
+            plan.steps.len()
+        ));
+        match run_undo(undo, reversals) {
+            Ok(()) => {
+                lines.push("The command was undone, and no write is lost.".to_owned());
+                advice = "Remove the cause, and run the command again.";
+            }
+            Err(why) => lines.push(format!("The command was not undone: {why}")),
+        }
+    }
+    lines.extend(state_of(&plan.units));
+    lines.push(advice.to_owned());
+    Err(CtlError::Partial {
+        message: lines.join("\n"),
+        exit: failed.error.exit(),
+    })
+}
+
+/// `reversals` are those of the steps that have begun, in their order.
+fn run_undo(undo: &Undo, reversals: Vec<Vec<Step>>) -> Result<(), String> {
+    let steps = match undo {
+        Undo::Reverse => in_undo_order(reversals),
+        Undo::Opposite(plan) => plan().map_err(|error| match error {
+            // Its own message says that nothing was changed.
+            CtlError::Machine(refusals) => {
+                Vec::from_iter(refusals.iter().map(ToString::to_string)).join("\n")
+            }
+            error => Chain(&error).to_string(),
+        })?,
+    };
+    let result = run_steps("undo", &steps, |_, _| Ok(()));
+    result.map_err(|failed| Chain(&*failed.error).to_string())
+}
+
+/// A node starts again only once all its files are back, and its guard is gone.
+fn in_undo_order(reversals: Vec<Vec<Step>>) -> Vec<Step> {
+    let mut steps: Vec<_> = reversals.into_iter().rev().flatten().collect();
+    steps.sort_by_key(|step| matches!(step, Step::Unit(step) if step.puts_in_service()));
+    steps
+}
+
+/// Calls `before` with each step and its number. `kind` is `step` or `undo`.
+fn run_steps(
+    kind: &str,
+    steps: &[Step],
+    mut before: impl FnMut(usize, &Step) -> Result<(), CtlError>,
+) -> Result<(), FailedStep> {
     // A run that was killed may have changed a unit. Other plans need no systemd on this machine.
     let is_local = |step: &Step| matches!(step, Step::File(_) | Step::Unit(_));
     let mut needs_reload = steps.iter().any(is_local);
+    let label = if kind == "undo" { "undo " } else { "" };
     for (number, step) in (1..).zip(steps) {
-        system_files::step_point(number);
-        output::stderr_line(&format!("[{number}/{}] {step}", steps.len()));
-        let result = reload_for(step, &mut needs_reload).and_then(|()| step.run());
-        result.map_err(|error| CtlError::Partial {
-            message: format!("step {number} failed: {}\n{after_failure}", Chain(&error)),
-            exit: error.exit(),
+        let mut run = || {
+            let point = system_files::step_point(kind, number);
+            point.map_err(CtlError::file("begin", Path::new(kind)))?;
+            output::stderr_line(&format!("[{label}{number}/{}] {step}", steps.len()));
+            before(number, step)?;
+            reload_for(step, &mut needs_reload)?;
+            step.run()
+        };
+        run().map_err(|error| FailedStep {
+            number,
+            error: Box::new(error),
         })?;
         needs_reload |= step.may_change_units();
     }
     if needs_reload {
-        systemctl(&["daemon-reload"])?;
+        // All is done and durable. Without the reload, systemctl only reminds the operator of it.
+        let _ = systemctl(&["daemon-reload"]);
     }
     Ok(())
+}
+
+/// Which of `units` runs a node now. `None` for a plan that has no node on this machine.
+fn state_of(units: &[String]) -> Option<String> {
+    if units.is_empty() {
+        return None;
+    }
+    let processes = NodeProcess::all();
+    for unit in UnitFacts::of_all(units).ok()? {
+        let mut in_unit = processes
+            .iter()
+            .filter(|process| process.unit.as_ref() == Some(&unit.name));
+        let Some(process) = in_unit.next() else {
+            continue;
+        };
+        let kind = if process.is_legacy {
+            "The legacy node "
+        } else {
+            ""
+        };
+        if unit.active_state == "active" {
+            return Some(format!("{kind}{} is running.", unit.name));
+        }
+    }
+    Some("The node is down.".to_owned())
 }
 
 /// Reloads as seldom as possible: it takes a while, and the node may be down.

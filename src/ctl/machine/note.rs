@@ -214,6 +214,10 @@ impl UpgradeNote {
         self.legacy.unit == self.service.unit()
     }
 
+    pub(super) fn units(&self) -> Vec<String> {
+        vec![self.legacy.unit.clone(), self.service.unit()]
+    }
+
     pub(super) fn concerns(&self, unit: &str) -> bool {
         self.legacy.unit == unit || self.service.unit() == unit
     }

@@ -7,8 +7,10 @@ use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::facts::unit_command;
+use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::{FileStep, Step, UnitStep, legacy_files};
@@ -148,6 +150,14 @@ impl OwnService {
         let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
         let client = Client::of_node(&loaded.settings).ok()?;
         client.ask_briefly(&client.endpoints()[0], STATUS).ok()
+    }
+
+    /// Has the steps so far reversed if one fails, unless the node was down before them.
+    pub(super) fn undo_steps_so_far(&self, plan: &mut Plan) {
+        if self.is_up && !self.is_guarded {
+            let outcome = format!("{} runs again as it does now", self.service.unit());
+            plan.undo_steps_so_far(Undo::Reverse, outcome);
+        }
     }
 
     /// No boot may start the node between these steps and those of [`Self::start_steps`].

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
+use super::executor::{self, Undo};
 use super::refusal::Refusal;
 use super::steps::Step;
 use super::systemd;
@@ -56,13 +57,24 @@ impl FactSheet {
 }
 
 /// What a procedure is going to do. Without steps, the headline says why there is nothing to do.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Plan {
     pub(super) found: FactSheet,
     pub(super) steps: Vec<Step>,
     pub(super) warnings: Vec<String>,
-    /// What the operator can do if a step fails.
+    /// The units of this machine that run the node, before or after the plan.
+    pub(super) units: Vec<String>,
+    pub(super) on_failure: Option<OnFailure>,
+    /// What the operator can do if a step fails, and is not undone.
     pub(super) after_failure: String,
+}
+
+/// The undo of a plan's first steps.
+pub(super) struct OnFailure {
+    last_step: usize,
+    undo: Undo,
+    /// What the undo brings back.
+    outcome: String,
 }
 
 impl Plan {
@@ -79,6 +91,35 @@ impl Plan {
 
     pub(super) fn add_all(&mut self, steps: impl IntoIterator<Item = impl Into<Step>>) {
         self.steps.extend(steps.into_iter().map(Into::into));
+    }
+
+    /// Has `undo` run if one of the steps so far fails. `outcome` ends the sentence "If a step fails, ...".
+    pub(super) fn undo_steps_so_far(&mut self, undo: Undo, outcome: String) {
+        self.on_failure = Some(OnFailure {
+            last_step: self.steps.len(),
+            undo,
+            outcome,
+        });
+    }
+
+    /// `number` is counted from 1.
+    pub(super) fn undo_of_step(&self, number: usize) -> Option<&Undo> {
+        let on_failure = self.on_failure.as_ref()?;
+        (number <= on_failure.last_step).then_some(&on_failure.undo)
+    }
+
+    /// What happens if a step fails.
+    pub(super) fn failure_text(&self) -> String {
+        match &self.on_failure {
+            None => "If a step fails, nothing is undone.".to_owned(),
+            Some(on_failure) if on_failure.last_step == self.steps.len() => {
+                format!("If a step fails, {}.", on_failure.outcome)
+            }
+            Some(on_failure) => format!(
+                "If a step up to {} fails, {}. Later steps are not undone.",
+                on_failure.last_step, on_failure.outcome
+            ),
+        }
     }
 
     /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
@@ -106,7 +147,7 @@ impl Plan {
             output::stderr_line(
                 "If this is interrupted, the node may stay down until you run it again.",
             );
-            super::executor::execute(&self.steps, &self.after_failure)?;
+            executor::execute(self)?;
             let summary = summary();
             if !json {
                 output::line(&format!("\n{}", summary.text()))?;
@@ -140,6 +181,9 @@ impl Plan {
                 .zip(&self.steps)
                 .map(|(n, step)| format!("{n:4}. {step}")),
         );
+        if !self.steps.is_empty() {
+            lines.push(format!("\n{}", self.failure_text()));
+        }
         lines.extend(self.warnings.iter().map(|it| format!("\nWarning: {it}")));
         lines.join("\n")
     }
@@ -151,6 +195,7 @@ impl Plan {
             "lines": self.found.lines,
             "found": self.found.fields,
             "steps": steps,
+            "on_failure": self.failure_text(),
             "warnings": self.warnings,
         })
     }

@@ -113,3 +113,17 @@ pub(super) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
         );
     }
 }
+
+/// `last` is how the last step begins whose failure is undone.
+#[track_caller]
+pub(super) fn assert_undone_up_to(plan: &Plan, last: Option<&str>) {
+    let numbered = (1..).zip(steps(plan));
+    let undone = numbered.filter(|(number, _)| plan.undo_of_step(*number).is_some());
+    match (undone.last(), last) {
+        (Some((_, step)), Some(start)) => assert!(step.starts_with(start), "{step}"),
+        (found, expected) => assert!(
+            found.is_none() && expected.is_none(),
+            "{found:?}, {expected:?}"
+        ),
+    }
+}

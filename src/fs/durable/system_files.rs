@@ -103,7 +103,14 @@ pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
     fsync_parent(dir)
 }
 
-/// A crash point before the step `number` of a command that changes the machine.
-pub(crate) fn step_point(number: usize) {
-    crash_point("step", Path::new(&number.to_string()));
+/// A crash point before the step `number` of a command that changes the machine. `kind` is `step` or
+/// `undo`. In a debug build, `ASPEN_TEST_FAIL_AT` makes the step fail instead.
+pub(crate) fn step_point(kind: &str, number: usize) -> io::Result<()> {
+    crash_point(kind, Path::new(&number.to_string()));
+    if cfg!(debug_assertions)
+        && std::env::var("ASPEN_TEST_FAIL_AT").is_ok_and(|at| at == format!("{kind} {number}"))
+    {
+        return Err(io::Error::other("a test asked for this"));
+    }
+    Ok(())
 }

@@ -52,7 +52,7 @@ impl MemberSetup {
         }
         let private = |path: PathBuf, text: String| InstalledFile {
             path,
-            text,
+            content: text.into(),
             mode: 0o600,
             owner: None,
         };
@@ -105,9 +105,9 @@ impl MemberSetup {
 
 fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<FileStep, CtlError> {
     let issued = certificates::issue(ca, names)?;
-    let public = |name: &str, text| InstalledFile {
+    let public = |name: &str, text: String| InstalledFile {
         path: dir.join(name),
-        text,
+        content: text.into(),
         mode: 0o644,
         owner: None,
     };

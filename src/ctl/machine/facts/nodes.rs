@@ -88,6 +88,12 @@ impl MachineFacts {
         self.nodes.iter().find(|node| node.unit.name == unit)
     }
 
+    pub(crate) fn note(&self, legacy_unit: &str) -> Option<&UpgradeNote> {
+        self.notes
+            .iter()
+            .find(|note| note.legacy.unit == legacy_unit)
+    }
+
     pub(crate) fn running_legacy_node(&self, unit: &str) -> Option<&FoundNode> {
         self.node(unit)
             .filter(|node| node.is_legacy && node.process.is_some())

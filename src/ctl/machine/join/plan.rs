@@ -34,7 +34,9 @@ pub(super) fn plan(
     {
         let id = decision.removes;
         plan.add(ClusterStep::RemoveMember { access, id });
-        plan.add(DataStep::SetAside(own.data_dir()));
+        // The cluster would bar the former data from here on.
+        own.undo_steps_so_far(&mut plan);
+        plan.add(DataStep::set_aside(own.data_dir()));
         plan.add(DataStep::AssignCluster {
             dir: own.data_dir(),
             node_id: decision.id,
@@ -54,6 +56,9 @@ pub(super) fn plan(
             peer: peer.to_owned(),
             role: decision.role,
         });
+    }
+    if !decision.sets_data_aside {
+        own.undo_steps_so_far(&mut plan);
     }
     plan
 }
@@ -92,6 +97,7 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
     Plan {
         found,
         warnings,
+        units: vec![unit],
         after_failure: "Nothing was deleted. Remove the cause, and run the command again. If the \
                         cluster has known this machine with other data, add --replace."
             .to_owned(),

@@ -171,3 +171,15 @@ fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_
         ],
     );
 }
+
+#[test]
+fn a_failure_is_undone_until_the_data_is_set_aside() {
+    samples::assert_undone_up_to(
+        &plan(Disk::Working, false, true),
+        Some("Have the cluster store"),
+    );
+    samples::assert_undone_up_to(
+        &plan(Disk::Stopped, true, false),
+        Some("Have the other members remove"),
+    );
+}

@@ -43,6 +43,8 @@ pub(super) fn plan(
     }
     if let Some(own) = own {
         plan.add(UnitStep::Start(own.service.unit()));
+        plan.units.push(own.service.unit());
+        own.undo_steps_so_far(&mut plan);
     }
     Ok(plan)
 }

@@ -48,7 +48,7 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     let peer = peer_address(&facts.settings, facts.data.as_ref());
     let mut plan = describe(own, facts, &peer)?;
     plan.add_all(own.stop_steps());
-    plan.add(DataStep::SetAside(dir.clone()));
+    plan.add(DataStep::set_aside(dir.clone()));
     plan.add(DataStep::Restore {
         from: facts.backup.clone(),
         dir,
@@ -70,6 +70,8 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
         });
     }
     plan.add_all(own.start_steps());
+    // From here on, the node confirms writes that the former data lacks.
+    own.undo_steps_so_far(&mut plan);
     plan.add(UnitStep::AwaitSqlite {
         unit: own.service.unit(),
         settings: Box::new(facts.settings.clone()),
@@ -116,6 +118,7 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
     Ok(Plan {
         found,
         warnings,
+ units: vec![unit],
         after_failure: "The former data is set aside, not deleted. Remove the cause, and run the command again.".to_owned(),
         ..Plan::default()
     })

@@ -57,3 +57,11 @@ fn only_a_member_is_told_to_have_the_others_join() {
         assert_eq!(names_join, members.len() > 1);
     }
 }
+
+#[test]
+fn a_failure_is_undone_until_the_node_serves_the_backup() {
+    let mut own = samples::own_service();
+    samples::assert_undone_up_to(&plan(&own, &facts(&[1])).unwrap(), Some("Start"));
+    own.is_up = false;
+    samples::assert_undone_up_to(&plan(&own, &facts(&[1])).unwrap(), None);
+}

@@ -33,6 +33,7 @@ pub(super) struct RollbackFacts {
     /// The files that must be edited, because they would override the backend that a drop-in chooses.
     pub(super) files_that_choose_redb: Vec<PathBuf>,
     pub(super) data: DataState,
+    pub(super) is_service_up: bool,
 }
 
 /// What the data directory holds.
@@ -62,22 +63,42 @@ pub(super) struct DataFigures {
 impl RollbackFacts {
     /// Fails if the legacy node could not run again.
     pub(super) fn read(note: &UpgradeNote, machine: &MachineFacts) -> Result<Self, CtlError> {
+        let mut facts = Self::read_files(note, machine);
+        if machine.running_legacy_node(&note.legacy.unit).is_none() {
+            facts.read_legacy_unit(machine, false)?;
+            require_same_data(note, machine)?;
+            facts.data = DataState::read(&DataDir::new(&note.data_dir));
+        }
+        Ok(facts)
+    }
+
+    pub(super) fn read_files(note: &UpgradeNote, machine: &MachineFacts) -> Self {
         let hiding_places = programs::hiding_places();
-        let mut facts = Self {
+        let service = machine.node(&note.service.unit());
+        Self {
             note: note.clone(),
             files: FileListing::read(note.directories(&hiding_places)),
             hiding_places,
             is_program_overwritten: programs::is_packaged_node(&note.legacy.program),
             files_that_choose_redb: Vec::new(),
             data: DataState::InUseByLegacyNode,
-        };
-        if machine.running_legacy_node(&note.legacy.unit).is_none() {
-            facts.require_legacy_files()?;
-            require_same_data(note, machine)?;
-            facts.files_that_choose_redb = files_that_choose_redb(note, &facts.files, machine)?;
-            facts.data = DataState::read(&DataDir::new(&note.data_dir));
+            is_service_up: service.is_some_and(|node| node.unit.is_up()),
         }
-        Ok(facts)
+    }
+
+    /// Fails if the legacy unit could not run on SQLite. If `will_keep_program`, an upgrade is about to copy
+    /// the program from its process.
+    pub(super) fn read_legacy_unit(
+        &mut self,
+        machine: &MachineFacts,
+        will_keep_program: bool,
+    ) -> Result<(), Refusal> {
+        self.require_legacy_files()?;
+        if !will_keep_program {
+            self.require_legacy_program()?;
+        }
+        self.files_that_choose_redb = files_that_choose_redb(&self.note, &self.files, machine)?;
+        Ok(())
     }
 
     pub(super) fn require_legacy_files(&self) -> Result<(), Refusal> {
@@ -96,15 +117,18 @@ impl RollbackFacts {
         {
             return gone(file);
         }
+        Ok(())
+    }
+
+    pub(super) fn require_legacy_program(&self) -> Result<(), Refusal> {
+        let program = &self.note.legacy.program;
         if self.is_program_overwritten {
             let kept = programs::kept_name(Path::new(NODE_PROGRAM));
             if !self.files.has(&kept) {
-                return gone(&kept);
+                return Err(Refusal::LegacyFileGone(kept));
             }
-        } else if !self.files.has(&legacy.program)
-            && !self.files.has(&programs::kept_name(&legacy.program))
-        {
-            return gone(&legacy.program);
+        } else if !self.files.has(program) && !self.files.has(&programs::kept_name(program)) {
+            return Err(Refusal::LegacyFileGone(program.clone()));
         }
         Ok(())
     }
@@ -214,7 +238,10 @@ fn files_that_choose_redb(
             .and_then(|place| read_text(&place));
         text.is_some_and(|text| chooses_redb(&text))
     });
-    for other in machine.legacy_nodes() {
+    for other in machine
+        .legacy_nodes()
+        .filter(|node| node.unit.name != legacy.unit)
+    {
         if let Some(file) = other.setting_files().iter().find(|it| files.contains(it)) {
             return Err(fixed(file, Some(other.unit.name.clone())));
         }

@@ -5,7 +5,7 @@ mod facts;
 mod plan;
 #[cfg(test)]
 mod tests;
-mod via;
+pub(super) mod via;
 
 use std::path::PathBuf;
 
@@ -93,6 +93,27 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             .into())
         }
     }
+}
+
+/// The steps that undo a failed upgrade of the legacy unit `unit`.
+pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError> {
+    let machine = MachineFacts::read(Some(unit))?;
+    let Some(note) = machine.note(unit) else {
+        return Ok(Vec::new());
+    };
+    Ok(plan::plan(&RollbackFacts::read(note, &machine)?, &machine)?.steps)
+}
+
+/// Why the legacy node of `note` could not be brought back after its upgrade, if it could not. If
+/// `will_keep_program`, the upgrade copies its program from its process.
+pub(super) fn problem(
+    note: &UpgradeNote,
+    machine: &MachineFacts,
+    will_keep_program: bool,
+) -> Option<String> {
+    let mut facts = RollbackFacts::read_files(note, machine);
+    let refusal = facts.read_legacy_unit(machine, will_keep_program).err()?;
+    Some(refusal.to_string())
 }
 
 fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {

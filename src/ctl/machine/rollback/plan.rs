@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::facts::{BACKEND_VARIABLE, DataFigures, DataState, RollbackFacts};
 use crate::config::cluster_file::ClusterFile;
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::{SHARED_NAMES, kept_name};
@@ -19,7 +20,8 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
-use crate::ctl::machine::{drop_ins, figures};
+use crate::ctl::machine::{drop_ins, figures, upgrade};
+
 use crate::format::Kind;
 use crate::fs::names::{DataDir, with_suffix};
 use crate::migration::legacy::limits::limits;
@@ -40,6 +42,11 @@ pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan
         ));
         put_programs_back(&mut plan, facts);
         stop_both(&mut plan, note, &facts.files);
+        // Once a member has told the others how far it has come, they may convert their data. It must
+        // then confirm no further write.
+        if note.is_complete {
+            undo_steps_so_far(&mut plan, facts);
+        }
         convert_data(&mut plan, facts)?;
         put_files_back(&mut plan, facts);
         plan.add_all(
@@ -50,11 +57,28 @@ pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan
                 .map(FileStep::ChooseSqlite),
         );
         start_legacy_node(&mut plan, facts);
+        if note.listed_members() == 1 {
+            undo_steps_so_far(&mut plan, facts);
+        }
     }
     let from = note.file();
     let to = facts.files.unused_name(with_suffix(&from, ".rolled-back"));
     plan.add(FileStep::Rename { from, to });
     Ok(plan)
+}
+
+/// Nothing is undone if the operator had stopped the service.
+fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts) {
+    if facts.note.is_complete && !facts.is_service_up {
+        return;
+    }
+    let outcome = format!(
+        "the packaged {} runs again with every write",
+        facts.note.service.unit()
+    );
+    let unit = facts.note.legacy.unit.clone();
+    let undo = Undo::Opposite(Box::new(move || upgrade::after_failed_rollback(&unit)));
+    plan.undo_steps_so_far(undo, outcome);
 }
 
 /// A plan without steps.
@@ -79,6 +103,7 @@ fn describe(note: &UpgradeNote, machine: &MachineFacts) -> Plan {
             machine.command_for("rollback", &legacy.unit),
             machine.command_for("upgrade", &legacy.unit)
         ),
+        units: note.units(),
         ..Plan::default()
     }
 }

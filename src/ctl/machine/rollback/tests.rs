@@ -45,6 +45,7 @@ fn upgraded(note: &str) -> RollbackFacts {
         files: samples::files(&note, &UPGRADED),
         hiding_places: vec![LEGACY_PROGRAM.into()],
         is_program_overwritten: false,
+        is_service_up: true,
         files_that_choose_redb: Vec::new(),
         data: to_convert(&[1, 2, 3][..note.listed_members()], 100),
         note,
@@ -55,6 +56,7 @@ fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
     let mut facts = upgraded(note);
     change(&mut facts);
     facts.require_legacy_files()?;
+    facts.require_legacy_program()?;
     super::plan::plan(&facts, &MachineFacts::default())
 }
 
@@ -201,5 +203,18 @@ fn a_rollback_that_could_not_end_is_refused() {
     for (note, change, part) in cases {
         let refusal = plan(note, change).err().unwrap().to_string();
         assert!(refusal.contains(part), "{part}: {refusal}");
+    }
+}
+
+#[test]
+fn a_failure_is_undone_unless_other_members_may_rely_on_this_one() {
+    let cases: [(&str, Change, Option<&str>); 4] = [
+        ("kv-upgraded", |_| {}, Some("Wait until the legacy node")),
+        ("kv-upgraded", |facts| facts.is_service_up = false, None),
+        ("cluster-upgraded-1", |_| {}, Some("Stop")),
+        ("cluster-rollback-interrupted-1", |_| {}, None),
+    ];
+    for (note, change, last) in cases {
+        samples::assert_undone_up_to(&plan(note, change).unwrap(), last);
     }
 }

@@ -12,6 +12,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file;
 use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::note::UpgradeNote;
@@ -19,7 +20,9 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::transfer::{self, StoppedMember};
-use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, legacy_files};
+use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
+use crate::ctl::machine::upgrade;
+
 use crate::fs::names::DataDir;
 
 /// A member's part in the rollback of its cluster.
@@ -27,7 +30,7 @@ use crate::fs::names::DataDir;
 pub(super) enum RollbackStage {
     /// Says what the whole rollback would do here.
     Check,
-    /// Stops the node, and says how far it has come.
+    /// Stops the node, discards the files of an earlier attempt, and says how far it has come.
     Stop,
     Convert,
     Send,
@@ -60,10 +63,16 @@ pub(super) fn run_on_all(
         },
     };
     let machines = RemoteMachines { template, file };
-    let reports = machines.dry_run("rollback --stage check")?;
-    plan(&machines, &reports)?.carry_out(consent, json, || {
+    read_and_plan(&machines)?.carry_out(consent, json, || {
         FactSheet::new("Done. The legacy nodes run, all with the same data.".to_owned())
     })
+}
+
+pub(in crate::ctl::machine) fn read_and_plan(machines: &RemoteMachines) -> Result<Plan, CtlError> {
+    Ok(plan(
+        machines,
+        &machines.dry_run("rollback --stage check")?,
+    )?)
 }
 
 /// No legacy node starts before all members have the same files. So a member that has them is the source
@@ -73,8 +82,9 @@ fn plan(machines: &RemoteMachines, reports: &MemberReports) -> Result<Plan, Refu
     let with_state = |state: &str| members_with(reports, |it| it["found"]["state"] == state);
     let without_files = with_state("needs_files");
     let with_files = with_state("has_files");
+    let is_first_attempt = without_files.len() == reports.len();
     if !without_files.is_empty() {
-        if with_files.is_empty() && without_files.len() < reports.len() {
+        if with_files.is_empty() && !is_first_attempt {
             return Err(Refusal::UpgradeUnfinished);
         }
         plan.add(ClusterStep::ShareLegacyFiles {
@@ -90,7 +100,44 @@ fn plan(machines: &RemoteMachines, reports: &MemberReports) -> Result<Plan, Refu
         "rollback --stage finish",
         "Start the legacy nodes",
     ));
+    if is_first_attempt {
+        let machines = machines.clone();
+        let undo = Undo::Opposite(Box::new(move || undo(&machines)));
+        let outcome = "the cluster runs this release again, unless most legacy nodes have started";
+        plan.undo_steps_so_far(undo, outcome.to_owned());
+    }
     Ok(plan)
+}
+
+/// All members must go forward on the same kind of files. So if one lacks those for the legacy release,
+/// the others discard theirs before any node starts. None has begun to swap then.
+fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
+    let reports = machines.dry_run("rollback --stage check")?;
+    let started = members_with(&reports, |report| {
+        !has_steps(report) || report["found"]["state"] == "runs"
+    });
+    if 2 * started.len() > reports.len() {
+        let why = format!(
+            "the legacy nodes on {} run already.",
+            machines.hosts(&started)
+        );
+        return Err(CtlError::Transient(why));
+    }
+    let with_state =
+        |state: &str| members_with(&reports, |report| report["found"]["state"] == state);
+    let mut steps = Vec::new();
+    if !with_state("needs_files").is_empty() {
+        let what = "Discard the files for the legacy release";
+        let discard = remote_step(
+            machines,
+            with_state("has_files"),
+            "rollback --stage stop",
+            what,
+        );
+        steps.extend(discard.map(Step::from));
+    }
+    steps.extend(upgrade::via::after_failed_rollback(machines)?);
+    Ok(steps)
 }
 
 pub(super) fn run_stage(
@@ -112,6 +159,7 @@ pub(super) fn run_stage(
             ));
             let files = FileListing::read(note.directories(&[]));
             super::plan::stop_both(&mut plan, note, &files);
+            plan.add(DataStep::DiscardLegacyFiles(dir));
             return plan.carry_out(consent, json, || {
                 let mut sheet = FactSheet::default();
                 sheet.add_fields(json!(StoppedMember::read(note)));
@@ -133,6 +181,8 @@ pub(super) fn run_stage(
                 member.has_shared_files = true;
             }
             plan = super::plan::plan(&RollbackFacts::read(&note, machine)?, machine)?;
+            // The command that runs the stages decides for all members.
+            plan.on_failure = None;
         }
     }
     plan.carry_out(consent, json, FactSheet::default)

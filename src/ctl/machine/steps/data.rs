@@ -48,8 +48,12 @@ pub(in crate::ctl::machine) enum DataStep {
     ReceiveLegacyFiles(DataDir),
     /// Sets the node's own files aside, and puts those for the legacy release in their place.
     Swap(DataDir),
-    /// Moves the node's files into a new directory beside them.
-    SetAside(DataDir),
+    /// Removes the files for the legacy release, unless the swap has begun.
+    DiscardLegacyFiles(DataDir),
+    /// Moves the node's files into a new directory beside them, whose name begins with `name`.
+    SetAside { dir: DataDir, name: String },
+    /// Moves them back, into a directory that has none.
+    PutBack { dir: DataDir, from: PathBuf },
     /// Lets an empty node join only this cluster.
     AssignCluster {
         dir: DataDir,
@@ -68,6 +72,39 @@ pub(in crate::ctl::machine) enum DataStep {
 }
 
 impl DataStep {
+    pub(crate) fn set_aside(dir: DataDir) -> Self {
+        let name = format!("{SET_ASIDE}-{}", time_stamp());
+        Self::SetAside { dir, name }
+    }
+
+    pub(super) fn reversal(&self) -> Option<Self> {
+        match self {
+            Self::SetAside { dir, name } => Some(Self::PutBack {
+                dir: dir.clone(),
+                from: durable::unused_name(dir.path().join(name)),
+            }),
+            Self::Restore { dir, .. } => Some(Self::SetAside {
+                dir: dir.clone(),
+                name: format!("{SET_ASIDE}-restored-{}", time_stamp()),
+            }),
+            // A start carries on from whatever it has done.
+            Self::Rebuild(_) => None,
+            // These lead to another release or another cluster. No plan reverses them.
+            Self::Give { .. }
+            | Self::ConvertForLegacy { .. }
+            | Self::ConvertForMembers { .. }
+            | Self::ExchangeLegacyFiles { .. }
+            | Self::ReceiveLegacyFiles(_)
+            | Self::Swap(_)
+            | Self::DiscardLegacyFiles(_)
+            | Self::PutBack { .. }
+            | Self::AssignCluster { .. } => {
+                debug_assert!(false, "{self} cannot be reversed");
+                None
+            }
+        }
+    }
+
     pub(super) fn run(&self) -> Result<(), CtlError> {
         match self {
             Self::Give {
@@ -83,7 +120,9 @@ impl DataStep {
             Self::ExchangeLegacyFiles { note, file } => exchange::run(note, file),
             Self::ReceiveLegacyFiles(dir) => transfer::receive(dir, &mut std::io::stdin().lock()),
             Self::Swap(dir) => legacy_files::swap(dir),
-            Self::SetAside(dir) => set_aside(dir),
+            Self::DiscardLegacyFiles(dir) => legacy_files::discard(dir),
+            Self::SetAside { dir, name } => set_aside(dir, name),
+            Self::PutBack { dir, from } => put_back(dir, from),
             Self::AssignCluster {
                 dir,
                 node_id,
@@ -116,7 +155,9 @@ impl fmt::Display for DataStep {
             Self::Swap(_) => f.write_str(
                 "Set the present data files aside, and put the legacy files in their place",
             ),
-            Self::SetAside(dir) => write!(f, "Set the data aside in {}", dir.path().display()),
+            Self::DiscardLegacyFiles(_) => f.write_str("Remove the files of an earlier attempt"),
+Self::SetAside { dir, .. } => write!(f, "Set the data aside in {}", dir.path().display()),
+Self::PutBack { dir, .. } => write!(f, "Put the former data back in {}", dir.path().display()),
             Self::AssignCluster { cluster_id, .. } => {
                 write!(f, "Let the node join only the cluster {cluster_id}")
             }
@@ -167,7 +208,7 @@ pub(in crate::ctl::machine) fn is_setting_aside(dir: &DataDir) -> bool {
     durable::exists(&dir.path().join(SETTING_ASIDE))
 }
 
-fn set_aside(dir: &DataDir) -> Result<(), CtlError> {
+fn set_aside(dir: &DataDir, name: &str) -> Result<(), CtlError> {
     if !durable::is_dir(dir.path()) {
         return Ok(());
     }
@@ -177,8 +218,24 @@ fn set_aside(dir: &DataDir) -> Result<(), CtlError> {
         durable::create_dir(&work)?;
         files::rename(&file, &work.join(file.file_name().unwrap_or_default()))?;
     }
-    let name = format!("{SET_ASIDE}-{}", time_stamp());
     files::rename(&work, &durable::unused_name(dir.path().join(name)))
+}
+
+/// It passes through the states of [`set_aside`] backwards, so that step can carry on after a kill.
+fn put_back(dir: &DataDir, from: &Path) -> Result<(), CtlError> {
+    let work = dir.path().join(SETTING_ASIDE);
+    if !durable::exists(from) && !durable::exists(&work) {
+        return Ok(());
+    }
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    files::rename(from, &work)?;
+    for file in files_in(&work, |_| true)? {
+        files::rename(
+            &file,
+            &dir.path().join(file.file_name().unwrap_or_default()),
+        )?;
+    }
+    Ok(system_files::remove_dir(&work)?)
 }
 
 fn assign_cluster(dir: &DataDir, node_id: u64, cluster_id: &str) -> Result<(), CtlError> {

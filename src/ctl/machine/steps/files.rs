@@ -42,6 +42,8 @@ pub(in crate::ctl::machine) enum FileStep {
     },
     /// Replaces redb by SQLite where a script, a unit or an environment file names the backend.
     ChooseSqlite(PathBuf),
+    /// Gives a file the content that it had before an earlier step.
+    PutBack(InstalledFile),
 }
 
 impl FileStep {
@@ -106,7 +108,44 @@ impl FileStep {
             Self::KeepProgram { pid, to } => keep_program(*pid, to),
             Self::Configure { file, settings } => Ok(rewrite::set(file, settings).map(drop)?),
             Self::ChooseSqlite(file) => choose_sqlite_in(file),
+            Self::PutBack(file) => write(file),
         }
+    }
+
+    pub(super) fn reversal(&self) -> Result<Vec<Self>, CtlError> {
+        let changed_files = match self {
+            Self::Rename { from, to } => {
+                // Without this, a failed rename would be "undone" by moving the file that was in its way.
+                if durable::exists(to) {
+                    return Ok(Vec::new());
+                }
+                return Ok(vec![Self::Rename {
+                    from: to.clone(),
+                    to: from.clone(),
+                }]);
+            }
+            Self::Write { path, .. } | Self::Remove { path, .. } => vec![path.clone()],
+            Self::KeepProgram { to, .. } => vec![to.clone()],
+            Self::PutBack(file) => vec![file.path.clone()],
+            Self::Install { files, .. } => files.iter().map(|file| file.path.clone()).collect(),
+            // These two edit the file to which a link leads.
+            Self::Configure { file, .. } | Self::ChooseSqlite(file) => {
+                vec![durable::follow(file).map_err(CtlError::file("read", file))?]
+            }
+        };
+        changed_files
+            .into_iter()
+            .map(Self::to_present_state)
+            .collect()
+    }
+
+    /// The step that makes `path` as it is now.
+    fn to_present_state(path: PathBuf) -> Result<Self, CtlError> {
+        if !durable::exists(&path) {
+            let purpose = format!("Remove {}", path.display());
+            return Ok(Self::Remove { path, purpose });
+        }
+        InstalledFile::read(&path).map(Self::PutBack)
     }
 }
 
@@ -127,6 +166,7 @@ impl fmt::Display for FileStep {
                 [only] => write!(f, "Set {} in {}", only.key, file.display()),
                 _ => write!(f, "Change the settings in {}", file.display()),
             },
+            Self::PutBack(file) => write!(f, "Put back the former {}", file.path.display()),
             Self::ChooseSqlite(file) => write!(
                 f,
                 "Change the backend to sqlite in {}, and keep a copy beside it",
@@ -136,10 +176,10 @@ impl fmt::Display for FileStep {
     }
 }
 
-/// A file with a secret or a certificate.
+/// A file with its content, which may be a secret.
 pub(in crate::ctl::machine) struct InstalledFile {
     pub(crate) path: PathBuf,
-    pub(crate) text: String,
+    pub(crate) content: Vec<u8>,
     pub(crate) mode: u32,
     /// `None` is the owner of its directory.
     pub(crate) owner: Option<FileOwner>,
@@ -151,26 +191,40 @@ impl fmt::Debug for InstalledFile {
     }
 }
 
+impl InstalledFile {
+    /// The file to which `path` leads.
+    fn read(path: &Path) -> Result<Self, CtlError> {
+        let read_error = CtlError::file("read", path);
+        let target = durable::follow(path).map_err(read_error)?;
+        let metadata = durable::metadata(&target).map_err(read_error)?;
+        let content = durable::read_regular_following_links(&target, metadata.len());
+        Ok(Self {
+            path: path.to_owned(),
+            content: content.map_err(read_error)?,
+            mode: metadata.mode() & 0o7777,
+            owner: Some(FileOwner::of(&metadata)),
+        })
+    }
+}
+
+fn write(file: &InstalledFile) -> Result<(), CtlError> {
+    Ok(system_files::write_file(
+        &file.path,
+        &file.content,
+        file.mode,
+        file.owner,
+    )?)
+}
+
 fn install(file: &InstalledFile) -> Result<(), CtlError> {
-    let InstalledFile {
-        path,
-        text,
-        mode,
-        owner,
-    } = file;
-    if let Some(former) = read_text(path) {
-        if former.trim() == text.trim() {
+    if let Some(former) = read_text(&file.path) {
+        if former.as_bytes().trim_ascii() == file.content.trim_ascii() {
             return Ok(());
         }
-        let aside = durable::unused_name(with_suffix(path, ".replaced"));
+        let aside = durable::unused_name(with_suffix(&file.path, ".replaced"));
         system_files::write_file(&aside, former.as_bytes(), durable::FILE_MODE, None)?;
     }
-    Ok(system_files::write_file(
-        path,
-        text.as_bytes(),
-        *mode,
-        *owner,
-    )?)
+    write(file)
 }
 
 /// Removes a file, and its directory if nothing else is in it.
@@ -203,18 +257,15 @@ fn keep_program(pid: i32, to: &Path) -> Result<(), CtlError> {
     Ok(system_files::write_file(to, &program, 0o755, None)?)
 }
 
-fn choose_sqlite_in(file: &Path) -> Result<(), CtlError> {
-    let read_error = CtlError::file("read", file);
-    let file = durable::follow(file).map_err(read_error)?;
-    let metadata = durable::metadata(&file).map_err(read_error)?;
-    let bytes = durable::read_regular_following_links(&file, metadata.len()).map_err(read_error)?;
-    let changed = with_sqlite(&bytes);
-    if changed == bytes {
+fn choose_sqlite_in(path: &Path) -> Result<(), CtlError> {
+    let target = durable::follow(path).map_err(CtlError::file("read", path))?;
+    let mut file = InstalledFile::read(&target)?;
+    let changed = with_sqlite(&file.content);
+    if changed == file.content {
         return Ok(());
     }
-    let mode = metadata.mode() & 0o7777;
-    let owner = Some(FileOwner::of(&metadata));
-    let copy = durable::unused_name(with_suffix(&file, ".on-redb"));
-    system_files::write_file(&copy, &bytes, mode, owner)?;
-    Ok(system_files::write_file(&file, &changed, mode, owner)?)
+    let copy = durable::unused_name(with_suffix(&target, ".on-redb"));
+    system_files::write_file(&copy, &file.content, file.mode, file.owner)?;
+    file.content = changed;
+    write(&file)
 }

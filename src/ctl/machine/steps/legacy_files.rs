@@ -59,9 +59,12 @@ pub(in crate::ctl::machine) fn suits_legacy_node(dir: &DataDir) -> bool {
 
 /// Whether a swap is due or half done. No node may start on `dir` then.
 pub(in crate::ctl::machine) fn is_swapping(dir: &DataDir) -> bool {
-    let work = dir.path().join(WORK);
-    let has_former_files = durable::list(&work).is_ok_and(|names| names.iter().any(|it| it != NEW));
-    has_former_files || durable::exists(&staging_dir(dir).sqlite())
+    has_begun_to_swap(dir) || durable::exists(&staging_dir(dir).sqlite())
+}
+
+fn has_begun_to_swap(dir: &DataDir) -> bool {
+    let names = durable::list(&dir.path().join(WORK)).unwrap_or_default();
+    names.iter().any(|name| name != NEW)
 }
 
 pub(super) fn convert_for_legacy(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
@@ -213,6 +216,17 @@ pub(super) fn stop_catch_up() -> Result<(), CtlError> {
         // A unit that has not failed is gone already.
         let _ = systemd::systemctl(&["reset-failed", CATCH_UP_UNIT]);
         durable::remove(Path::new(CATCH_UP_CONFIG))?;
+    }
+    Ok(())
+}
+
+/// The state machine goes first, since it makes the swap due.
+pub(super) fn discard(dir: &DataDir) -> Result<(), CtlError> {
+    let staged = staging_dir(dir).sqlite();
+    if durable::exists(&staged) && !has_begun_to_swap(dir) {
+        durable::remove(&staged)?;
+        durable::fsync_parent(&staged)?;
+        empty_staging_dir(dir)?;
     }
     Ok(())
 }

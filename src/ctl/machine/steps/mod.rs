@@ -1,5 +1,5 @@
-//! The steps of all commands, by what they change. Each kind has a file, with what its steps do and how
-//! a plan shows them. `legacy_files` makes the data of a rollback, `transfer` carries it between members,
+//! The steps of all commands, by what they change. Each kind has a file, with what its steps do, how
+//! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `transfer` carries it between members,
 //! and `exchange` does that without `--via`.
 //!
 //! A step is durable when it ends, and may be repeated.
@@ -37,6 +37,17 @@ impl Step {
             Self::Data(step) => step.run(),
             Self::Cluster(step) => step.run(),
         }
+    }
+
+    /// The steps that undo this one, however far it gets. Call it just before the step runs.
+    pub(super) fn reversal(&self) -> Result<Vec<Self>, CtlError> {
+        Ok(match self {
+            Self::File(step) => step.reversal()?.into_iter().map(Self::File).collect(),
+            Self::Unit(step) => step.reversal()?.into_iter().map(Self::Unit).collect(),
+            Self::Data(step) => step.reversal().into_iter().map(Self::Data).collect(),
+            // A change of members is the cluster's, and stands.
+            Self::Cluster(_) => Vec::new(),
+        })
     }
 
     /// Whether it may change a file that systemd reads.

@@ -64,6 +64,29 @@ impl UnitStep {
         }
     }
 
+    pub(super) fn reversal(&self) -> Result<Vec<Self>, CtlError> {
+        Ok(match self {
+            Self::Enable(unit) if !UnitFacts::of(unit)?.is_enabled => {
+                vec![Self::Disable(unit.clone())]
+            }
+            Self::Disable(unit) if UnitFacts::of(unit)?.is_enabled => {
+                vec![Self::Enable(unit.clone())]
+            }
+            Self::Stop(unit) if UnitFacts::of(unit)?.is_up() => vec![Self::Start(unit.clone())],
+            Self::Start(unit) if !UnitFacts::of(unit)?.is_up() => vec![Self::Stop(unit.clone())],
+            Self::Restart(unit) => vec![Self::Stop(unit.clone()), Self::Start(unit.clone())],
+            Self::Reload(unit) => vec![Self::Reload(unit.clone())],
+            // The unit is in that state already.
+            Self::Enable(_) | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
+            Self::AwaitSqlite { .. } | Self::AwaitLegacy { .. } => Vec::new(),
+        })
+    }
+
+    /// Whether it has a node read its files.
+    pub(crate) fn puts_in_service(&self) -> bool {
+        matches!(self, Self::Start(_) | Self::Restart(_) | Self::Reload(_))
+    }
+
     pub(super) fn changes_links(&self) -> bool {
         matches!(self, Self::Enable(_) | Self::Disable(_))
     }

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use super::config::ServiceConfig;
 use super::legacy_node::{NodeToUpgrade, for_instance};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
@@ -14,6 +13,7 @@ use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
 use crate::ctl::machine::service::{self, LOCAL_UNITS};
 use crate::ctl::machine::steps::legacy_files;
 use crate::ctl::machine::systemd::UnitFacts;
+use crate::ctl::machine::{drop_ins, rollback};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::summary::DataSummary;
@@ -34,7 +34,12 @@ pub(super) struct UpgradeFacts {
     pub(super) drop_in: String,
     /// The units that matter here, and that run or are starting.
     pub(super) running_units: Vec<String>,
-    pub(super) legacy_program: LegacyProgram,
+    /// Whether the service has taken the legacy node's place already.
+    pub(super) is_service_up: bool,
+    /// The process that has the only copy of the legacy program, because the package has its path.
+    pub(super) process_with_program: Option<i32>,
+    /// Why a rollback could not bring the legacy node back, if it could not.
+    pub(super) rollback_problem: Option<String>,
     /// The paths at which a legacy program hides a packaged one.
     pub(super) hiding_places: Vec<PathBuf>,
     pub(super) template: LegacyTemplate,
@@ -45,14 +50,6 @@ pub(super) struct UpgradeFacts {
     pub(super) is_swapping: bool,
     /// `None` where a dry run of the start would tell nothing.
     pub(super) start: Option<StartFacts>,
-}
-
-/// The package overwrites a legacy program that has its path.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum LegacyProgram {
-    OnDisk,
-    OnlyInProcess(i32),
-    Lost,
 }
 
 /// A legacy template `aspen-node@.service` hides the packaged one. Each of its instances gets a copy,
@@ -92,9 +89,10 @@ impl UpgradeFacts {
         let running = UnitFacts::of_all(&names)?
             .into_iter()
             .filter(UnitFacts::is_up);
+        let running_units: Vec<_> = running.map(|unit| unit.name).collect();
         let dir = DataDir::new(&note.data_dir);
         let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&note.legacy.unit));
-        let mut facts = Self {
+        Ok(Self {
             is_new: node.is_new,
             warnings: node.warnings,
             owner,
@@ -104,8 +102,11 @@ impl UpgradeFacts {
                 &note.data_dir,
                 &note.hidden_variables,
             ),
-            running_units: running.map(|unit| unit.name).collect(),
-            legacy_program: legacy_program(&note, machine),
+            is_service_up: running_units.contains(&note.service.unit())
+                && !is_legacy_up(&note, machine),
+            running_units,
+            rollback_problem: None,
+            process_with_program: process_with_program(&note, machine),
             hiding_places,
             template: LegacyTemplate::read(&note, machine),
             is_unit_linked: unit_file.is_ok_and(|file| file.is_symlink()),
@@ -116,43 +117,42 @@ impl UpgradeFacts {
             note,
             files,
             config,
-        };
-        facts.start = facts.read_start(machine);
-        Ok(facts)
+        })
     }
 
     pub(super) fn is_up(&self, unit: &str) -> bool {
         self.running_units.iter().any(|running| running == unit)
     }
 
-    fn read_start(&self, machine: &MachineFacts) -> Option<StartFacts> {
-        let legacy = machine.node(&self.note.legacy.unit);
-        let is_legacy_up = legacy.is_some_and(|node| node.is_legacy && node.unit.is_up());
-        let is_service_up = !is_legacy_up && self.is_up(&self.note.service.unit());
-        if is_service_up || self.is_swapping || self.note.must_rejoin() {
-            return None;
+    /// Adds whether the service would start, and whether a rollback would work. An undo does without
+    /// these checks: it has nothing to lose by trying.
+    pub(super) fn read_checks(&mut self, machine: &MachineFacts) {
+        let is_kept = self.process_with_program.is_some();
+        self.rollback_problem = rollback::problem(&self.note, machine, is_kept);
+        if self.is_service_up || self.is_swapping || self.note.must_rejoin() {
+            return;
         }
-        let is_in_use = is_legacy_up || legacy_files::is_catching_up();
-        Some(StartFacts::read(
-            &self.config.loaded,
-            self.data.as_ref(),
-            is_in_use,
-        ))
+        let is_in_use = is_legacy_up(&self.note, machine) || legacy_files::is_catching_up();
+        let data = self.data.as_ref();
+        self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
     }
 }
 
-fn legacy_program(note: &UpgradeNote, machine: &MachineFacts) -> LegacyProgram {
+fn is_legacy_up(note: &UpgradeNote, machine: &MachineFacts) -> bool {
+    let legacy = machine.node(&note.legacy.unit);
+    legacy.is_some_and(|node| node.is_legacy && node.unit.is_up())
+}
+
+fn process_with_program(note: &UpgradeNote, machine: &MachineFacts) -> Option<i32> {
     let kept = programs::kept_name(Path::new(service::NODE_PROGRAM));
     if !programs::is_packaged_node(&note.legacy.program) || durable::exists(&kept) {
-        return LegacyProgram::OnDisk;
+        return None;
     }
-    let node = machine.running_legacy_node(&note.legacy.unit);
-    match node.and_then(|node| node.process.as_ref()) {
-        Some(process) if process.lost_program.is_some() => {
-            LegacyProgram::OnlyInProcess(process.pid)
-        }
-        _ => LegacyProgram::Lost,
-    }
+    let process = machine
+        .running_legacy_node(&note.legacy.unit)?
+        .process
+        .as_ref()?;
+    process.lost_program.as_ref().map(|_| process.pid)
 }
 
 impl LegacyTemplate {

@@ -142,7 +142,7 @@ pub(super) fn leave_steps(note: &UpgradeNote, file: &ClusterFile) -> [Step; 2] {
             id: Some(id),
         }
         .into(),
-        DataStep::SetAside(DataDir::new(&note.data_dir)).into(),
+        DataStep::set_aside(DataDir::new(&note.data_dir)).into(),
     ]
 }
 

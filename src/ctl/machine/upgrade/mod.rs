@@ -14,7 +14,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;
-mod via;
+pub(super) mod via;
 
 use std::path::PathBuf;
 
@@ -32,6 +32,7 @@ use super::note::UpgradeNote;
 use super::plan::{FactSheet, take_machine};
 use super::refusal::Refusal;
 use super::service::full_unit_name;
+use super::steps::Step;
 use super::summary;
 use super::systemd::UnitFacts;
 use crate::config::visible_path;
@@ -133,9 +134,20 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         }
     };
     let note = node.note.clone();
-    let facts = UpgradeFacts::read(node, &machine, options.live)?;
+    let mut facts = UpgradeFacts::read(node, &machine, options.live)?;
+    facts.read_checks(&machine);
     let plan = plan::plan(facts, &machine, !options.with_others)?;
     plan.carry_out(consent, json, || summary(&note, &machine))
+}
+
+/// The steps that undo a failed rollback of the legacy unit `unit`.
+pub(super) fn after_failed_rollback(unit: &String) -> Result<Vec<Step>, CtlError> {
+    let machine = MachineFacts::read(Some(unit))?;
+    let Some(note) = machine.note(unit).filter(|note| !note.is_complete) else {
+        return Ok(Vec::new());
+    };
+    let facts = UpgradeFacts::read(NodeToUpgrade::earlier(note), &machine, false)?;
+    Ok(plan::plan(facts, &machine, false)?.steps)
 }
 
 fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {

@@ -12,9 +12,11 @@ use std::path::Path;
 use serde_json::json;
 
 use super::config::ConfigOrigin;
-use super::facts::{LegacyProgram, NETWORK, UpgradeFacts};
+use super::facts::{NETWORK, UpgradeFacts};
 use super::member;
+use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::kept_name;
 use crate::ctl::machine::note::UpgradeNote;
@@ -22,7 +24,8 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep};
-use crate::ctl::machine::{drop_ins, figures};
+use crate::ctl::machine::{drop_ins, figures, rollback};
+
 use crate::fs::names::DataDir;
 
 /// If `stores_address`, a member waits for the others, to have its peer address stored.
@@ -50,7 +53,10 @@ pub(super) fn plan(
         let purpose = format!("Note the way back in {}", note.file().display());
         plan.add(FileStep::save(&note, false, &purpose));
         plan.add(FileStep::guard(&note.legacy.unit));
-        keep_overwritten_program(&mut plan, &facts);
+        if let Some(pid) = facts.process_with_program {
+            let to = kept_name(Path::new(NODE_PROGRAM));
+            plan.add(FileStep::KeepProgram { pid, to });
+        }
         split_template(&mut plan, &facts);
         plan.add_all(member_files.unwrap_or_default());
         write_config(&mut plan, &facts);
@@ -58,6 +64,10 @@ pub(super) fn plan(
     }
     plan.add(UnitStep::Enable(service.clone()));
     plan.add(UnitStep::Start(service.clone()));
+    let is_alone = note.listed_members() == 1;
+    if is_alone {
+        undo_steps_so_far(&mut plan, &facts);
+    }
     retire_legacy_node(&mut plan, &facts, machine);
     if let Some(file) = note.cluster_file()
         && (stores_address || note.must_rejoin())
@@ -71,12 +81,30 @@ pub(super) fn plan(
         unit: service,
         settings: Box::new(settings.clone()),
     });
+    // A node whose live migration has failed serves on. A rollback would need that same migration.
+    if is_alone && settings.migration.mode != MigrationMode::Live {
+        undo_steps_so_far(&mut plan, &facts);
+    }
     plan.add(FileStep::save(
         &note,
         true,
         "Note that the upgrade is complete",
     ));
     Ok(plan)
+}
+
+/// Nothing is undone if the service runs already, or if the operator had stopped the legacy node.
+fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
+    let unit = facts.note.legacy.unit.clone();
+    let was_stopped = facts.is_new && !facts.is_up(&unit);
+    if facts.is_service_up || was_stopped || facts.rollback_problem.is_some() {
+        return;
+    }
+    let outcome = format!(
+        "the legacy node {unit} runs again with every write, on SQLite once it was stopped"
+    );
+    let undo = Undo::Opposite(Box::new(move || rollback::after_failed_upgrade(&unit)));
+    plan.undo_steps_so_far(undo, outcome);
 }
 
 /// Whether an earlier run has come so far that the service may start.
@@ -99,8 +127,14 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
             machine.command_for("upgrade", &note.legacy.unit),
             machine.command_for("rollback", &note.legacy.unit)
         ),
+        units: note.units(),
         ..Plan::default()
     };
+    if let Some(problem) = &facts.rollback_problem {
+        plan.warnings.push(format!(
+            "aspenctl rollback will not work, so a failed step can leave the node down: {problem}"
+        ));
+    }
     figures::add_clients(&mut plan.found, settings);
     let data = facts.data.as_ref();
     if let Some(member) = &note.member {
@@ -146,22 +180,6 @@ fn describe_node(note: &UpgradeNote, machine: &MachineFacts, is_new: bool) -> Fa
     let fields = json!({"node_id": note.node_id, "listen": note.listen, "port": note.listen.port(), "is_new": is_new, "service": note.service.unit()});
     sheet.add("node", &text, fields);
     sheet
-}
-
-fn keep_overwritten_program(plan: &mut Plan, facts: &UpgradeFacts) {
-    if facts.note.legacy.unit_file.is_none() {
-        plan.warnings.push("The package has overwritten the legacy unit, so aspenctl rollback cannot bring it back.".into());
-        return;
-    }
-    let kept = kept_name(Path::new(NODE_PROGRAM));
-    match facts.legacy_program {
-        LegacyProgram::OnDisk => {}
-        LegacyProgram::OnlyInProcess(pid) => plan.add(FileStep::KeepProgram { pid, to: kept }),
-        LegacyProgram::Lost => plan.warnings.push(format!(
-            "The package has overwritten the legacy program. aspenctl rollback needs it as {}.",
-            kept.display()
-        )),
-    }
 }
 
 /// All copies are made first, so that no instance is without its unit.
@@ -218,6 +236,10 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     // Otherwise the node would be down while the service waits for it.
     if !facts.is_up(NETWORK) {
         plan.add(UnitStep::Start(NETWORK.to_owned()));
+    }
+    // A member that has stopped can go back only together with all others.
+    if facts.is_new {
+        undo_steps_so_far(plan, facts);
     }
     plan.add(UnitStep::Stop(legacy.clone()));
     if !note.shares_unit_name() && facts.is_up(&service) {

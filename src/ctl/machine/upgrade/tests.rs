@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used)]
 
 use super::config::{ConfigOrigin, ServiceConfig};
-use super::facts::{LegacyProgram, LegacyTemplate, NETWORK, UpgradeFacts};
+use super::facts::{LegacyTemplate, NETWORK, UpgradeFacts};
 use super::to_sqlite::{self, RedbNodeFacts};
+use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
@@ -40,7 +41,9 @@ fn untouched(note: &str) -> UpgradeFacts {
         owner: FileOwner { uid: 7, gid: 7 },
         drop_in: String::new(),
         running_units: vec![note.legacy.unit.clone(), NETWORK.into()],
-        legacy_program: LegacyProgram::OnDisk,
+        is_service_up: false,
+        process_with_program: None,
+        rollback_problem: None,
         hiding_places: vec![LEGACY_PROGRAM.into()],
         template: LegacyTemplate::default(),
         is_unit_linked: false,
@@ -110,7 +113,7 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
         ),
         (
             "kv-upgraded",
-            |facts| facts.legacy_program = LegacyProgram::OnlyInProcess(7),
+            |facts| facts.process_with_program = Some(7),
             &["Keep the running program", "Stop kv"],
             &[],
         ),
@@ -167,6 +170,38 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
 }
 
 #[test]
+fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
+    let cases: [(&str, Change, Option<&str>); 7] = [
+        ("kv-upgraded", |_| {}, Some("Wait until it serves")),
+        (
+            "kv-upgraded",
+            |facts| resume(facts, &[]),
+            Some("Wait until it serves"),
+        ),
+        (
+            "kv-upgraded",
+            |facts| facts.config.loaded.settings.migration.mode = MigrationMode::Live,
+            Some("Start aspen-node"),
+        ),
+        (
+            "cluster-upgraded-1",
+            |_| {},
+            Some("Write the same settings"),
+        ),
+        ("kv-upgraded", |facts| facts.running_units.clear(), None),
+        ("kv-upgraded", |facts| facts.is_service_up = true, None),
+        (
+            "kv-upgraded",
+            |facts| facts.rollback_problem = Some("gone".into()),
+            None,
+        ),
+    ];
+    for (note, change, last) in cases {
+        samples::assert_undone_up_to(&plan(note, change).unwrap(), last);
+    }
+}
+
+#[test]
 fn a_node_that_would_not_start_is_refused() {
     let cases: [(Change, Exit, &str); 3] = [
         (
@@ -198,6 +233,7 @@ fn a_node_that_would_not_start_is_refused() {
 fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
     let mut facts = RedbNodeFacts {
         unit: "aspen-node.service".into(),
+        is_up: true,
         files_that_choose_redb: vec!["/etc/default/aspen-node".into()],
         config_change: None,
         settings: samples::config("").settings,

@@ -12,6 +12,7 @@ use crate::config::settings::Backend;
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::text_with_sqlite;
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::nodes::FoundNode;
 use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::plan::{FactSheet, Plan};
@@ -24,6 +25,7 @@ use crate::migration::summary::DataSummary;
 
 pub(super) struct RedbNodeFacts {
     pub(super) unit: String,
+    pub(super) is_up: bool,
     /// Scripts, units and environment files.
     pub(super) files_that_choose_redb: Vec<PathBuf>,
     pub(super) config_change: Option<ConfigChange>,
@@ -58,6 +60,7 @@ impl RedbNodeFacts {
         }
         Ok(Self {
             unit: node.unit.name.clone(),
+            is_up: node.unit.is_up(),
             files_that_choose_redb,
             config_change,
             settings: loaded.settings,
@@ -73,6 +76,7 @@ pub(super) fn plan(facts: &RedbNodeFacts) -> Result<Plan, CtlError> {
     let mut plan = Plan {
         found: FactSheet::new(format!("Found {unit}, which has this release on redb.")),
         after_failure: "No write is lost. Remove the cause, and run the command again.".to_owned(),
+        units: vec![unit.clone()],
         ..Plan::default()
     };
     let text = format!(
@@ -99,6 +103,10 @@ pub(super) fn plan(facts: &RedbNodeFacts) -> Result<Plan, CtlError> {
             plan.warnings.push("This node is a member of a cluster. Migrate one member at a time, so that the others serve.".into());
         }
         plan.add(UnitStep::Restart(unit.clone()));
+        if facts.is_up {
+            // A migration that fails leaves the redb file as it was.
+            plan.undo_steps_so_far(Undo::Reverse, format!("{unit} runs again on redb"));
+        }
     } else {
         plan.add(UnitStep::Start(unit.clone()));
     }

@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::ctl::machine::cluster::reports::take_ports;
 use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
+use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::ClusterStep;
+use crate::ctl::machine::rollback;
+use crate::ctl::machine::steps::{ClusterStep, Step};
 
 /// The arguments of the command on each member.
 pub(super) fn arguments(is_live: bool) -> &'static str {
@@ -31,10 +35,42 @@ pub(super) fn plan(
     let what = "Replace the legacy nodes, at the same time,";
     let ids = members_with(reports, has_steps);
     plan.add_all(remote_step(machines, ids, arguments, what));
+    if reports
+        .values()
+        .all(|report| report["found"]["is_new"] == true && report["found"]["running"] == true)
+    {
+        let machines = machines.clone();
+        let undo = Undo::Opposite(Box::new(move || undo(&machines)));
+        let outcome =
+            "the legacy nodes run again, unless a quorum of the members has been upgraded";
+        plan.undo_steps_so_far(undo, outcome.to_owned());
+    }
     let access = ClusterAccess::to_all(&machines.file);
     plan.add(ClusterStep::StoreAddresses(access.clone()));
     plan.add(ClusterStep::CompareData(access));
     Ok(plan)
+}
+
+fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
+    if ClusterAccess::to_all(&machines.file)
+        .members_soon()
+        .is_some()
+    {
+        let why = "a quorum of the members has been upgraded, and the cluster serves.";
+        return Err(CtlError::Transient(why.to_owned()));
+    }
+    Ok(rollback::via::read_and_plan(machines)?.steps)
+}
+
+/// The steps that undo a failed rollback of all members.
+pub(in crate::ctl::machine) fn after_failed_rollback(
+    machines: &RemoteMachines,
+) -> Result<Vec<Step>, CtlError> {
+    let mut machines = machines.clone();
+    let arguments = arguments(false);
+    let reports = machines.dry_run(arguments)?;
+    take_ports(&mut machines, &reports);
+    Ok(plan(&machines, &reports, arguments)?.steps)
 }
 
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.
