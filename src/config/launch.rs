@@ -29,6 +29,24 @@ impl Launch {
         !self.own_words(&parser()).is_empty()
     }
 
+    /// The same with another configuration file, or with none.
+    pub(crate) fn with_config(&self, file: Option<&Path>) -> Self {
+        let mut arguments = Vec::new();
+        let mut words = self.arguments.iter();
+        while let Some(word) = words.next() {
+            if word == "--config" {
+                words.next();
+            } else if !word.starts_with("--config=") {
+                arguments.push(word.clone());
+            }
+        }
+        arguments.extend(file.map(|file| format!("--config={}", file.display())));
+        Self {
+            arguments,
+            ..self.clone()
+        }
+    }
+
     /// The configuration that this release reads, and its conflicts. `planned` is a file that is not
     /// written yet, and its content. The data directory is absolute.
     pub(crate) fn load(

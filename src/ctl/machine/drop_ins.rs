@@ -1,10 +1,8 @@
 //! The drop-ins that the procedures write. Every path in them is quoted, and stays text.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::service::{LOCAL_UNITS, PackagedService};
-use crate::fs::durable::{self, system_files::FileOwner};
+use super::service::LOCAL_UNITS;
 
 /// Drop-ins apply in the order of their names. Those that must have the last word begin with `zz`.
 const GUARD: &str = "zz-aspenctl-guard.conf";
@@ -46,71 +44,6 @@ pub(super) fn guard() -> String {
 
 pub(super) fn data_access_file(unit: &str) -> PathBuf {
     dir_of(unit).join(DATA_ACCESS)
-}
-
-/// Lets `service`, which runs as `user`, use `data_dir` under its own path, and hides `variables` from it.
-pub(super) fn data_access(
-    service: &PackagedService,
-    user: FileOwner,
-    data_dir: &Path,
-    variables: &[String],
-) -> String {
-    let quoted_dir = quoted(&data_dir.to_string_lossy());
-    let mut lines = vec![
-        "# Written by aspenctl upgrade: the data stays where the legacy node kept it.".to_owned(),
-        "[Unit]".to_owned(),
-        format!("RequiresMountsFor={quoted_dir}"),
-        String::new(),
-        "[Service]".to_owned(),
-        format!("BindPaths={quoted_dir}"),
-    ];
-    if ["/home", "/root", "/run/user"]
-        .iter()
-        .any(|home| data_dir.starts_with(home))
-    {
-        lines.push("ProtectHome=tmpfs".to_owned());
-    } else if let Some(closed) = closed_ancestor(data_dir, user) {
-        // This setting unescapes its path a second time.
-        let path = closed
-            .to_string_lossy()
-            .replace('\\', "\\\\")
-            .replace(':', "\\:");
-        lines.push(
-            "# The service may not enter this directory. It sees only its data there.".to_owned(),
-        );
-        lines.push(format!(
-            "TemporaryFileSystem={}",
-            quoted(&format!("{path}:ro"))
-        ));
-    }
-    if durable::metadata(&service.state_dir()).is_ok_and(|it| it.is_symlink()) {
-        lines.push("# systemd refuses a state directory that is a symbolic link.".to_owned());
-        lines.push("StateDirectory=".to_owned());
-    }
-    if !variables.is_empty() {
-        let config = service.config_file();
-        lines.push(format!(
-            "# These were the legacy node's. {} has the settings now.",
-            config.display()
-        ));
-        lines.push(format!("UnsetEnvironment={}", variables.join(" ")));
-    }
-    lines.join("\n") + "\n"
-}
-
-/// The outermost directory above `dir` that `user` may not enter.
-fn closed_ancestor(dir: &Path, user: FileOwner) -> Option<&Path> {
-    let is_closed = |ancestor: &&Path| {
-        durable::metadata(ancestor).is_ok_and(|found| {
-            let permission = match FileOwner::of(&found) {
-                owner if owner.uid == user.uid => 0o100,
-                owner if owner.gid == user.gid => 0o010,
-                _ => 0o001,
-            };
-            found.mode() & permission == 0
-        })
-    };
-    dir.ancestors().skip(1).filter(is_closed).last()
 }
 
 pub(super) fn on_sqlite_file(unit: &str) -> PathBuf {

@@ -8,12 +8,13 @@ use crate::config::launch::Launch;
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::executor::Undo;
-use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
-use crate::ctl::machine::facts::unit_command;
+use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts, command_of};
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::{FileStep, Step, UnitStep, legacy_files};
+use crate::ctl::machine::systemd::UnitFacts;
+use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::output;
 use crate::format::wire::api::answers::Status;
 use crate::fs::durable;
@@ -33,6 +34,9 @@ pub(super) struct OwnService {
 impl OwnService {
     pub(super) fn of(service: PackagedService, facts: &MachineFacts) -> Result<Self, Refusal> {
         let unit = service.unit();
+        if facts.node(&unit).is_some_and(|node| node.unit.is_masked()) {
+            return Err(Refusal::Masked(unit));
+        }
         if facts.legacy_nodes().any(|node| node.unit.name == unit) {
             return Err(Refusal::StillLegacy(unit));
         }
@@ -45,24 +49,18 @@ impl OwnService {
         }
         let node = facts.node(&unit);
         // The unit's own view: the credentials of a process are gone when it stops.
-        let mut launch = node.map(|it| it.wrapped.launch.clone()).unwrap_or_default();
-        if node.is_none() {
-            launch.directory = "/".into();
-            launch.arguments = vec![
-                "--config".into(),
-                service.config_file().display().to_string(),
-            ];
-            launch.variables = unit_command::variables_in(&service.environment_files());
-            launch.variables.insert(
-                "STATE_DIRECTORY".into(),
-                service.state_dir().display().to_string(),
-            );
-        }
+        let launch = match node {
+            Some(node) => node.wrapped.launch.clone(),
+            None => launch_of(&unit)?,
+        };
         let mut loaded = None;
         if durable::exists(&service.config_file()) {
             let read = launch
                 .load(None)
                 .map_err(|error| settings_refusal(&unit, &error))?;
+            if let Some(node) = node {
+                node.require_data_in(&read.0.settings.node.data_dir)?;
+            }
             loaded = Some(read.0);
         }
         let own = Self {
@@ -174,4 +172,20 @@ impl OwnService {
             UnitStep::Start(unit).into(),
         ]
     }
+}
+
+/// For an instance that systemd does not list yet, or a unit that could not start.
+fn launch_of(name: &str) -> Result<Launch, Refusal> {
+    let broken = |why| Refusal::BrokenUnit {
+        unit: name.to_owned(),
+        why,
+    };
+    let unit = UnitFacts::of(name).map_err(|error| broken(error.to_string()))?;
+    if unit.is_masked() {
+        return Err(Refusal::Masked(unit.name));
+    }
+    if unit.file.is_none() {
+        return Err(Refusal::NoPackage);
+    }
+    command_of(&unit, &UnitSettings::read(unit.files())).map_err(broken)
 }

@@ -62,6 +62,25 @@ pub(in crate::ctl) enum Refusal {
         "the path {0:?} has a character that a unit cannot hold. Move the data, or see {BY_HAND}"
     )]
     UnusablePath(PathBuf),
+    #[error("systemd could not start {unit}: {why}")]
+    BrokenUnit { unit: String, why: String },
+    #[error(
+        "the packaged {unit} could not run in its sandbox: {why}. Remove the cause, or allow it with \
+         systemctl edit {unit}"
+    )]
+    Sandbox { unit: String, why: String },
+    #[error(
+        "{unit} sees another directory as {} than the rest of the machine does. Mount its data there \
+         for all, with mount --bind and in /etc/fstab, and remove the setting that does so from its \
+         unit. Do not restart the node for that. Or see {BY_HAND}",
+        data_dir.display()
+    )]
+    OwnViewOfData { unit: String, data_dir: PathBuf },
+    #[error(
+        "{0} has a network namespace of its own, so its clients would not find the packaged service. \
+         See {BY_HAND}"
+    )]
+    OwnNetwork(String),
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
     #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
@@ -198,8 +217,8 @@ pub(in crate::ctl) enum Refusal {
         other: Option<String>,
     },
     #[error(
-        "the service has its data in {} now, but the legacy node would look for it in {}. Move it \
-         back, or see {BY_HAND}",
+        "the data is in {}, but the legacy node would look for it in {}. Move it there, or correct \
+         the legacy node's settings, or see {BY_HAND}",
         present.display(),
         former.display()
     )]
@@ -241,6 +260,10 @@ impl Refusal {
             | Self::Settings { .. }
             | Self::UnusablePath(_)
             | Self::Masked(_)
+            | Self::BrokenUnit { .. }
+            | Self::Sandbox { .. }
+            | Self::OwnViewOfData { .. }
+            | Self::OwnNetwork(_)
             | Self::SharedConfig { .. }
             | Self::MembersNotListed(_)
             | Self::RollbackOfMember(_)

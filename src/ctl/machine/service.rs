@@ -57,15 +57,15 @@ impl PackagedService {
         Path::new("/var/log").join(self.dir_name()).join("node.log")
     }
 
-    pub(super) fn environment_files(&self) -> Vec<PathBuf> {
-        let own = self
-            .instance
-            .iter()
-            .map(|name| format!("/etc/default/aspen-node@{name}"));
-        let all = ["/etc/default/aspen-node".to_owned()]
-            .into_iter()
-            .chain(own);
-        all.map(PathBuf::from).collect()
+    /// The package's file for its unit.
+    pub(super) fn unit_file(&self) -> Option<PathBuf> {
+        let name = if self.instance.is_some() {
+            TEMPLATE
+        } else {
+            DEFAULT_UNIT
+        };
+        let mut places = PACKAGED_UNITS.iter().map(|dir| Path::new(dir).join(name));
+        places.find(|file| durable::exists(file))
     }
 
     /// The file from which the unit loads the secret `key`.
@@ -101,9 +101,8 @@ pub(super) fn is_packaged_unit(file: &Path) -> bool {
 
 /// The user that runs the packaged services. Fails if the package is not installed.
 pub(super) fn owner() -> Result<FileOwner, Refusal> {
-    let has_unit = |dir: &&str| durable::exists(&Path::new(dir).join(DEFAULT_UNIT));
     match User::from_name(SERVICE_USER) {
-        Ok(Some(user)) if PACKAGED_UNITS.iter().any(has_unit) => Ok(FileOwner {
+        Ok(Some(user)) if PackagedService::default().unit_file().is_some() => Ok(FileOwner {
             uid: user.uid.as_raw(),
             gid: user.gid.as_raw(),
         }),

@@ -1,15 +1,15 @@
 //! Reads the machine, and changes nothing.
 //!
-//! `processes` finds the nodes that run. `unit_command` reads what a unit would start, and `wrapper`
-//! follows that through shell scripts. `nodes` joins the two views. `programs` finds legacy programs
-//! that hide the packaged ones. `files` lists directories, and `start` makes the dry run of a start.
+//! - `processes` finds the nodes that run, and `nodes` joins them with what systemd says of the units.
+//! - `wrapper` follows the command of a unit through shell scripts.
+//! - `programs` finds legacy programs that hide the packaged ones.
+//! - `files` lists directories, and `start` makes the dry run of a start.
 
 pub(super) mod files;
 pub(super) mod nodes;
 pub(super) mod processes;
 pub(super) mod programs;
 pub(super) mod start;
-pub(super) mod unit_command;
 pub(super) mod wrapper;
 
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! The nodes of this machine: a running one by its open files, a stopped one by its unit.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::processes::NodeProcess;
 use super::wrapper::{self, WrappedNode};
-use super::{programs, read_text, unit_command};
+use super::{programs, read_text};
 use crate::ctl::machine::backend_choice::chooses_redb;
 
 use crate::config::launch::Launch;
@@ -13,7 +13,9 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::is_packaged_unit;
-use crate::ctl::machine::systemd::{self, UnitFacts};
+use crate::ctl::machine::systemd::unit_file::UnitSettings;
+use crate::ctl::machine::systemd::{self, UnitFacts, trial};
+
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 
@@ -38,6 +40,8 @@ pub(in crate::ctl::machine) struct MachineFacts {
     pub(crate) nodes: Vec<FoundNode>,
     /// Legacy nodes that run without a service of their own.
     pub(crate) unsupervised: Vec<NodeProcess>,
+    /// Stopped units that may be a node's, but that systemd could not start, each with the reason.
+    pub(crate) broken_units: Vec<(String, String)>,
     pub(crate) notes: Vec<UpgradeNote>,
     pub(crate) unreadable_notes: Vec<UnreadableNote>,
 }
@@ -55,9 +59,14 @@ impl MachineFacts {
         let mut processes = NodeProcess::all();
         let used_dirs: Vec<_> = processes.iter().map(|it| it.data_dir.clone()).collect();
         let mut nodes = Vec::new();
+        let mut broken_units = Vec::new();
         for unit in units {
             let process = take_process_of(&unit, &mut processes);
-            nodes.extend(FoundNode::of(unit, process));
+            let name = unit.name.clone();
+            match FoundNode::of(unit, process) {
+                Ok(node) => nodes.extend(node),
+                Err(why) => broken_units.push((name, why)),
+            }
         }
         // A legacy unit whose data another process uses has been replaced.
         nodes.retain(|node| {
@@ -71,6 +80,7 @@ impl MachineFacts {
         Ok(Self {
             nodes,
             unsupervised: processes,
+            broken_units,
             notes,
             unreadable_notes,
         })
@@ -129,22 +139,51 @@ fn take_process_of(unit: &UnitFacts, processes: &mut Vec<NodeProcess>) -> Option
 }
 
 impl FoundNode {
-    fn of(unit: UnitFacts, process: Option<NodeProcess>) -> Option<Self> {
-        let command = unit_command::of(&unit)?;
-        let wrapped = wrapper::follow(&command, &|text| text);
-        let (is_legacy, data_dir) = match &process {
-            Some(process) => (process.is_legacy, process.data_dir.clone()),
-            None => kind_and_dir_when_stopped(&unit, &wrapped)?,
+    /// `None` if the unit is no node's. The error says why a stopped unit could not start.
+    fn of(unit: UnitFacts, process: Option<NodeProcess>) -> Result<Option<Self>, String> {
+        let settings = UnitSettings::read(unit.files());
+        let command = match &process {
+            // Its unit may be masked or broken by now.
+            Some(process) => {
+                command_of(&unit, &settings).unwrap_or_else(|_| process.launch.clone())
+            }
+            None if mentions_node(&unit, &settings) => command_of(&unit, &settings)?,
+            None => return Ok(None),
         };
-        let dir = DataDir::new(&data_dir);
-        Some(Self {
-            has_run: durable::exists(&dir.legacy_metadata()) || durable::has_node_data(&data_dir),
+        let wrapped = wrapper::follow(&command, &|text| text);
+        let kind_and_dir = match &process {
+            Some(process) => Some((process.is_legacy, process.data_dir.clone())),
+            None => kind_and_dir_when_stopped(&unit, &wrapped),
+        };
+        let Some((is_legacy, data_dir)) = kind_and_dir else {
+            return Ok(None);
+        };
+        let metadata = DataDir::new(&data_dir).legacy_metadata();
+        Ok(Some(Self {
+            has_run: process.is_some()
+                || durable::exists(&metadata)
+                || durable::has_node_data(&data_dir),
             unit,
             command,
             wrapped,
             process,
             is_legacy,
             data_dir: durable::resolved_dir(&data_dir).unwrap_or(data_dir),
+        }))
+    }
+
+    /// Fails if the node runs on another directory than `configured`, which its next start would use.
+    pub(crate) fn require_data_in(&self, configured: &Path) -> Result<(), Refusal> {
+        if self.process.is_none() || durable::is_same_dir(&self.data_dir, configured) {
+            return Ok(());
+        }
+        Err(Refusal::Settings {
+            unit: self.unit.name.clone(),
+            why: format!(
+                "they name the data directory {}, but the node runs on {}. Correct them",
+                configured.display(),
+                self.data_dir.display()
+            ),
         })
     }
 
@@ -165,10 +204,8 @@ impl FoundNode {
     pub(crate) fn setting_files(&self) -> Vec<PathBuf> {
         let unit = &self.unit;
         let own_file = unit.file.iter().filter(|file| !is_packaged_unit(file));
-        let files = own_file
-            .chain(&unit.drop_ins)
-            .chain(&unit.environment_files);
-        files.chain(&self.wrapped.scripts).cloned().collect()
+        let files = own_file.chain(&unit.drop_ins).chain(&self.wrapped.scripts);
+        files.cloned().chain(environment_files(unit)).collect()
     }
 
     /// Those of them that choose redb. Reads them.
@@ -177,6 +214,79 @@ impl FoundNode {
         files.retain(|file| read_text(file).is_some_and(|text| chooses_redb(&text)));
         files
     }
+}
+
+/// How systemd would start `unit`.
+pub(in crate::ctl::machine) fn command_of(
+    unit: &UnitFacts,
+    settings: &UnitSettings,
+) -> Result<Launch, String> {
+    let mut launch = trial::launch_of(&unit.name, settings)?;
+    launch.directory = match unit.working_directory.as_str() {
+        "~" => launch
+            .variables
+            .get("HOME")
+            .map_or("/root", String::as_str)
+            .into(),
+        dir => Path::new("/").join(dir),
+    };
+    Ok(launch)
+}
+
+/// Whether a stopped unit is worth a trial. A machine has too many units to try all.
+fn mentions_node(unit: &UnitFacts, settings: &UnitSettings) -> bool {
+    let Some(command) = settings.last("ExecStart") else {
+        return false;
+    };
+    let command = command.as_in(&unit.name).value;
+    let words = shlex::split(command.trim_start_matches(['-', '@', ':', '+', '!']));
+    let rough = Launch {
+        arguments: words.unwrap_or_default(),
+        directory: Path::new("/").join(&unit.working_directory),
+        ..Launch::default()
+    };
+    let mut texts = vec![command];
+    texts.extend(
+        settings
+            .0
+            .iter()
+            .filter(|it| it.name == "Environment")
+            .map(|it| it.value.clone()),
+    );
+    let scripts = wrapper::follow(&rough, &|text| text).scripts;
+    let files = scripts.into_iter().chain(environment_files(unit));
+    texts.extend(files.filter_map(|file| read_text(&file)));
+    let mut lines = texts
+        .iter()
+        .flat_map(|text| text.lines())
+        .filter(|line| !line.starts_with('#'));
+    lines.any(|line| {
+        ["aspen-node", "--node-id", "ASPEN_"]
+            .iter()
+            .any(|word| line.contains(word))
+    })
+}
+
+/// A wildcard counts for all names that begin and end as it does.
+fn environment_files(unit: &UnitFacts) -> Vec<PathBuf> {
+    const WILDCARDS: [char; 4] = ['*', '?', '[', ']'];
+    let mut files = Vec::new();
+    for pattern in &unit.environment_files {
+        let dir = durable::parent(pattern);
+        let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+        match (name.split_once(WILDCARDS), name.rsplit_once(WILDCARDS)) {
+            (Some((start, _)), Some((_, end))) => {
+                let mut names = durable::list(dir).unwrap_or_default();
+                names.retain(|name| {
+                    name.to_str()
+                        .is_some_and(|it| it.starts_with(start) && it.ends_with(end))
+                });
+                files.extend(names.iter().map(|name| dir.join(name)));
+            }
+            _ => files.push(pattern.clone()),
+        }
+    }
+    files
 }
 
 /// Whether a unit would start a legacy node, and on which directory. `None` if it starts no node.

@@ -1,11 +1,13 @@
-//! Finds running nodes by the files that they have open.
+//! Finds running nodes by the files that they have open, and reads what they really use.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process, all_processes};
 
 use crate::config::launch::Launch;
-use crate::fs::names;
+use crate::fs::{durable, names};
 
 /// Programs that stay between systemd and a node only to start it. Any other may be a supervisor, whose
 /// unit runs more than this node.
@@ -23,6 +25,11 @@ pub(in crate::ctl::machine) struct NodeProcess {
     pub(crate) is_legacy: bool,
     /// The names of the files that it has open there.
     pub(crate) open_files: Vec<String>,
+    /// Its listening TCP sockets.
+    pub(crate) listens_on: Vec<SocketAddr>,
+    /// Whether `data_dir` is another directory for it than for us, because of a mount or a root of its own.
+    pub(crate) has_own_view_of_data: bool,
+    pub(crate) has_own_network: bool,
     /// The system service to which it belongs.
     pub(crate) unit: Option<String>,
     pub(crate) launch: Launch,
@@ -51,9 +58,12 @@ impl NodeProcess {
 
     fn of(process: &Process) -> Option<Self> {
         let mut paths = Vec::new();
+        let mut sockets = Vec::new();
         for descriptor in process.fd().ok()?.flatten() {
-            if let FDTarget::Path(path) = descriptor.target {
-                paths.push(path);
+            match descriptor.target {
+                FDTarget::Path(path) => paths.push(path),
+                FDTarget::Socket(inode) => sockets.push(inode),
+                _ => {}
             }
         }
         let with_name = |name: &str| paths.iter().find(|path| path.ends_with(name));
@@ -64,11 +74,16 @@ impl NodeProcess {
             .filter_map(|path| path.strip_prefix(data_dir).ok());
         let program = process.exe().ok()?;
         let program = program.to_string_lossy();
+        let seen_by_it = format!("/proc/{}/root{}", process.pid, data_dir.display());
         Some(Self {
             pid: process.pid,
             data_dir: data_dir.to_owned(),
             is_legacy: lock.is_none(),
             open_files: in_dir.map(|name| name.display().to_string()).collect(),
+            listens_on: listening(process, &sockets),
+            has_own_view_of_data: !durable::is_same_dir(Path::new(&seen_by_it), data_dir),
+            has_own_network: network_of(process)
+                != Process::myself().ok().as_ref().and_then(network_of),
             unit: unit_of(process),
             launch: launch_of(process)?,
             lost_program: program.strip_suffix(" (deleted)").map(PathBuf::from),
@@ -92,6 +107,22 @@ impl NodeProcess {
                 .any(|name| program.ends_with(Path::new(name)))
         })
     }
+}
+
+/// The addresses of those `sockets` that listen.
+fn listening(process: &Process, sockets: &[u64]) -> Vec<SocketAddr> {
+    let entries = [process.tcp(), process.tcp6()]
+        .into_iter()
+        .flatten()
+        .flatten();
+    let own =
+        entries.filter(|entry| entry.state == TcpState::Listen && sockets.contains(&entry.inode));
+    own.map(|entry| entry.local_address).collect()
+}
+
+fn network_of(process: &Process) -> Option<u64> {
+    let namespaces = process.namespaces().ok()?.0;
+    Some(namespaces.get(std::ffi::OsStr::new("net"))?.identifier)
 }
 
 fn unit_of(process: &Process) -> Option<String> {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::legacy_unit;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::{chooses_redb, text_with_sqlite};
 use crate::ctl::machine::facts::files::FileListing;
@@ -97,6 +98,7 @@ impl RollbackFacts {
         if !will_keep_program {
             self.require_legacy_program()?;
         }
+        self.note.legacy.listen = legacy_unit::check(&self.note, &self.files)?;
         self.files_that_choose_redb = files_that_choose_redb(&self.note, &self.files, machine)?;
         Ok(())
     }

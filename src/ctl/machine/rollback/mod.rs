@@ -1,7 +1,8 @@
-//! `aspenctl rollback`: `facts` reads the machine and `plan` decides the steps. `via` has all members of a
-//! cluster go back.
+//! `aspenctl rollback`: `facts` reads the machine, `legacy_unit` tries that unit, and `plan` decides the
+//! steps. `via` has all members of a cluster go back.
 
 mod facts;
+mod legacy_unit;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -74,13 +75,14 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
         [note] => match options.stage {
             Some(stage) => via::run_stage(stage, note, &machine, &options.consent, json),
             None => {
-                let mut plan = plan::plan(&RollbackFacts::read(note, &machine)?, &machine)?;
+                let facts = RollbackFacts::read(note, &machine)?;
+                let mut plan = plan::plan(&facts, &machine)?;
                 let needs_others =
                     |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
                 if plan.steps.iter().any(needs_others) {
                     plan.warnings.push(NEEDS_OTHERS.to_owned());
                 }
-                let summary = || summary(note, &machine);
+                let summary = || summary(&facts.note, &machine);
                 plan.carry_out(&options.consent, json, summary)
             }
         },

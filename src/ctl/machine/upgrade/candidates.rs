@@ -32,7 +32,7 @@ impl Upgradable<'_> {
         match self {
             Self::Legacy(node) => legacy_node::translate(node)
                 .ok()
-                .map(|it| legacy_node::node_id(node, &it)),
+                .map(|(translation, _)| legacy_node::node_id(node, &translation)),
             Self::Unfinished(note) => Some(note.node_id),
             Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
         }
@@ -87,6 +87,10 @@ pub(super) fn without_candidate(
         }
         .into());
     }
+    let mut broken = facts.broken_units.iter();
+    let broken = broken
+        .find(|(name, _)| unit.is_none_or(|unit| unit == name))
+        .cloned();
     let replaced = facts
         .notes
         .iter()
@@ -113,6 +117,9 @@ pub(super) fn without_candidate(
     if !states.is_empty() {
         return Ok(Plan::nothing_to_do(&states.join("; ")));
     }
+    if let Some((unit, why)) = broken {
+        return Err(Refusal::BrokenUnit { unit, why }.into());
+    }
     let mut legacy = facts
         .nodes
         .iter()
@@ -127,6 +134,7 @@ pub(super) fn without_candidate(
                 looked_in: Some(node.data_dir.clone()),
             }
         }
+        (None, Some(unit)) if UnitFacts::of(&unit)?.is_masked() => Refusal::Masked(unit),
         (None, Some(unit)) if UnitFacts::of(&unit)?.load_state == "not-found" => {
             Refusal::NoSuchUnit(unit)
         }

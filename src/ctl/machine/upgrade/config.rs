@@ -9,9 +9,9 @@ use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::member_setup::MemberSetup;
 use crate::ctl::machine::facts::files::FileListing;
-use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
+use crate::fs::durable;
 use crate::fs::names::with_suffix;
 use crate::http::ListenerAccess;
 use crate::telemetry::Chain;
@@ -38,15 +38,16 @@ pub(super) enum ConfigOrigin {
 }
 
 impl ServiceConfig {
+    /// `launch` is how systemd would start the service.
     pub(super) fn read(
         note: &UpgradeNote,
         files: &FileListing,
+        mut launch: Launch,
         is_new: bool,
         is_live: bool,
     ) -> Result<Self, CtlError> {
         let file = note.service.config_file();
         let aside = with_suffix(&file, &note.service_suffix());
-        let mut launch = launch_of(note);
         let mut origin = ConfigOrigin::Note;
         let mut former_text = note.config.clone();
         if !is_new && note.is_of_service(&file, files) {
@@ -110,6 +111,15 @@ fn load_checked(
     if !conflicts.is_empty() {
         return Err(refuse(ConfigError::Invalid(conflicts)));
     }
+    let data_dir = &loaded.settings.node.data_dir;
+    if *data_dir != note.data_dir && !durable::is_same_dir(data_dir, &note.data_dir) {
+        let why = format!(
+            "they lead to the data directory {}, but the data is in {}; systemctl cat {unit} shows what may choose that",
+            data_dir.display(),
+            note.data_dir.display()
+        );
+        return Err(Refusal::Settings { unit, why });
+    }
     if note.member.is_some() {
         // Its certificate is still to be made.
         member::require_no_override(&loaded, &unit)?;
@@ -120,17 +130,6 @@ fn load_checked(
         });
     }
     Ok(loaded)
-}
-
-/// How the packaged unit starts the node.
-fn launch_of(note: &UpgradeNote) -> Launch {
-    let mut variables = unit_command::variables_in(&note.service.environment_files());
-    variables.retain(|name, _| !note.hidden_variables.contains(name));
-    Launch {
-        variables,
-        directory: "/".into(),
-        ..Launch::default()
-    }
 }
 
 fn open_port_warning(note: &UpgradeNote) -> String {

@@ -1,19 +1,23 @@
 //! Reads all that the plan of an upgrade depends on.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::config::ServiceConfig;
 use super::legacy_node::{NodeToUpgrade, for_instance};
+use super::sandbox::{self, SandboxNeeds, ServiceUnit};
+use crate::config::launch::Launch;
+use crate::config::translate::is_legacy_variable;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::facts::{programs, read_text};
 use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
+use crate::ctl::machine::rollback;
 use crate::ctl::machine::service::{self, LOCAL_UNITS};
 use crate::ctl::machine::steps::legacy_files;
 use crate::ctl::machine::systemd::UnitFacts;
-use crate::ctl::machine::{drop_ins, rollback};
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::summary::DataSummary;
@@ -75,11 +79,19 @@ impl UpgradeFacts {
         machine: &MachineFacts,
         is_live: bool,
     ) -> Result<Self, CtlError> {
-        let note = node.note;
+        let mut note = node.note;
         let owner = service::owner()?;
         let hiding_places = programs::hiding_places();
         let files = FileListing::read(note.directories(&hiding_places));
-        let mut config = ServiceConfig::read(&note, &files, node.is_new, is_live)?;
+        let service_unit = ServiceUnit::read(&note, &files)?;
+        let mut launch = service_unit.launch()?;
+        if node.is_new {
+            note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
+        }
+        launch
+            .variables
+            .retain(|name, _| !note.hidden_variables.contains(name));
+        let mut config = ServiceConfig::read(&note, &files, launch, node.is_new, is_live)?;
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
         let names = [
             note.legacy.unit.clone(),
@@ -96,13 +108,9 @@ impl UpgradeFacts {
             is_new: node.is_new,
             warnings: node.warnings,
             owner,
-            drop_in: drop_ins::data_access(
-                &note.service,
-                owner,
-                &note.data_dir,
-                &note.hidden_variables,
-            ),
-            is_service_up: running_units.contains(&note.service.unit())
+            drop_in: sandbox::drop_in(&note, &config.loaded, owner),
+            is_service_up: !node.is_new
+                && running_units.contains(&note.service.unit())
                 && !is_legacy_up(&note, machine),
             running_units,
             rollback_problem: None,
@@ -126,16 +134,42 @@ impl UpgradeFacts {
 
     /// Adds whether the service would start, and whether a rollback would work. An undo does without
     /// these checks: it has nothing to lose by trying.
-    pub(super) fn read_checks(&mut self, machine: &MachineFacts) {
+    pub(super) fn read_checks(&mut self, machine: &MachineFacts) -> Result<(), CtlError> {
         let is_kept = self.process_with_program.is_some();
         self.rollback_problem = rollback::problem(&self.note, machine, is_kept);
-        if self.is_service_up || self.is_swapping || self.note.must_rejoin() {
-            return;
+        if self.is_service_up {
+            return Ok(());
         }
-        let is_in_use = is_legacy_up(&self.note, machine) || legacy_files::is_catching_up();
-        let data = self.data.as_ref();
-        self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
+        let nodes = self
+            .note
+            .units()
+            .into_iter()
+            .filter_map(|unit| machine.node(&unit));
+        let addresses = nodes
+            .flat_map(|node| &node.process)
+            .flat_map(|process| &process.listens_on);
+        let needs = SandboxNeeds::read(
+            &self.config.loaded,
+            addresses.map(SocketAddr::port).collect(),
+        );
+        ServiceUnit::read(&self.note, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
+        if !self.is_swapping && !self.note.must_rejoin() {
+            let is_in_use = is_legacy_up(&self.note, machine) || legacy_files::is_catching_up();
+            let data = self.data.as_ref();
+            self.start = Some(StartFacts::read(&self.config.loaded, data, is_in_use));
+        }
+        Ok(())
     }
+}
+
+/// The variables of `service` that would override its configuration: those of the legacy node, which may
+/// have read the same environment files.
+fn hidden_variables(service: &Launch, legacy_variables: &[String]) -> Vec<String> {
+    let was_given = |name: &String| name.starts_with("ASPEN_") && legacy_variables.contains(name);
+    let names = service.variables.keys().cloned();
+    names
+        .filter(|name| was_given(name) || is_legacy_variable(name))
+        .collect()
 }
 
 fn is_legacy_up(note: &UpgradeNote, machine: &MachineFacts) -> bool {

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use super::running_node;
 use crate::config::ConfigError;
-use crate::config::launch::Launch;
 use crate::config::legacy::LegacySettings;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::settings::Backend;
@@ -11,7 +11,6 @@ use crate::config::translate::{self, Translation};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
-use crate::ctl::machine::facts::unit_command;
 use crate::ctl::machine::note::{
     DisplacedFile, FORMAT_VERSION, LegacyNode, SERVICE_SUFFIX, UpgradeNote,
 };
@@ -33,6 +32,8 @@ pub(super) struct NodeToUpgrade {
     pub(super) note: UpgradeNote,
     pub(super) is_new: bool,
     pub(super) legacy_settings: LegacySettings,
+    /// The names of the legacy node's variables.
+    pub(super) legacy_variables: Vec<String>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -42,13 +43,21 @@ impl NodeToUpgrade {
             note: note.clone(),
             is_new: false,
             legacy_settings: LegacySettings::default(),
+            legacy_variables: Vec::new(),
             warnings: Vec::new(),
         }
     }
 }
 
-pub(super) fn translate(node: &FoundNode) -> Result<Translation, Refusal> {
-    Translation::of(&node.launch()).map_err(|error| settings_refusal(&node.unit.name, &error))
+/// The node's settings, and warnings about them.
+pub(super) fn translate(node: &FoundNode) -> Result<(Translation, Vec<String>), Refusal> {
+    match &node.process {
+        Some(process) => running_node::translate(node, process),
+        None => match Translation::of(&node.launch()) {
+            Ok(translation) => Ok((translation, Vec::new())),
+            Err(error) => Err(settings_refusal(&node.unit.name, &error)),
+        },
+    }
 }
 
 pub(in crate::ctl::machine) fn settings_refusal(unit: &str, error: &ConfigError) -> Refusal {
@@ -62,22 +71,16 @@ pub(in crate::ctl::machine) fn settings_refusal(unit: &str, error: &ConfigError)
 }
 
 pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade, CtlError> {
-    let translation = translate(node)?;
+    require_ordinary_set_up(node)?;
+    let (translation, mut warnings) = translate(node)?;
     require_data_on_disk(node, &translation)?;
-    let data_dir = &node.data_dir;
-    if data_dir
-        .to_str()
-        .is_none_or(|it| it.contains(char::is_control))
-    {
-        return Err(Refusal::UnusablePath(data_dir.clone()).into());
-    }
     let service = choose_service(node, facts)?;
     let config_file = service.config_file();
     for other in facts
         .legacy_nodes()
         .filter(|it| it.unit.name != node.unit.name)
     {
-        if translate(other).is_ok_and(|it| it.file.as_ref() == Some(&config_file)) {
+        if translate(other).is_ok_and(|(other, _)| other.file.as_ref() == Some(&config_file)) {
             let other = other.unit.name.clone();
             return Err(Refusal::SharedConfig {
                 file: config_file,
@@ -93,14 +96,13 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         legacy: former_node(node, &translation)?,
         node_id: node_id(node, &translation),
         listen: translation.listen,
-        data_dir: data_dir.clone(),
+        data_dir: node.data_dir.clone(),
         config: String::new(),
-        hidden_variables: hidden_variables(&service, &node.launch()),
+        hidden_variables: Vec::new(),
         displaced: displaced_files(node, &service),
         member: None,
         service,
     };
-    let mut warnings = Vec::new();
     note.config = config_text(&note, &translation, &mut warnings)?;
     if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
         warnings.push(format!(
@@ -120,6 +122,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         note,
         is_new: true,
         legacy_settings: translation.legacy,
+        legacy_variables: node.launch().variables.into_keys().collect(),
         warnings,
     })
 }
@@ -127,6 +130,27 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
 pub(super) fn node_id(node: &FoundNode, translation: &Translation) -> u64 {
     let stored = || lone_file::legacy_id(&DataDir::new(&node.data_dir));
     translation.id.or_else(stored).unwrap_or(1)
+}
+
+fn require_ordinary_set_up(node: &FoundNode) -> Result<(), Refusal> {
+    let unit = node.unit.name.clone();
+    let data_dir = node.data_dir.clone();
+    if node.unit.is_masked() {
+        return Err(Refusal::Masked(unit));
+    }
+    if data_dir
+        .to_str()
+        .is_none_or(|path| path.contains(char::is_control))
+    {
+        return Err(Refusal::UnusablePath(data_dir));
+    }
+    match &node.process {
+        Some(process) if process.has_own_view_of_data => {
+            Err(Refusal::OwnViewOfData { unit, data_dir })
+        }
+        Some(process) if process.has_own_network => Err(Refusal::OwnNetwork(unit)),
+        _ => Ok(()),
+    }
 }
 
 fn require_data_on_disk(node: &FoundNode, translation: &Translation) -> Result<(), Refusal> {
@@ -165,7 +189,7 @@ fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedServ
     if *unit == default.unit() {
         return Ok(default);
     }
-    if taken.is_empty() && default_unit.load_state == "masked" {
+    if taken.is_empty() && default_unit.is_masked() {
         return Err(Refusal::Masked(default.unit()).into());
     }
     if taken.is_empty() && default_unit.file.as_deref().is_some_and(is_packaged_unit) {
@@ -220,17 +244,6 @@ fn former_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode
         dir_owner,
         file_owner,
     })
-}
-
-/// The variables in the service's environment files that would override its configuration: those of
-/// the legacy node, which may have read the same files.
-fn hidden_variables(service: &PackagedService, legacy: &Launch) -> Vec<String> {
-    let names = unit_command::variables_in(&service.environment_files()).into_keys();
-    let was_given =
-        |name: &String| name.starts_with("ASPEN_") && legacy.variables.contains_key(name);
-    names
-        .filter(|name| was_given(name) || translate::is_legacy_variable(name))
-        .collect()
 }
 
 fn displaced_files(node: &FoundNode, service: &PackagedService) -> Vec<DisplacedFile> {

@@ -2,7 +2,9 @@
 //!
 //! - `candidates` finds the node to work on.
 //! - `legacy_node` makes the note of a legacy node, and `member` adds what a cluster needs.
-//! - `facts` reads the rest, with `config` for the service's settings, and `plan` decides the steps.
+//!   `running_node` corrects its settings by what its process does.
+//! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
+//! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
 
 mod candidates;
@@ -11,6 +13,8 @@ mod facts;
 pub(super) mod legacy_node;
 pub(super) mod member;
 mod plan;
+mod running_node;
+mod sandbox;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;
@@ -64,11 +68,17 @@ pub(crate) struct UpgradeOptions {
     /// --via has checked the members, and is going to store their addresses
     #[arg(long, hide = true)]
     with_others: bool,
+    /// The trial of a service's sandbox runs this in it
+    #[arg(long, hide = true, value_name = "JSON")]
+    check_sandbox: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
 
 pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
+    if let Some(needs) = &options.check_sandbox {
+        return check_sandbox(needs);
+    }
     let consent = &options.consent;
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
@@ -135,9 +145,16 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     };
     let note = node.note.clone();
     let mut facts = UpgradeFacts::read(node, &machine, options.live)?;
-    facts.read_checks(&machine);
+    facts.read_checks(&machine)?;
     let plan = plan::plan(facts, &machine, !options.with_others)?;
     plan.carry_out(consent, json, || summary(&note, &machine))
+}
+
+fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
+    let needs = serde_json::from_str::<sandbox::SandboxNeeds>(needs);
+    let needs = needs.map_err(|error| CtlError::Usage(error.to_string()))?;
+    needs.check().map_err(CtlError::Transient)?;
+    Ok(true)
 }
 
 /// The steps that undo a failed rollback of the legacy unit `unit`.

@@ -51,6 +51,7 @@ impl RedbNodeFacts {
         let dir = DataDir::new(&node.data_dir);
         let files_that_choose_redb = node.files_that_choose_redb();
         let (loaded, config_change) = load_with_sqlite(node, is_live)?;
+        node.require_data_in(&loaded.settings.node.data_dir)?;
         let is_migrating =
             node.unit.sub_state == "start" || durable::exists(&dir.live_migration_unfinished());
         let data = DataSummary::read(&dir).ok().flatten();

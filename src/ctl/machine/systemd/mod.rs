@@ -1,4 +1,10 @@
 //! Asks and commands the service manager, through `systemctl`.
+//!
+//! `unit_file` splits a unit's files into settings. `trial` has systemd run some of them in a temporary
+//! unit, to see what they do.
+
+pub(super) mod trial;
+pub(super) mod unit_file;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +14,7 @@ use std::time::Duration;
 use crate::ctl::error::CtlError;
 
 const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
-    MainPID,User,WorkingDirectory,StateDirectory,Environment,EnvironmentFiles,UnsetEnvironment,\
+    MainPID,User,WorkingDirectory,EnvironmentFiles,\
     StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy";
 /// systemd 257 sometimes aborts a query right after a failed start.
 const QUERY_ATTEMPTS: usize = 5;
@@ -29,11 +35,8 @@ pub(super) struct UnitFacts {
     /// Empty for root.
     pub(super) user: String,
     pub(super) working_directory: String,
-    pub(super) state_directories: Vec<String>,
-    /// Each as `NAME=value`.
-    pub(super) environment: Vec<String>,
+    /// They may have wildcards.
     pub(super) environment_files: Vec<PathBuf>,
-    pub(super) unset_variables: Vec<String>,
     /// The services that require or want it.
     pub(super) dependents: Vec<String>,
     pub(super) status_text: String,
@@ -70,14 +73,11 @@ impl UnitFacts {
                 "User" if value != "root" => unit.user = value.into(),
                 // The prefix says that the directory may be missing.
                 "WorkingDirectory" => unit.working_directory = value.trim_start_matches('!').into(),
-                "StateDirectory" => unit.state_directories = words(),
-                "Environment" => unit.environment = words(),
                 "EnvironmentFiles" => {
                     let file = value.rsplit_once(" (ignore_errors=");
                     unit.environment_files
                         .extend(file.map(|(path, _)| path.into()));
                 }
-                "UnsetEnvironment" => unit.unset_variables = words(),
                 "RequiredBy" | "BoundBy" | "WantedBy" => {
                     unit.dependents
                         .extend(words().into_iter().filter(|it| it.ends_with(".service")));
@@ -101,27 +101,40 @@ impl UnitFacts {
         !self.is_up() || self.sub_state.starts_with("auto-restart")
     }
 
-    /// The last lines that its latest start has logged.
-    pub(super) fn last_words(&self) -> String {
-        let _ = command("journalctl").arg("--sync").output();
-        let matches = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
-        for priority in ["err", "info"] {
-            let mut journal = command("journalctl");
-            journal.args([
-                "--quiet",
-                "--output=cat",
-                "--lines=10",
-                "--priority",
-                priority,
-                &matches,
-            ]);
-            let printed = journal.output().map(|it| it.stdout).unwrap_or_default();
-            if !printed.is_empty() {
-                return String::from_utf8_lossy(&printed).trim_end().to_owned();
-            }
-        }
-        format!("nothing; see systemctl status {}", self.name)
+    pub(super) fn is_masked(&self) -> bool {
+        self.load_state == "masked"
     }
+
+    /// Its own file, and its drop-ins in their order.
+    pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.file.iter().chain(&self.drop_ins)
+    }
+
+    /// The last lines that its latest start has logged, or else what systemd has logged about it.
+    pub(super) fn last_words(&self) -> String {
+        let by_program = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
+        let by_systemd = format!("INVOCATION_ID={}", self.invocation);
+        journal(&by_program, "err")
+            .or_else(|| journal(&by_program, "info"))
+            .or_else(|| journal(&by_systemd, "warning"))
+            .unwrap_or_else(|| format!("nothing; see systemctl status {}", self.name))
+    }
+}
+
+/// The last lines of the journal that fit, if there are any.
+fn journal(matches: &str, priority: &str) -> Option<String> {
+    let _ = command("journalctl").arg("--sync").output();
+    let mut journal = command("journalctl");
+    journal.args([
+        "--quiet",
+        "--output=cat",
+        "--lines=10",
+        "--priority",
+        priority,
+        matches,
+    ]);
+    let printed = journal.output().ok()?.stdout;
+    (!printed.is_empty()).then(|| String::from_utf8_lossy(&printed).trim_end().to_owned())
 }
 
 /// Whether systemd manages this machine.
@@ -129,7 +142,7 @@ pub(super) fn is_running() -> bool {
     crate::fs::durable::is_dir(Path::new("/run/systemd/system"))
 }
 
-/// The names of all services that are loaded or have a file, apart from templates.
+/// The names of all services that are loaded or have a file, apart from templates and trial units.
 pub(super) fn service_names() -> Result<Vec<String>, CtlError> {
     let mut names = Vec::new();
     for verb in ["list-units", "list-unit-files"] {
@@ -147,6 +160,7 @@ pub(super) fn service_names() -> Result<Vec<String>, CtlError> {
         names.extend(first_words.map(str::to_owned));
     }
     names.retain(|name| name.ends_with(".service") && !name.ends_with("@.service"));
+    names.retain(|name| !name.starts_with(trial::PREFIX));
     names.sort();
     names.dedup();
     Ok(names)

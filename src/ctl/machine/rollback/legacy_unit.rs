@@ -1,0 +1,76 @@
+//! Asks systemd whether the legacy unit could start again, before the service is stopped for it.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use crate::config::translate::Translation;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::files::FileListing;
+use crate::ctl::machine::facts::wrapper;
+use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::systemd::unit_file::UnitSettings;
+use crate::ctl::machine::systemd::{UnitFacts, trial};
+use crate::ctl::machine::upgrade::legacy_node::{for_instance, settings_refusal};
+use crate::fs::durable;
+
+/// Returns where the legacy node is going to listen.
+pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAddr, Refusal> {
+    let legacy = &note.legacy;
+    let broken = |why| Refusal::BrokenUnit {
+        unit: legacy.unit.clone(),
+        why,
+    };
+    let unit = UnitFacts::of(&legacy.unit).map_err(|error| broken(error.to_string()))?;
+    if unit.is_masked() {
+        return Err(Refusal::Masked(unit.name));
+    }
+    let settings = UnitSettings::read(&unit_files(note, &unit, files));
+    let mut command = trial::launch_of(&legacy.unit, &settings).map_err(broken)?;
+    command.directory.clone_from(&legacy.command.directory);
+    // The trial cannot enter it: it may be the data directory, which belongs to the service now.
+    let needs_directory = settings
+        .last("WorkingDirectory")
+        .is_some_and(|it| !it.value.starts_with('-'));
+    let is_made_at_start = command.directory.starts_with("/run");
+    if needs_directory && !is_made_at_start && !durable::is_dir(&command.directory) {
+        return Err(Refusal::LegacyFileGone(command.directory));
+    }
+
+    // What a wrapper does is only a guess. The rollback checks the node itself once it runs.
+    if wrapper::follow(&command, &|text| text).launch != command {
+        return Ok(legacy.listen);
+    }
+    let config = legacy
+        .config_file
+        .as_ref()
+        .and_then(|file| note.present_place(file, files));
+    if config.is_some() {
+        command = command.with_config(config.as_deref());
+    }
+    let translation =
+        Translation::of(&command).map_err(|error| settings_refusal(&legacy.unit, &error))?;
+    if !durable::is_same_dir(&translation.data_dir, &note.data_dir) {
+        return Err(Refusal::DataMoved {
+            former: translation.data_dir,
+            present: note.data_dir.clone(),
+        });
+    }
+    Ok(translation.listen)
+}
+
+/// The legacy unit's files, where they are now.
+fn unit_files(note: &UpgradeNote, unit: &UnitFacts, files: &FileListing) -> Vec<PathBuf> {
+    if !note.shares_unit_name() {
+        return unit.files().cloned().collect();
+    }
+    let legacy = &note.legacy;
+    let noted = legacy.unit_file.iter().chain(&legacy.drop_ins);
+    let own = noted.filter(|file| !drop_ins::is_generated(file));
+    // An upgrade may have given the unit a copy of its template.
+    let place = |file: &PathBuf| {
+        let copy = note.present_place(&for_instance(file, &legacy.unit), files);
+        copy.or_else(|| note.present_place(file, files))
+    };
+    own.filter_map(place).collect()
+}
