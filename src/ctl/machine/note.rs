@@ -18,6 +18,7 @@ use super::drop_ins;
 use super::facts::files::FileListing;
 use super::refusal::Refusal;
 use super::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService};
+use super::systemd::unit_file::Directive;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::format::wire::api::requests::Role;
@@ -51,6 +52,9 @@ pub(super) struct UpgradeNote {
     pub(super) config: String,
     /// The variables that the service does not get from its environment files.
     pub(super) hidden_variables: Vec<String>,
+    /// The settings of the legacy unit that the service gets too.
+    #[serde(default)]
+    pub(super) carried_over: Vec<Directive>,
     /// The files whose names the service needs.
     pub(super) displaced: Vec<DisplacedFile>,
     /// `None` unless it is upgraded with a cluster file.

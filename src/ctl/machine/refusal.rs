@@ -81,6 +81,13 @@ pub(in crate::ctl) enum Refusal {
          See {BY_HAND}"
     )]
     OwnNetwork(String),
+    #[error(
+        "{unit} has settings that give the node other files or another network than the rest of the \
+         machine has, and that the packaged service cannot take over:{}\nIf the node can do without \
+         them, remove them and run systemctl daemon-reload, but do not restart it. Otherwise see {BY_HAND}",
+        lines.iter().map(|line| format!("\n    {line}")).collect::<String>()
+    )]
+    UnitSettings { unit: String, lines: Vec<String> },
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
     #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
@@ -260,6 +267,7 @@ impl Refusal {
             | Self::Settings { .. }
             | Self::UnusablePath(_)
             | Self::Masked(_)
+            | Self::UnitSettings { .. }
             | Self::BrokenUnit { .. }
             | Self::Sandbox { .. }
             | Self::OwnViewOfData { .. }

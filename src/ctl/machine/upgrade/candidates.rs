@@ -128,7 +128,8 @@ pub(super) fn without_candidate(
     let obstacle = match (legacy.next(), unit.clone()) {
         (Some(node), _) => {
             // Its settings may be what hides its data.
-            legacy_node::translate(node)?;
+            let (translation, _) = legacy_node::translate(node)?;
+            legacy_node::sort_directives(node, &translation, &mut Vec::new())?;
             Refusal::NoNodeInUnit {
                 unit: node.unit.name.clone(),
                 looked_in: Some(node.data_dir.clone()),

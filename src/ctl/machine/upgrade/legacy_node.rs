@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::running_node;
+use super::{directives, running_node};
+use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
+
 use crate::config::ConfigError;
 use crate::config::legacy::LegacySettings;
 use crate::config::rewrite::{self, NewSetting, with_settings};
@@ -73,6 +75,7 @@ pub(in crate::ctl::machine) fn settings_refusal(unit: &str, error: &ConfigError)
 pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade, CtlError> {
     require_ordinary_set_up(node)?;
     let (translation, mut warnings) = translate(node)?;
+    let carried_over = sort_directives(node, &translation, &mut warnings)?;
     require_data_on_disk(node, &translation)?;
     let service = choose_service(node, facts)?;
     let config_file = service.config_file();
@@ -99,6 +102,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         data_dir: node.data_dir.clone(),
         config: String::new(),
         hidden_variables: Vec::new(),
+        carried_over,
         displaced: displaced_files(node, &service),
         member: None,
         service,
@@ -125,6 +129,50 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         legacy_variables: node.launch().variables.into_keys().collect(),
         warnings,
     })
+}
+
+/// Returns the settings of the node's unit that are carried over, and warns of those that are not.
+pub(super) fn sort_directives(
+    node: &FoundNode,
+    translation: &Translation,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Directive>, Refusal> {
+    let unit = &node.unit.name;
+    // The drop-ins in `service.d` are for all services, and so for the packaged one too.
+    let is_own = |file: &&PathBuf| {
+        !drop_ins::is_generated(file)
+            && !is_packaged_unit(file)
+            && !durable::parent(file).ends_with("service.d")
+    };
+    let settings = UnitSettings::read(node.unit.files().filter(is_own));
+    let sorted = directives::sort(unit, &settings, translation.listen.ip());
+    if !sorted.refused.is_empty() {
+        return Err(Refusal::UnitSettings {
+            unit: unit.clone(),
+            lines: sorted.refused.iter().map(ToString::to_string).collect(),
+        });
+    }
+    let mut lines = Vec::new();
+    for directive in &sorted.named {
+        // The value of a credential is a secret.
+        if directive.name.contains("Credential") {
+            lines.push(format!("{}=", directive.name));
+        } else {
+            lines.push(directive.to_string());
+        }
+    }
+    let variables = directives::other_variables(node.command.variables.keys());
+    if !variables.is_empty() {
+        lines.push(format!("the variables {}", variables.join(", ")));
+    }
+    if !lines.is_empty() {
+        warnings.push(format!(
+            "These settings of {unit} are not carried over. Add those that you still need with systemctl \
+             edit, after the upgrade:\n    {}",
+            lines.join("\n    ")
+        ));
+    }
+    Ok(sorted.carried_over)
 }
 
 pub(super) fn node_id(node: &FoundNode, translation: &Translation) -> u64 {

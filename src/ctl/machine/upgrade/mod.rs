@@ -2,13 +2,14 @@
 //!
 //! - `candidates` finds the node to work on.
 //! - `legacy_node` makes the note of a legacy node, and `member` adds what a cluster needs.
-//!   `running_node` corrects its settings by what its process does.
+//!   `running_node` corrects its settings by what its process does, and `directives` sorts those of its unit.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
 
 mod candidates;
 mod config;
+mod directives;
 mod facts;
 pub(super) mod legacy_node;
 pub(super) mod member;

@@ -179,6 +179,11 @@ fn describe_node(note: &UpgradeNote, machine: &MachineFacts, is_new: bool) -> Fa
     }
     let fields = json!({"node_id": note.node_id, "listen": note.listen, "port": note.listen.port(), "is_new": is_new, "service": note.service.unit()});
     sheet.add("node", &text, fields);
+    let carried_over: Vec<_> = note.carried_over.iter().map(ToString::to_string).collect();
+    for (at, line) in carried_over.iter().enumerate() {
+        let label = if at == 0 { "keeps" } else { "" };
+        sheet.add(label, line, json!({"carried_over": carried_over}));
+    }
     sheet
 }
 

@@ -211,6 +211,13 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
         );
         text += &format!("UnsetEnvironment={}\n", note.hidden_variables.join(" "));
     }
+    if !note.carried_over.is_empty() {
+        text += &format!("\n# From the legacy unit {}.\n", note.legacy.unit);
+    }
+    for directives in note.carried_over.chunk_by(|a, b| a.section == b.section) {
+        text += &format!("[{}]\n", directives[0].section);
+        text.extend(directives.iter().map(|directive| format!("{directive}\n")));
+    }
     text
 }
 
