@@ -174,7 +174,11 @@ impl FoundNode {
 
     /// Fails if the node runs on another directory than `configured`, which its next start would use.
     pub(crate) fn require_data_in(&self, configured: &Path) -> Result<(), Refusal> {
-        if self.process.is_none() || durable::is_same_dir(&self.data_dir, configured) {
+        if self
+            .process
+            .as_ref()
+            .is_none_or(|process| process.has_data_in(configured))
+        {
             return Ok(());
         }
         Err(Refusal::Settings {

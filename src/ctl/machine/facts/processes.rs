@@ -27,8 +27,6 @@ pub(in crate::ctl::machine) struct NodeProcess {
     pub(crate) open_files: Vec<String>,
     /// Its listening TCP sockets.
     pub(crate) listens_on: Vec<SocketAddr>,
-    /// Whether `data_dir` is another directory for it than for us, because of a mount or a root of its own.
-    pub(crate) has_own_view_of_data: bool,
     pub(crate) has_own_network: bool,
     /// The system service to which it belongs.
     pub(crate) unit: Option<String>,
@@ -74,20 +72,28 @@ impl NodeProcess {
             .filter_map(|path| path.strip_prefix(data_dir).ok());
         let program = process.exe().ok()?;
         let program = program.to_string_lossy();
-        let seen_by_it = format!("/proc/{}/root{}", process.pid, data_dir.display());
         Some(Self {
             pid: process.pid,
             data_dir: data_dir.to_owned(),
             is_legacy: lock.is_none(),
             open_files: in_dir.map(|name| name.display().to_string()).collect(),
             listens_on: listening(process, &sockets),
-            has_own_view_of_data: !durable::is_same_dir(Path::new(&seen_by_it), data_dir),
             has_own_network: network_of(process)
                 != Process::myself().ok().as_ref().and_then(network_of),
             unit: unit_of(process),
             launch: launch_of(process)?,
             lost_program: program.strip_suffix(" (deleted)").map(PathBuf::from),
         })
+    }
+
+    /// Where we find what it sees as `path`. It may have mounts or a root of its own.
+    fn path_from_outside(&self, path: &Path) -> PathBuf {
+        format!("/proc/{}/root{}", self.pid, path.display()).into()
+    }
+
+    /// Whether its data is in the directory that the rest of the machine sees as `dir`.
+    pub(crate) fn has_data_in(&self, dir: &Path) -> bool {
+        durable::is_same_dir(&self.path_from_outside(&self.data_dir), dir)
     }
 
     /// Whether it has a state machine or a Raft log open.

@@ -11,7 +11,7 @@ use crate::config::sections::Sections;
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
-use crate::ctl::machine::steps::{ClusterStep, DataStep, UnitStep};
+use crate::ctl::machine::steps::{ClusterStep, DataStep, ExpectedNode, UnitStep};
 
 /// `peer` is the address at which the other members reach this one.
 pub(super) fn plan(
@@ -48,6 +48,11 @@ pub(super) fn plan(
     } else {
         plan.add(UnitStep::Reload(unit.clone()));
     }
+    plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
+        unit: unit.clone(),
+        settings: config.settings.clone(),
+        data: None,
+    })));
     if let Some(access) = decision.access.clone() {
         plan.add(ClusterStep::AddMember {
             access,

@@ -141,7 +141,7 @@ fn plan(disk: Disk, may_replace: bool, needs_restart: bool) -> Plan {
 fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_new_id() {
     assert_steps(
         &plan(Disk::Working, false, false),
-        &["Write", "Reload", "Have the cluster store"],
+        &["Write", "Reload", "Check its", "Have the cluster store"],
     );
     assert_steps(
         &plan(Disk::Working, false, true),
@@ -152,6 +152,7 @@ fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_
             "Allow",
             "Enable",
             "Start",
+            "Check its",
             "Have the cluster store",
         ],
     );
@@ -167,6 +168,7 @@ fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_
             "Allow",
             "Enable",
             "Start",
+            "Check its",
             "Have the cluster add",
         ],
     );

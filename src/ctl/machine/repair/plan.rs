@@ -8,7 +8,7 @@ use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::{DataStep, UnitStep};
+use crate::ctl::machine::steps::{DataStep, ExpectedNode, UnitStep};
 use crate::fs::names::DataDir;
 use crate::raft::Rebuild;
 
@@ -45,6 +45,13 @@ pub(super) fn plan(
         plan.add(UnitStep::Start(own.service.unit()));
         plan.units.push(own.service.unit());
         own.undo_steps_so_far(&mut plan);
+        if let Some(loaded) = &own.loaded {
+            plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
+                unit: own.service.unit(),
+                settings: loaded.settings.clone(),
+                data: None,
+            })));
+        }
     }
     Ok(plan)
 }

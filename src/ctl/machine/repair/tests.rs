@@ -30,16 +30,16 @@ fn a_service_is_stopped_for_the_rebuild_and_started_even_without_damage() {
     stopped.is_up = false;
     let cases: [(_, _, &[&str]); 5] = [
         (Some(&running), None, &[]),
-        (Some(&stopped), None, &["Stop", "Start"]),
+        (Some(&stopped), None, &["Stop", "Start", "Check its"]),
         (
             Some(&running),
             damage(None),
-            &["Stop", "Check the Raft log, and set", "Start"],
+            &["Stop", "Check the Raft log, and set", "Start", "Check its"],
         ),
         (
             Some(&running),
             damage(Some(100)),
-            &["Stop", "Check the Raft log, and put", "Start"],
+            &["Stop", "Check the Raft log, and put", "Start", "Check its"],
         ),
         (None, damage(None), &["Check the Raft log"]),
     ];

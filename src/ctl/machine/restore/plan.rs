@@ -14,7 +14,7 @@ use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep};
+use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::fs::shell_quote;
 use crate::migration::summary::DataSummary;
 
@@ -72,10 +72,14 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     plan.add_all(own.start_steps());
     // From here on, the node confirms writes that the former data lacks.
     own.undo_steps_so_far(&mut plan);
-    plan.add(UnitStep::AwaitSqlite {
+    plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
         unit: own.service.unit(),
-        settings: Box::new(facts.settings.clone()),
-    });
+        settings: facts.settings.clone(),
+        data: Some(ExpectedData {
+            applied: None,
+            has_keys: facts.backup_keys > 0,
+        }),
+    })));
     Ok(plan)
 }
 

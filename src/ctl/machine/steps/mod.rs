@@ -1,9 +1,10 @@
 //! The steps of all commands, by what they change. Each kind has a file, with what its steps do, how
 //! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `transfer` carries it between members,
-//! and `exchange` does that without `--via`.
+//! and `exchange` does that without `--via`. `checks` holds a started node against the plan.
 //!
 //! A step is durable when it ends, and may be repeated.
 
+mod checks;
 pub(super) mod data;
 mod exchange;
 pub(super) mod files;
@@ -14,6 +15,7 @@ pub(super) mod units;
 
 use std::fmt;
 
+pub(super) use self::checks::{ExpectedData, ExpectedNode};
 pub(super) use self::data::DataStep;
 pub(super) use self::files::FileStep;
 pub(super) use self::members::ClusterStep;

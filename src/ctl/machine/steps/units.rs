@@ -1,30 +1,22 @@
 //! The steps that start and stop a unit, and wait for its node.
 
 use std::fmt;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::FileStep;
-use crate::config::sections::Sections;
-use crate::ctl::commands::wait_migration;
-use crate::ctl::connection::client::Client;
+use super::checks::{self, ExpectedNode};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::service::LOCAL_UNITS;
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
-use crate::ctl::{output, progress};
+use crate::ctl::progress;
 use crate::fs::durable;
-use crate::fs::names::{self, DataDir};
+use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a legacy node may take to open its files, and then its port.
-const LEGACY_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node whose unit does not wait for it may take to open its port.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A command to systemd, or a wait for the node of a unit.
 #[derive(Debug)]
@@ -37,11 +29,8 @@ pub(in crate::ctl::machine) enum UnitStep {
     Restart(String),
     /// Has a running node load its secrets and its certificate.
     Reload(String),
-    /// Waits until a node of this release serves from SQLite.
-    AwaitSqlite {
-        unit: String,
-        settings: Box<Sections>,
-    },
+    /// Waits until a node of this release serves, and checks it.
+    AwaitNode(Box<ExpectedNode>),
     /// Waits until a legacy node serves from SQLite. Stops it if it does not use that data.
     AwaitLegacy {
         unit: String,
@@ -59,8 +48,8 @@ impl UnitStep {
             Self::Start(unit) => start(unit),
             Self::Restart(unit) => run_job("restart", unit),
             Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
-            Self::AwaitSqlite { unit, settings } => await_sqlite(unit, settings),
-            Self::AwaitLegacy { unit, dir, listen } => await_legacy(unit, dir, *listen),
+            Self::AwaitNode(node) => node.wait_and_check(),
+            Self::AwaitLegacy { unit, dir, listen } => checks::await_legacy(unit, dir, *listen),
         }
     }
 
@@ -78,7 +67,7 @@ impl UnitStep {
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
             // The unit is in that state already.
             Self::Enable(_) | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
-            Self::AwaitSqlite { .. } | Self::AwaitLegacy { .. } => Vec::new(),
+            Self::AwaitNode(_) | Self::AwaitLegacy { .. } => Vec::new(),
         })
     }
 
@@ -106,9 +95,10 @@ impl fmt::Display for UnitStep {
             Self::Start(unit) => write!(f, "Start {unit}"),
             Self::Restart(unit) => write!(f, "Restart {unit}"),
             Self::Reload(unit) => write!(f, "Reload {unit}"),
-            Self::AwaitSqlite { .. } => f.write_str("Wait until it serves from SQLite"),
+            Self::AwaitNode(node) if node.data.is_some() => f.write_str("Wait until it serves from SQLite, and check its directory, address and keys"),
+Self::AwaitNode(_) => f.write_str("Check its directory and its address"),
             Self::AwaitLegacy { .. } => {
-                f.write_str("Wait until the legacy node serves from SQLite")
+                f.write_str("Wait until the legacy node serves from SQLite, and check its directory and address")
             }
         }
     }
@@ -190,72 +180,6 @@ pub(super) fn require_running(unit: &str) -> Result<(), CtlError> {
     let unit = UnitFacts::of(unit)?;
     if unit.has_ended() {
         return Err(failure_of(&unit));
-    }
-    Ok(())
-}
-
-fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
-    await_port(unit, settings.http.listen, LISTEN_TIMEOUT)?;
-    let client = Client::of_node(settings)?;
-    let endpoint = &client.endpoints()[0];
-    if durable::exists(&DataDir::new(&settings.node.data_dir).live_migration_unfinished()) {
-        output::stderr_line(
-            "The node serves while it migrates. If you end this command, it goes on.",
-        );
-        // If the migration has failed again, the wait says why.
-        let _ = wait_migration::retry(&client, endpoint);
-    }
-    match wait_migration::until_settled(&client, endpoint, None) {
-        Ok(backend) if backend == "sqlite" => Ok(()),
-        Ok(backend) => Err(CtlError::Partial {
-            message: format!(
-                "{unit} serves from {backend}; systemctl cat {unit} shows what may choose that"
-            ),
-            exit: Exit::Config.code(),
-        }),
-        Err(error) => require_running(unit).and(Err(error)),
-    }
-}
-
-fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Result<(), CtlError> {
-    let deadline = Instant::now() + LEGACY_START_TIMEOUT;
-    loop {
-        require_running(unit)?;
-        let processes = NodeProcess::all();
-        let process = processes.iter().find(|it| it.data_dir == dir.path());
-        let has_open =
-            |name: &str| process.is_some_and(|it| it.open_files.iter().any(|open| open == name));
-        if has_open(names::LEGACY_SQLITE_LOG) || has_open(names::STATE_MACHINE_SQLITE) {
-            return await_port(unit, listen, LEGACY_START_TIMEOUT);
-        }
-        if has_open(names::RAFT_LOG) || Instant::now() > deadline {
-            break;
-        }
-        sleep(POLL_INTERVAL);
-    }
-    // It would tell its clients that their keys are gone.
-    FileStep::guard(unit).run()?;
-    systemctl(&["daemon-reload"])?;
-    stop(unit)?;
-    Err(CtlError::Partial {
-        message: format!(
-            "{unit} did not open {}, so it was stopped again. Its program may have no SQLite backend",
-            dir.sqlite().display()
-        ),
-        exit: Exit::Config.code(),
-    })
-}
-
-fn await_port(unit: &str, address: SocketAddr, timeout: Duration) -> Result<(), CtlError> {
-    let deadline = Instant::now() + timeout;
-    while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {
-        require_running(unit)?;
-        if Instant::now() > deadline {
-            return Err(CtlError::Transient(format!(
-                "{unit} runs, but does not listen on {address} yet"
-            )));
-        }
-        sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -193,7 +193,7 @@ fn require_ordinary_set_up(node: &FoundNode) -> Result<(), Refusal> {
         return Err(Refusal::UnusablePath(data_dir));
     }
     match &node.process {
-        Some(process) if process.has_own_view_of_data => {
+        Some(process) if !process.has_data_in(&data_dir) => {
             Err(Refusal::OwnViewOfData { unit, data_dir })
         }
         Some(process) if process.has_own_network => Err(Refusal::OwnNetwork(unit)),

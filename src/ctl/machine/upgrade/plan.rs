@@ -23,7 +23,7 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
-use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep};
+use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::ctl::machine::{drop_ins, figures, rollback};
 
 use crate::fs::names::DataDir;
@@ -77,10 +77,17 @@ pub(super) fn plan(
     if let Some(member) = &mut note.member {
         member.rejoins_as = None;
     }
-    plan.add(UnitStep::AwaitSqlite {
+    // A member that has lost writes gets the data of the others.
+    let data = if facts.note.must_rejoin() {
+        None
+    } else {
+        facts.data.as_ref()
+    };
+    plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
         unit: service,
-        settings: Box::new(settings.clone()),
-    });
+        settings: settings.clone(),
+        data: Some(ExpectedData::of(data)),
+    })));
     // A node whose live migration has failed serves on. A rollback would need that same migration.
     if is_alone && settings.migration.mode != MigrationMode::Live {
         undo_steps_so_far(&mut plan, &facts);

@@ -17,7 +17,7 @@ use crate::ctl::machine::facts::nodes::FoundNode;
 use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::{FileStep, UnitStep};
+use crate::ctl::machine::steps::{ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::ctl::machine::{figures, summary};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -111,10 +111,11 @@ pub(super) fn plan(facts: &RedbNodeFacts) -> Result<Plan, CtlError> {
     } else {
         plan.add(UnitStep::Start(unit.clone()));
     }
-    plan.add(UnitStep::AwaitSqlite {
+    plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
         unit: unit.clone(),
-        settings: Box::new(settings.clone()),
-    });
+        settings: settings.clone(),
+        data: Some(ExpectedData::of(facts.data.as_ref())),
+    })));
     Ok(plan)
 }
 
