@@ -55,6 +55,9 @@ pub(super) struct UpgradeNote {
     /// The settings of the legacy unit that the service gets too.
     #[serde(default)]
     pub(super) carried_over: Vec<Directive>,
+    /// Other units that ran, and that the stop of the node takes along. Empty once a command has ended.
+    #[serde(default)]
+    pub(super) stopped_units: BTreeSet<String>,
     /// The files whose names the service needs.
     pub(super) displaced: Vec<DisplacedFile>,
     /// `None` unless it is upgraded with a cluster file.

@@ -27,6 +27,8 @@ pub(super) struct OwnService {
     /// `None` if it has no configuration file yet.
     pub(super) loaded: Option<LoadedConfig>,
     pub(super) is_up: bool,
+    /// The running units that its stop takes along.
+    pub(super) bound_units: Vec<String>,
     /// Whether a command that was interrupted keeps it from starting.
     pub(super) is_guarded: bool,
 }
@@ -64,6 +66,9 @@ impl OwnService {
             loaded = Some(read.0);
         }
         let own = Self {
+            bound_units: node
+                .map(|node| node.bound_units.clone())
+                .unwrap_or_default(),
             is_guarded: durable::exists(&drop_ins::guard_file(&unit)),
             is_up: node.is_some_and(|it| it.unit.is_up()),
             service,

@@ -88,6 +88,12 @@ pub(in crate::ctl) enum Refusal {
         lines.iter().map(|line| format!("\n    {line}")).collect::<String>()
     )]
     UnitSettings { unit: String, lines: Vec<String> },
+    #[error(
+        "{} would stop with {unit} because of BindsTo=, and could not start again, since the node comes \
+         back under another name. Replace that setting by After=, and run systemctl daemon-reload",
+        bound.join(", ")
+    )]
+    BoundUnits { unit: String, bound: Vec<String> },
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
     #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
@@ -267,6 +273,7 @@ impl Refusal {
             | Self::Settings { .. }
             | Self::UnusablePath(_)
             | Self::Masked(_)
+            | Self::BoundUnits { .. }
             | Self::UnitSettings { .. }
             | Self::BrokenUnit { .. }
             | Self::Sandbox { .. }

@@ -75,6 +75,7 @@ pub(super) fn own_service() -> OwnService {
         launch: Launch::default(),
         loaded: Some(config("[node]\ndata_dir = '/data'")),
         is_up: true,
+        bound_units: Vec::new(),
         is_guarded: false,
     }
 }

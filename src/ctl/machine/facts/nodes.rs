@@ -32,6 +32,8 @@ pub(in crate::ctl::machine) struct FoundNode {
     pub(crate) data_dir: PathBuf,
     /// Whether a node has left files there.
     pub(crate) has_run: bool,
+    /// See [`UnitFacts::units_stopped_with_it`].
+    pub(crate) bound_units: Vec<String>,
 }
 
 /// All that the procedures know of nodes.
@@ -96,6 +98,25 @@ impl MachineFacts {
 
     pub(crate) fn node(&self, unit: &str) -> Option<&FoundNode> {
         self.nodes.iter().find(|node| node.unit.name == unit)
+    }
+
+    /// Adds the units that a stop of `unit` takes along to `note`, so that any later command starts them
+    /// again. Fails if the node comes back under another name, since they then could not start.
+    pub(crate) fn note_bound_units(
+        &self,
+        unit: &str,
+        note: &mut UpgradeNote,
+    ) -> Result<(), Refusal> {
+        let bound = self
+            .node(unit)
+            .map(|node| node.bound_units.clone())
+            .unwrap_or_default();
+        if !bound.is_empty() && !note.shares_unit_name() {
+            let unit = unit.to_owned();
+            return Err(Refusal::BoundUnits { unit, bound });
+        }
+        note.stopped_units.extend(bound);
+        Ok(())
     }
 
     pub(crate) fn note(&self, legacy_unit: &str) -> Option<&UpgradeNote> {
@@ -163,6 +184,9 @@ impl FoundNode {
             has_run: process.is_some()
                 || durable::exists(&metadata)
                 || durable::has_node_data(&data_dir),
+            bound_units: unit
+                .units_stopped_with_it()
+                .map_err(|error| error.to_string())?,
             unit,
             command,
             wrapped,

@@ -45,6 +45,7 @@ pub(super) fn plan(
     }
     if is_restarted {
         plan.add_all(own.start_steps());
+        plan.add_all(UnitStep::start_again(&own.bound_units));
     } else {
         plan.add(UnitStep::Reload(unit.clone()));
     }

@@ -45,6 +45,7 @@ pub(super) fn plan(
         plan.add(UnitStep::Start(own.service.unit()));
         plan.units.push(own.service.unit());
         own.undo_steps_so_far(&mut plan);
+        plan.add_all(UnitStep::start_again(&own.bound_units));
         if let Some(loaded) = &own.loaded {
             plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
                 unit: own.service.unit(),

@@ -72,6 +72,7 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     plan.add_all(own.start_steps());
     // From here on, the node confirms writes that the former data lacks.
     own.undo_steps_so_far(&mut plan);
+    plan.add_all(UnitStep::start_again(&own.bound_units));
     plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
         unit: own.service.unit(),
         settings: facts.settings.clone(),

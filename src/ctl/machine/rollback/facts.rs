@@ -68,6 +68,7 @@ impl RollbackFacts {
         if machine.running_legacy_node(&note.legacy.unit).is_none() {
             facts.read_legacy_unit(machine, false)?;
             require_same_data(note, machine)?;
+            machine.note_bound_units(&note.service.unit(), &mut facts.note)?;
             facts.data = DataState::read(&DataDir::new(&note.data_dir));
         }
         Ok(facts)

@@ -289,6 +289,7 @@ fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
         dir,
         listen: legacy.listen,
     });
+    plan.add_all(UnitStep::start_again(&note.stopped_units));
 }
 
 /// What a legacy unit needs because the package stays installed.

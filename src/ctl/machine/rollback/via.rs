@@ -152,6 +152,8 @@ pub(super) fn run_stage(
     match stage {
         RollbackStage::Check => plan = check(note, machine)?,
         RollbackStage::Stop => {
+            let note = &mut note.clone();
+            machine.note_bound_units(&note.service.unit(), note)?;
             plan.add(FileStep::save(
                 note,
                 false,

@@ -11,7 +11,7 @@ use super::checks::{self, ExpectedNode};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::service::LOCAL_UNITS;
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
-use crate::ctl::progress;
+use crate::ctl::{output, progress};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
@@ -26,6 +26,8 @@ pub(in crate::ctl::machine) enum UnitStep {
     Stop(String),
     /// Starts a unit unless it runs, and waits until systemd calls it started.
     Start(String),
+    /// Starts the units that a stop has taken along. It does not wait: their failure is not the node's.
+    StartAgain(Vec<String>),
     Restart(String),
     /// Has a running node load its secrets and its certificate.
     Reload(String),
@@ -40,12 +42,26 @@ pub(in crate::ctl::machine) enum UnitStep {
 }
 
 impl UnitStep {
+    /// `None` if there are no such units.
+    pub(crate) fn start_again<'a>(units: impl IntoIterator<Item = &'a String>) -> Option<Self> {
+        let units: Vec<_> = units.into_iter().cloned().collect();
+        (!units.is_empty()).then_some(Self::StartAgain(units))
+    }
+
     pub(super) fn run(&self) -> Result<(), CtlError> {
         match self {
             Self::Enable(unit) => change_links(&["enable", "--force"], unit),
             Self::Disable(unit) => change_links(&["disable"], unit),
             Self::Stop(unit) => stop(unit),
             Self::Start(unit) => start(unit),
+            Self::StartAgain(units) => {
+                for unit in units {
+                    if let Err(error) = systemctl(&["start", "--no-block", "--", unit]) {
+                        output::stderr_line(&format!("Warning: {error}"));
+                    }
+                }
+                Ok(())
+            }
             Self::Restart(unit) => run_job("restart", unit),
             Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
             Self::AwaitNode(node) => node.wait_and_check(),
@@ -61,19 +77,26 @@ impl UnitStep {
             Self::Disable(unit) if UnitFacts::of(unit)?.is_enabled => {
                 vec![Self::Enable(unit.clone())]
             }
-            Self::Stop(unit) if UnitFacts::of(unit)?.is_up() => vec![Self::Start(unit.clone())],
+            Self::Stop(unit) if UnitFacts::of(unit)?.is_up() => start_with_bound_units(unit)?,
             Self::Start(unit) if !UnitFacts::of(unit)?.is_up() => vec![Self::Stop(unit.clone())],
-            Self::Restart(unit) => vec![Self::Stop(unit.clone()), Self::Start(unit.clone())],
+            Self::Restart(unit) => {
+                let mut steps = vec![Self::Stop(unit.clone())];
+                steps.extend(start_with_bound_units(unit)?);
+                steps
+            }
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
             // The unit is in that state already.
             Self::Enable(_) | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
-            Self::AwaitNode(_) | Self::AwaitLegacy { .. } => Vec::new(),
+            Self::StartAgain(_) | Self::AwaitNode(_) | Self::AwaitLegacy { .. } => Vec::new(),
         })
     }
 
     /// Whether it has a node read its files.
     pub(crate) fn puts_in_service(&self) -> bool {
-        matches!(self, Self::Start(_) | Self::Restart(_) | Self::Reload(_))
+        matches!(
+            self,
+            Self::Start(_) | Self::StartAgain(_) | Self::Restart(_) | Self::Reload(_)
+        )
     }
 
     pub(super) fn changes_links(&self) -> bool {
@@ -93,6 +116,7 @@ impl fmt::Display for UnitStep {
             Self::Disable(unit) => write!(f, "Disable {unit}"),
             Self::Stop(unit) => write!(f, "Stop {unit}"),
             Self::Start(unit) => write!(f, "Start {unit}"),
+            Self::StartAgain(units) => write!(f, "Start {} again", units.join(", ")),
             Self::Restart(unit) => write!(f, "Restart {unit}"),
             Self::Reload(unit) => write!(f, "Reload {unit}"),
             Self::AwaitNode(node) if node.data.is_some() => f.write_str("Wait until it serves from SQLite, and check its directory, address and keys"),
@@ -102,6 +126,15 @@ Self::AwaitNode(_) => f.write_str("Check its directory and its address"),
             }
         }
     }
+}
+
+/// The steps that start what a stop of `unit` would stop now.
+fn start_with_bound_units(unit: &str) -> Result<Vec<UnitStep>, CtlError> {
+    let mut steps = vec![UnitStep::Start(unit.to_owned())];
+    steps.extend(UnitStep::start_again(
+        &UnitFacts::of(unit)?.units_stopped_with_it()?,
+    ));
+    Ok(steps)
 }
 
 /// Enables or disables a unit. `systemctl` does not sync the links that it changes.
@@ -116,7 +149,8 @@ fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
     Ok(durable::fsync_parent(&units.join(unit))?)
 }
 
-/// Units that require this one run on: its node comes back at the same address.
+/// Units that require this one run on: its node comes back at the same address. Those with `BindsTo=` stop
+/// all the same.
 pub(super) fn stop(unit: &str) -> Result<(), CtlError> {
     if UnitFacts::of(unit)?.is_up() {
         systemctl(&["stop", "--job-mode=ignore-requirements", "--", unit])?;

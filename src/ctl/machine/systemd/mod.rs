@@ -15,7 +15,7 @@ use crate::ctl::error::CtlError;
 
 const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,User,WorkingDirectory,EnvironmentFiles,\
-    StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy";
+    StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy,ConsistsOf";
 /// systemd 257 sometimes aborts a query right after a failed start.
 const QUERY_ATTEMPTS: usize = 5;
 const QUERY_PAUSE: Duration = Duration::from_millis(200);
@@ -39,6 +39,10 @@ pub(super) struct UnitFacts {
     pub(super) environment_files: Vec<PathBuf>,
     /// The services that require or want it.
     pub(super) dependents: Vec<String>,
+    /// The units that stop whenever it stops, because they have `BindsTo=`.
+    bound_units: Vec<String>,
+    /// The units that stop with it unless the stop is told to ignore them.
+    requiring_units: Vec<String>,
     pub(super) status_text: String,
     pub(super) invocation: String,
     pub(super) exit_code: u8,
@@ -61,6 +65,11 @@ impl UnitFacts {
         let mut unit = Self::default();
         for (name, value) in lines.lines().filter_map(|line| line.split_once('=')) {
             let words = || shlex::split(value).unwrap_or_default();
+            match name {
+                "BoundBy" => unit.bound_units = words(),
+                "RequiredBy" | "ConsistsOf" => unit.requiring_units.extend(words()),
+                _ => {}
+            }
             match name {
                 "Id" => unit.name = value.into(),
                 "LoadState" => unit.load_state = value.into(),
@@ -99,6 +108,23 @@ impl UnitFacts {
     /// Whether its program has ended, even if systemd is going to start it again.
     pub(super) fn has_ended(&self) -> bool {
         !self.is_up() || self.sub_state.starts_with("auto-restart")
+    }
+
+    /// The running units that systemd stops when a command stops this one.
+    pub(super) fn units_stopped_with_it(&self) -> Result<Vec<String>, CtlError> {
+        let mut found = Vec::new();
+        let mut next = self.bound_units.clone();
+        while !next.is_empty() {
+            let mut units = Self::of_all(&std::mem::take(&mut next))?;
+            units.retain(|unit| unit.is_up() && unit.name != self.name);
+            for unit in units {
+                if !found.contains(&unit.name) {
+                    found.push(unit.name);
+                    next.extend(unit.bound_units.into_iter().chain(unit.requiring_units));
+                }
+            }
+        }
+        Ok(found)
     }
 
     pub(super) fn is_masked(&self) -> bool {

@@ -80,6 +80,7 @@ impl UpgradeFacts {
         is_live: bool,
     ) -> Result<Self, CtlError> {
         let mut note = node.note;
+        machine.note_bound_units(&note.legacy.unit.clone(), &mut note)?;
         let owner = service::owner()?;
         let hiding_places = programs::hiding_places();
         let files = FileListing::read(note.directories(&hiding_places));

@@ -1,5 +1,6 @@
 //! Gathers what an upgrade must know of a legacy node, and chooses the service that replaces it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{directives, running_node};
@@ -103,6 +104,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         config: String::new(),
         hidden_variables: Vec::new(),
         carried_over,
+        stopped_units: BTreeSet::new(),
         displaced: displaced_files(node, &service),
         member: None,
         service,

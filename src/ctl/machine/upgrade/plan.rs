@@ -68,6 +68,8 @@ pub(super) fn plan(
     if is_alone {
         undo_steps_so_far(&mut plan, &facts);
     }
+    plan.add_all(UnitStep::start_again(&note.stopped_units));
+    note.stopped_units.clear();
     retire_legacy_node(&mut plan, &facts, machine);
     if let Some(file) = note.cluster_file()
         && (stores_address || note.must_rejoin())
