@@ -108,6 +108,9 @@ pub(super) struct LegacyNode {
     pub(super) unit_file: Option<PathBuf>,
     pub(super) drop_ins: Vec<PathBuf>,
     pub(super) was_enabled: bool,
+    /// The units, mostly targets, that have a link to it in `NAME.wants` or `NAME.requires`.
+    #[serde(default)]
+    pub(super) wanted_by: Vec<String>,
     /// Empty for root.
     pub(super) user: String,
     /// What its unit starts, which may be a wrapper script.

@@ -173,7 +173,7 @@ impl OwnService {
         let unit = self.service.unit();
         [
             FileStep::remove_guard(&unit).into(),
-            UnitStep::Enable(unit.clone()).into(),
+            UnitStep::enable(&unit).into(),
             UnitStep::Start(unit).into(),
         ]
     }

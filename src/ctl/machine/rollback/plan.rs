@@ -280,8 +280,11 @@ fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
         plan.add(FileStep::remove_guard(&note.service.unit()));
     }
     plan.add(FileStep::remove_guard(unit));
-    if legacy.was_enabled {
-        plan.add(UnitStep::Enable(unit.clone()));
+    if legacy.was_enabled || !legacy.wanted_by.is_empty() {
+        plan.add(UnitStep::Enable {
+            unit: unit.clone(),
+            wanted_by: legacy.wanted_by.clone(),
+        });
     }
     plan.add(UnitStep::Start(unit.clone()));
     plan.add(UnitStep::AwaitLegacy {

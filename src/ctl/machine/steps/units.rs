@@ -21,7 +21,11 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A command to systemd, or a wait for the node of a unit.
 #[derive(Debug)]
 pub(in crate::ctl::machine) enum UnitStep {
-    Enable(String),
+    /// Enables a unit, and has these units want it even if its `[Install]` section does not say so.
+    Enable {
+        unit: String,
+        wanted_by: Vec<String>,
+    },
     Disable(String),
     Stop(String),
     /// Starts a unit unless it runs, and waits until systemd calls it started.
@@ -42,6 +46,13 @@ pub(in crate::ctl::machine) enum UnitStep {
 }
 
 impl UnitStep {
+    pub(crate) fn enable(unit: &str) -> Self {
+        Self::Enable {
+            unit: unit.to_owned(),
+            wanted_by: Vec::new(),
+        }
+    }
+
     /// `None` if there are no such units.
     pub(crate) fn start_again<'a>(units: impl IntoIterator<Item = &'a String>) -> Option<Self> {
         let units: Vec<_> = units.into_iter().cloned().collect();
@@ -50,7 +61,11 @@ impl UnitStep {
 
     pub(super) fn run(&self) -> Result<(), CtlError> {
         match self {
-            Self::Enable(unit) => change_links(&["enable", "--force"], unit),
+            Self::Enable { unit, wanted_by } => {
+                change_links(&["enable", "--force"], unit)?;
+                let add = |target: &String| change_links(&["add-wants", "--force", target], unit);
+                wanted_by.iter().try_for_each(add)
+            }
             Self::Disable(unit) => change_links(&["disable"], unit),
             Self::Stop(unit) => stop(unit),
             Self::Start(unit) => start(unit),
@@ -71,11 +86,11 @@ impl UnitStep {
 
     pub(super) fn reversal(&self) -> Result<Vec<Self>, CtlError> {
         Ok(match self {
-            Self::Enable(unit) if !UnitFacts::of(unit)?.is_enabled => {
+            Self::Enable { unit, .. } if !UnitFacts::of(unit)?.is_enabled => {
                 vec![Self::Disable(unit.clone())]
             }
             Self::Disable(unit) if UnitFacts::of(unit)?.is_enabled => {
-                vec![Self::Enable(unit.clone())]
+                vec![Self::enable(unit)]
             }
             Self::Stop(unit) if UnitFacts::of(unit)?.is_up() => start_with_bound_units(unit)?,
             Self::Start(unit) if !UnitFacts::of(unit)?.is_up() => vec![Self::Stop(unit.clone())],
@@ -86,7 +101,7 @@ impl UnitStep {
             }
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
             // The unit is in that state already.
-            Self::Enable(_) | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
+            Self::Enable { .. } | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
             Self::StartAgain(_) | Self::AwaitNode(_) | Self::AwaitLegacy { .. } => Vec::new(),
         })
     }
@@ -100,7 +115,7 @@ impl UnitStep {
     }
 
     pub(super) fn changes_links(&self) -> bool {
-        matches!(self, Self::Enable(_) | Self::Disable(_))
+        matches!(self, Self::Enable { .. } | Self::Disable(_))
     }
 
     /// Whether systemd must have read all earlier changes of the unit's files.
@@ -112,7 +127,7 @@ impl UnitStep {
 impl fmt::Display for UnitStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Enable(unit) => write!(f, "Enable {unit}"),
+            Self::Enable { unit, .. } => write!(f, "Enable {unit}"),
             Self::Disable(unit) => write!(f, "Disable {unit}"),
             Self::Stop(unit) => write!(f, "Stop {unit}"),
             Self::Start(unit) => write!(f, "Start {unit}"),

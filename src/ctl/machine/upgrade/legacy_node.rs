@@ -286,6 +286,7 @@ fn former_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode
             .filter(|file| !is_packaged_unit(file)),
         drop_ins: node.unit.drop_ins.clone(),
         was_enabled: node.unit.is_enabled,
+        wanted_by: wanted_by(&node.unit.name),
         user: node.unit.user.clone(),
         command: node.command.clone(),
         program: node.wrapped.program.clone(),
@@ -294,6 +295,19 @@ fn former_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode
         dir_owner,
         file_owner,
     })
+}
+
+/// `systemctl disable` removes all links to a unit, but `enable` makes only those that the unit names.
+fn wanted_by(unit: &str) -> Vec<String> {
+    let mut targets = Vec::new();
+    for name in durable::list(Path::new(LOCAL_UNITS)).unwrap_or_default() {
+        if let Some((target, "wants" | "requires")) = name.to_string_lossy().rsplit_once('.')
+            && durable::exists(&Path::new(LOCAL_UNITS).join(&name).join(unit))
+        {
+            targets.push(target.to_owned());
+        }
+    }
+    targets
 }
 
 fn displaced_files(node: &FoundNode, service: &PackagedService) -> Vec<DisplacedFile> {

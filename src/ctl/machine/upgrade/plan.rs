@@ -62,7 +62,7 @@ pub(super) fn plan(
         write_config(&mut plan, &facts);
         hand_over(&mut plan, &facts);
     }
-    plan.add(UnitStep::Enable(service.clone()));
+    plan.add(UnitStep::enable(&service));
     plan.add(UnitStep::Start(service.clone()));
     let is_alone = note.listed_members() == 1;
     if is_alone {
