@@ -94,6 +94,13 @@ pub(in crate::ctl) enum Refusal {
         bound.join(", ")
     )]
     BoundUnits { unit: String, bound: Vec<String> },
+    #[error(
+        "the data lies directly in {}, which cannot be given to the user aspen: {why}. Stop the legacy \
+         node, move its files into a directory of their own, and name that in its settings. Then run this \
+         command again, without starting the legacy node",
+        data_dir.display()
+    )]
+    SharedDirectory { data_dir: PathBuf, why: String },
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
     #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
@@ -273,6 +280,7 @@ impl Refusal {
             | Self::Settings { .. }
             | Self::UnusablePath(_)
             | Self::Masked(_)
+            | Self::SharedDirectory { .. }
             | Self::BoundUnits { .. }
             | Self::UnitSettings { .. }
             | Self::BrokenUnit { .. }

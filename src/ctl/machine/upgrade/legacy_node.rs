@@ -1,7 +1,10 @@
 //! Gathers what an upgrade must know of a legacy node, and chooses the service that replaces it.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+use nix::unistd::User;
 
 use super::{directives, running_node};
 use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
@@ -18,7 +21,9 @@ use crate::ctl::machine::note::{
     DisplacedFile, FORMAT_VERSION, LegacyNode, SERVICE_SUFFIX, UpgradeNote,
 };
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{self, LOCAL_UNITS, PackagedService, is_packaged_unit};
+use crate::ctl::machine::service::{
+    self, LOCAL_UNITS, PackagedService, SERVICE_USER, is_packaged_unit,
+};
 use crate::ctl::machine::summary::modified;
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::ctl::machine::time_stamp;
@@ -194,6 +199,9 @@ fn require_ordinary_set_up(node: &FoundNode) -> Result<(), Refusal> {
     {
         return Err(Refusal::UnusablePath(data_dir));
     }
+    if let Some(why) = other_use_of(&data_dir) {
+        return Err(Refusal::SharedDirectory { data_dir, why });
+    }
     match &node.process {
         Some(process) if !process.has_data_in(&data_dir) => {
             Err(Refusal::OwnViewOfData { unit, data_dir })
@@ -201,6 +209,37 @@ fn require_ordinary_set_up(node: &FoundNode) -> Result<(), Refusal> {
         Some(process) if process.has_own_network => Err(Refusal::OwnNetwork(unit)),
         _ => Ok(()),
     }
+}
+
+/// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
+fn other_use_of(dir: &Path) -> Option<String> {
+    const STICKY: u32 = 0o1000;
+    const SYSTEM_DIRS: [&str; 9] = [
+        "/",
+        "/etc",
+        "/home",
+        "/opt",
+        "/srv",
+        "/usr/local",
+        "/usr/local/bin",
+        "/var",
+        "/var/lib",
+    ];
+    let metadata = durable::metadata(dir).ok()?;
+    if metadata.mode() & STICKY != 0
+        || SYSTEM_DIRS
+            .iter()
+            .any(|it| durable::is_same_dir(Path::new(it), dir))
+    {
+        return Some("other programs use it too".to_owned());
+    }
+    let owner = User::from_uid(metadata.uid().into()).ok()??;
+    let has_shell = !["nologin", "false"]
+        .iter()
+        .any(|name| owner.shell.ends_with(name));
+    let logs_in = has_shell || durable::exists(&dir.join(".ssh"));
+    let is_home = durable::is_same_dir(&owner.dir, dir) && owner.name != SERVICE_USER;
+    (is_home && logs_in).then(|| format!("it is the home directory of {}", owner.name))
 }
 
 fn require_data_on_disk(node: &FoundNode, translation: &Translation) -> Result<(), Refusal> {
