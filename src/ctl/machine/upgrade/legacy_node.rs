@@ -30,6 +30,7 @@ use crate::ctl::machine::time_stamp;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file;
+use crate::migration::summary::DataSummary;
 
 /// The configuration that the packages install.
 pub(in crate::ctl::machine) const PACKAGED_CONFIG: &str =
@@ -115,14 +116,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         service,
     };
     note.config = config_text(&note, &translation, &mut warnings)?;
-    if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
-        warnings.push(format!(
-            "These units depend on {}, which no longer starts: {}. Have them name {} instead.",
-            node.unit.name,
-            node.unit.dependents.join(", "),
-            note.service.unit()
-        ));
-    }
+    warnings.extend(warnings_about_name(node, &note, facts));
     if !translation.skipped.is_empty() {
         let names = translation.skipped.join(", ");
         warnings.push(format!(
@@ -136,6 +130,32 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
         legacy_variables: node.launch().variables.into_keys().collect(),
         warnings,
     })
+}
+
+/// What the operator must know because the service has another name than the legacy unit, or than usual.
+fn warnings_about_name(node: &FoundNode, note: &UpgradeNote, facts: &MachineFacts) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
+        warnings.push(format!(
+            "These units depend on {}, which no longer starts: {}. Have them name {} instead.",
+            node.unit.name,
+            node.unit.dependents.join(", "),
+            note.service.unit()
+        ));
+    }
+    let service = note.service.unit();
+    if note.service.instance.is_some() {
+        warnings.push(format!(
+            "This node becomes {service}. The nightly backup, and aspenctl without --endpoint {}, use \
+             aspen-node.service, and so not this node.",
+            note.listen
+        ));
+    } else if !note.shares_unit_name() && facts.node(&service).is_some_and(is_unused_default_node) {
+        warnings.push(format!(
+            "{service} has been started before, but has no keys. This node takes its place."
+        ));
+    }
+    warnings
 }
 
 /// Returns the settings of the node's unit that are carried over, and warns of those that are not.
@@ -269,7 +289,7 @@ fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedServ
     let mut taken: Vec<_> = notes.map(|it| it.service.unit()).collect();
     for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
         let has_own_data = other.has_run && other.data_dir != node.data_dir;
-        if has_own_data || other.process.is_some() {
+        if (has_own_data || other.process.is_some()) && !is_unused_default_node(other) {
             taken.push(other.unit.name.clone());
         }
     }
@@ -295,6 +315,18 @@ fn choose_service(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedServ
         service.instance = Some(format!("{name}-{number}"));
     }
     Ok(service)
+}
+
+/// Whether it is the packaged `aspen-node.service`, which was started as the installation suggests, and
+/// has no keys and no other members. Its files stay where they are.
+fn is_unused_default_node(node: &FoundNode) -> bool {
+    let is_default = !node.is_legacy && node.unit.name == PackagedService::default().unit();
+    let has_own_file = node.unit.file.as_deref().is_some_and(is_packaged_unit);
+    let is_empty = |data: DataSummary| data.keys == 0 && data.membership.nodes.len() == 1;
+    is_default
+        && has_own_file
+        && DataSummary::read(&DataDir::new(&node.data_dir))
+            .is_ok_and(|data| data.is_some_and(is_empty))
 }
 
 /// The part of a unit's name that tells it from other nodes, in characters that need no escape.
