@@ -18,7 +18,7 @@ use crate::ctl::machine::facts::programs::{SHARED_NAMES, kept_name};
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{NODE_PROGRAM, PackagedService, SERVICE_USER};
+use crate::ctl::machine::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
 use crate::ctl::machine::{drop_ins, figures, upgrade};
 
@@ -235,6 +235,8 @@ fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
     }
     let mut own_files = vec![note.service.config_file()];
     if note.shares_unit_name() {
+        // The operator may have copied the packaged unit, or put the legacy one back.
+        own_files.push(Path::new(LOCAL_UNITS).join(&service));
         for file in files.in_dir(&drop_ins::dir_of(&service)) {
             if file.extension() == Some("conf".as_ref()) && !drop_ins::is_generated(file) {
                 own_files.push(file.clone());

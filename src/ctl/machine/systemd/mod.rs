@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::ctl::error::CtlError;
 
-const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
+const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,User,WorkingDirectory,EnvironmentFiles,\
     StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy,ConsistsOf";
 /// systemd 257 sometimes aborts a query right after a failed start.
@@ -24,6 +24,8 @@ const QUERY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnitFacts {
     pub(super) name: String,
+    /// Whether it has `Type=notify`, which the legacy program cannot have.
+    pub(super) reports_readiness: bool,
     pub(super) load_state: String,
     pub(super) active_state: String,
     pub(super) sub_state: String,
@@ -72,6 +74,7 @@ impl UnitFacts {
             }
             match name {
                 "Id" => unit.name = value.into(),
+                "Type" => unit.reports_readiness = value.starts_with("notify"),
                 "LoadState" => unit.load_state = value.into(),
                 "ActiveState" => unit.active_state = value.into(),
                 "SubState" => unit.sub_state = value.into(),

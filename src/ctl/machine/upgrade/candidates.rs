@@ -17,6 +17,8 @@ pub(super) enum Upgradable<'a> {
     Legacy(&'a FoundNode),
     /// An upgrade or a rollback has begun.
     Unfinished(&'a UpgradeNote),
+    /// An upgrade was complete, but the service has lost its configuration file, or the legacy unit is back.
+    Disturbed(&'a UpgradeNote),
     OnRedb(&'a FoundNode),
 }
 
@@ -24,7 +26,7 @@ impl Upgradable<'_> {
     pub(super) fn unit(&self) -> &str {
         match self {
             Self::Legacy(node) | Self::OnRedb(node) => &node.unit.name,
-            Self::Unfinished(note) => &note.legacy.unit,
+            Self::Unfinished(note) | Self::Disturbed(note) => &note.legacy.unit,
         }
     }
 
@@ -33,14 +35,14 @@ impl Upgradable<'_> {
             Self::Legacy(node) => legacy_node::translate(node)
                 .ok()
                 .map(|(translation, _)| legacy_node::node_id(node, &translation)),
-            Self::Unfinished(note) => Some(note.node_id),
+            Self::Unfinished(note) | Self::Disturbed(note) => Some(note.node_id),
             Self::OnRedb(node) => Some(node.launch().load(None).ok()?.0.settings.node.id),
         }
     }
 
     pub(super) fn is_named(&self, unit: &str) -> bool {
         match self {
-            Self::Unfinished(note) => note.concerns(unit),
+            Self::Unfinished(note) | Self::Disturbed(note) => note.concerns(unit),
             _ => self.unit() == unit,
         }
     }
@@ -53,10 +55,16 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
         let unit = &note.legacy.unit;
         let is_free = !durable::exists(&drop_ins::guard_file(unit));
         // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
-        if let Some(node) = facts.running_legacy_node(unit).filter(|_| is_free) {
+        if let Some(node) = facts.running_legacy_node(unit)
+            && is_free
+        {
             found.push(Upgradable::Legacy(node));
         } else if !note.is_complete {
             found.push(Upgradable::Unfinished(note));
+        } else if has_legacy_unit_again(note, facts)
+            || !durable::exists(&note.service.config_file())
+        {
+            found.push(Upgradable::Disturbed(note));
         } else {
             continue;
         }
@@ -71,6 +79,12 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
             .map(Upgradable::OnRedb),
     );
     found
+}
+
+/// As after a run of the playbook that had installed the legacy node.
+pub(super) fn has_legacy_unit_again(note: &UpgradeNote, facts: &MachineFacts) -> bool {
+    let unit = facts.node(&note.legacy.unit).map(|node| &node.unit);
+    note.shares_unit_name() && unit.is_some_and(|unit| !unit.is_masked() && !unit.reports_readiness)
 }
 
 /// Says why there is nothing to upgrade. That is no error if the upgrade is done.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::config::ServiceConfig;
-use super::legacy_node::{NodeToUpgrade, for_instance};
+use super::legacy_node::{NodeToUpgrade, UpgradeStage, for_instance};
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use crate::config::launch::Launch;
 use crate::config::translate::is_legacy_variable;
@@ -27,8 +27,7 @@ pub(super) const NETWORK: &str = "network-online.target";
 
 pub(super) struct UpgradeFacts {
     pub(super) note: UpgradeNote,
-    /// Whether no earlier command has begun on this node.
-    pub(super) is_new: bool,
+    pub(super) stage: UpgradeStage,
     pub(super) warnings: Vec<String>,
     pub(super) files: FileListing,
     pub(super) config: ServiceConfig,
@@ -80,19 +79,20 @@ impl UpgradeFacts {
         is_live: bool,
     ) -> Result<Self, CtlError> {
         let mut note = node.note;
+        let is_new = node.stage == UpgradeStage::New;
         machine.note_bound_units(&note.legacy.unit.clone(), &mut note)?;
         let owner = service::owner()?;
         let hiding_places = programs::hiding_places();
         let files = FileListing::read(note.directories(&hiding_places));
         let service_unit = ServiceUnit::read(&note, &files)?;
         let mut launch = service_unit.launch()?;
-        if node.is_new {
+        if is_new {
             note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
         }
         launch
             .variables
             .retain(|name, _| !note.hidden_variables.contains(name));
-        let mut config = ServiceConfig::read(&note, &files, launch, node.is_new, is_live)?;
+        let mut config = ServiceConfig::read(&note, &files, launch, is_new, is_live)?;
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
         let names = [
             note.legacy.unit.clone(),
@@ -106,11 +106,11 @@ impl UpgradeFacts {
         let dir = DataDir::new(&note.data_dir);
         let unit_file = durable::metadata(&Path::new(LOCAL_UNITS).join(&note.legacy.unit));
         Ok(Self {
-            is_new: node.is_new,
+            stage: node.stage,
             warnings: node.warnings,
             owner,
             drop_in: sandbox::drop_in(&note, &config.loaded, owner),
-            is_service_up: !node.is_new
+            is_service_up: !is_new
                 && running_units.contains(&note.service.unit())
                 && !is_legacy_up(&note, machine),
             running_units,
@@ -127,6 +127,10 @@ impl UpgradeFacts {
             files,
             config,
         })
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.stage == UpgradeStage::New
     }
 
     pub(super) fn is_up(&self, unit: &str) -> bool {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
 
+use super::candidates::has_legacy_unit_again;
 use super::{directives, running_node};
 use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
 
@@ -39,18 +40,61 @@ pub(in crate::ctl::machine) const PACKAGED_CONFIG: &str =
 /// A replacement, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {
     pub(super) note: UpgradeNote,
-    pub(super) is_new: bool,
+    pub(super) stage: UpgradeStage,
     pub(super) legacy_settings: LegacySettings,
     /// The names of the legacy node's variables.
     pub(super) legacy_variables: Vec<String>,
     pub(super) warnings: Vec<String>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UpgradeStage {
+    /// No command has begun on this node.
+    New,
+    /// An upgrade or a rollback has begun.
+    Unfinished,
+    /// The upgrade was complete, and something else has undone a part of it.
+    Disturbed,
+}
+
 impl NodeToUpgrade {
+    /// Each file of the legacy node that is back in the service's way is displaced once more.
+    pub(super) fn disturbed(note: &UpgradeNote, facts: &MachineFacts) -> Self {
+        let mut node = Self::earlier(note);
+        node.stage = UpgradeStage::Disturbed;
+        let config = note.service.config_file();
+        let has_legacy_config =
+            durable::exists(&config) && translate::is_legacy_file(&rewrite::text_of(&config));
+        if has_legacy_config || !durable::exists(&config) {
+            node.warnings.push(format!(
+                "{} is written as it was at the upgrade. If you have changed it since, do that again.",
+                config.display()
+            ));
+        }
+        let mut returned = Vec::new();
+        if let Some(found) = facts.node(&note.legacy.unit)
+            && has_legacy_unit_again(note, facts)
+        {
+            returned = displaced_files(found, &note.service);
+            // Drop-ins that the legacy unit never had are the operator's, for the service.
+            let is_legacy = |file: &DisplacedFile| {
+                note.displaced(&file.path).is_some() || file.path.ends_with(&note.legacy.unit)
+            };
+            returned.retain(|file| file.path != config && is_legacy(file));
+        }
+        if has_legacy_config {
+            returned.push(DisplacedFile::new(config));
+        }
+        let displaced = &mut node.note.displaced;
+        displaced.retain(|former| returned.iter().all(|file| file.path != former.path));
+        displaced.extend(returned);
+        node
+    }
+
     pub(super) fn earlier(note: &UpgradeNote) -> Self {
         Self {
             note: note.clone(),
-            is_new: false,
+            stage: UpgradeStage::Unfinished,
             legacy_settings: LegacySettings::default(),
             legacy_variables: Vec::new(),
             warnings: Vec::new(),
@@ -125,7 +169,7 @@ pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade
     }
     Ok(NodeToUpgrade {
         note,
-        is_new: true,
+        stage: UpgradeStage::New,
         legacy_settings: translation.legacy,
         legacy_variables: node.launch().variables.into_keys().collect(),
         warnings,

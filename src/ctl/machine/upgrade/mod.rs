@@ -131,6 +131,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
             }
             NodeToUpgrade::earlier(note)
         }
+        [Upgradable::Disturbed(note)] => NodeToUpgrade::disturbed(note, &machine),
         [Upgradable::OnRedb(found)] => {
             let plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
             return plan.carry_out(consent, json, || to_sqlite::summary(found));

@@ -13,13 +13,14 @@ use serde_json::json;
 
 use super::config::ConfigOrigin;
 use super::facts::{NETWORK, UpgradeFacts};
+use super::legacy_node::UpgradeStage;
 use super::member;
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::kept_name;
-use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
@@ -102,11 +103,12 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Nothing is undone if the service runs already, or if the operator had stopped the legacy node.
+/// The legacy node comes back only if it ran, or if an interrupted command has stopped it.
 fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
     let unit = facts.note.legacy.unit.clone();
-    let was_stopped = facts.is_new && !facts.is_up(&unit);
-    if facts.is_service_up || was_stopped || facts.rollback_problem.is_some() {
+    let was_stopped = facts.is_new() && !facts.is_up(&unit);
+    let was_replaced = facts.is_service_up || facts.stage == UpgradeStage::Disturbed;
+    if was_replaced || was_stopped || facts.rollback_problem.is_some() {
         return;
     }
     let outcome = format!(
@@ -119,7 +121,10 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
 /// Whether an earlier run has come so far that the service may start.
 fn has_handed_over(facts: &UpgradeFacts) -> bool {
     let service = facts.note.service.unit();
-    !facts.is_new
+    let is_in_the_way =
+        |file: &DisplacedFile| facts.files.has(&file.path) && !file.is_aside(&facts.files);
+    !facts.is_new()
+        && !facts.note.displaced.iter().any(is_in_the_way)
         && facts.files.has(&drop_ins::data_access_file(&service))
         && !facts.files.has(&drop_ins::guard_file(&service))
 }
@@ -129,7 +134,7 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
     let note = &facts.note;
     let settings = &facts.config.loaded.settings;
     let mut plan = Plan {
-        found: describe_node(note, machine, facts.is_new),
+        found: describe_node(note, machine, facts.stage),
         warnings: [&facts.warnings[..], &facts.config.warnings].concat(),
         after_failure: format!(
             "No write is lost. Remove the cause and run {} again, or go back with {}.",
@@ -166,17 +171,18 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
     Ok(plan)
 }
 
-fn describe_node(note: &UpgradeNote, machine: &MachineFacts, is_new: bool) -> FactSheet {
+fn describe_node(note: &UpgradeNote, machine: &MachineFacts, stage: UpgradeStage) -> FactSheet {
+    let is_new = stage == UpgradeStage::New;
     let legacy = &note.legacy;
     let is_running = machine.running_legacy_node(&legacy.unit).is_some();
     let state = if is_running { "running" } else { "stopped" };
-    let mut sheet = FactSheet::new(if is_new {
-        format!("Found the legacy node {}, which is {state}.", legacy.unit)
-    } else {
-        format!(
-            "Found an unfinished upgrade or rollback of {}.",
-            legacy.unit
-        )
+    let unit = &legacy.unit;
+    let mut sheet = FactSheet::new(match stage {
+        UpgradeStage::New => format!("Found the legacy node {unit}, which is {state}."),
+        UpgradeStage::Unfinished => format!("Found an unfinished upgrade or rollback of {unit}."),
+        UpgradeStage::Disturbed => format!(
+            "Found the upgrade of {unit}, but its unit or its configuration has been replaced or removed since."
+        ),
     });
     let program = legacy.program.display().to_string();
     let text = format!("{program}, as the user {}", legacy.user_name());
@@ -252,7 +258,7 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
         plan.add(UnitStep::Start(NETWORK.to_owned()));
     }
     // A member that has stopped can go back only together with all others.
-    if facts.is_new {
+    if facts.is_new() {
         undo_steps_so_far(plan, facts);
     }
     plan.add(UnitStep::Stop(legacy.clone()));
@@ -320,11 +326,10 @@ fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, machine: &MachineFa
         return;
     }
     for program in &facts.hiding_places {
-        let kept = kept_name(program);
-        if facts.files.has(program) && !facts.files.has(&kept) {
+        if facts.files.has(program) {
             plan.add(FileStep::Rename {
                 from: program.clone(),
-                to: kept,
+                to: facts.files.unused_name(kept_name(program)),
             });
         }
     }

@@ -203,6 +203,11 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
                  PrivateUsers=no\n";
     }
+    if note.shares_unit_name() {
+        text += "# If the legacy unit is put back, its program must not start on this data.\n\
+                 ExecStartPre=+/bin/sh -c \"grep -q '^Type=notify' %y || \
+                 { echo '%y is the legacy unit. Run aspenctl upgrade.'; exit 78; }\"\n";
+    }
     if !note.hidden_variables.is_empty() {
         let config = note.service.config_file();
         text += &format!(

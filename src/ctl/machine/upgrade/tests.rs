@@ -3,6 +3,7 @@
 
 use super::config::{ConfigOrigin, ServiceConfig};
 use super::facts::{LegacyTemplate, NETWORK, UpgradeFacts};
+use super::legacy_node::UpgradeStage;
 use super::to_sqlite::{self, RedbNodeFacts};
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
@@ -27,7 +28,7 @@ type Change = fn(&mut UpgradeFacts);
 fn untouched(note: &str) -> UpgradeFacts {
     let note = samples::note(note);
     UpgradeFacts {
-        is_new: true,
+        stage: UpgradeStage::New,
         warnings: Vec::new(),
         files: samples::files(&note, &[CONFIG, &note.legacy.unit, LEGACY_PROGRAM]),
         config: ServiceConfig {
@@ -56,7 +57,7 @@ fn untouched(note: &str) -> UpgradeFacts {
 
 /// An earlier run has left these files.
 fn resume(facts: &mut UpgradeFacts, files: &[&str]) {
-    facts.is_new = false;
+    facts.stage = UpgradeStage::Unfinished;
     facts.config.origin = ConfigOrigin::InPlace;
     facts.files = samples::files(&facts.note, &[&[CONFIG, CONFIG_ASIDE], files].concat());
 }
