@@ -68,7 +68,9 @@ fi
 %post
 systemd-sysusers aspen.conf
 systemd-tmpfiles --create aspen.conf
+# With the default configuration, a node that has replaced a legacy one would start empty.
 if [ ! -e /etc/aspen/config.toml ] && [ ! -L /etc/aspen/config.toml ] &&
+  [ ! -e /etc/systemd/system/aspen-node.service.d/10-aspenctl-upgrade.conf ] &&
   [ ! -e /var/lib/rpm-state/aspen/config.toml ]; then
   setpriv --reuid=aspen --regid=aspen --clear-groups \
     install -m 640 /usr/share/aspen/config.toml /etc/aspen/config.toml
@@ -91,7 +93,7 @@ if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
     /usr/libexec/aspen/is-legacy "$unit" || systemctl stop "$unit" || :
   done
   for link in /etc/systemd/system/*.wants/aspen-node@?*.service; do
-    [ ! -L "$link" ] || systemctl --no-reload disable "${link##*/}" || :
+    [ ! -L "$link" ] || /usr/libexec/aspen/is-legacy "${link##*/}" || systemctl --no-reload disable "${link##*/}" || :
   done
 fi
 
@@ -112,9 +114,10 @@ if [ -e "$kept" ] && ! there; then
     mv -T config.toml.rpm-kept config.toml && rm -f config.toml.rpmsave' <"$kept"
 fi
 ! there || rm -rf /var/lib/rpm-state/aspen
-# A file that root has put there, and that keeps the node from starting.
+# A file that root has put there, and that keeps the node from starting. A legacy node may read it by its group.
 $as test -r /etc/aspen/config.toml ||
-  find /etc/aspen/config.toml -maxdepth 0 -type f -links 1 -user root -exec chown -h aspen:aspen {} + || :
+  find /etc/aspen/config.toml -maxdepth 0 -type f -links 1 -user root \
+    \( -group root -exec chown -h aspen:aspen {} + -o -exec chown -h aspen {} + \) || :
 # What an older package owned is gone by now too, or was renamed if it had been changed.
 for file in default/aspen-node:aspen-node.default logrotate.d/aspen:logrotate; do
   to=/etc/${file%%:*}
@@ -126,6 +129,9 @@ for file in default/aspen-node:aspen-node.default logrotate.d/aspen:logrotate; d
     install -D -m 644 "/usr/share/aspen/${file#*:}" "$to"
   fi
 done
+# A directory that root or nobody owns becomes the node's. That takes nothing from a legacy node.
+find /var/lib/aspen /var/log/aspen -maxdepth 0 -type d \( -user root -group root -o -nouser \) \
+  -exec chown aspen:aspen {} + || :
 # Files belong to nobody if they were restored by numeric id, and `aspen` has another id here.
 find /etc/aspen /var/log/aspen -xdev -maxdepth 1 -type f -links 1 -nouser \
   -exec chown -h aspen:aspen {} + || :

@@ -19,7 +19,8 @@ fn the_template_unit_differs_from_the_plain_unit_only_by_instance_names() {
     let one = settings(include_str!("../../systemd/aspen-node.service"));
     let several = settings(include_str!("../../systemd/aspen-node@.service"));
     let mut expected = Vec::new();
-    for line in one {
+    // An instance names its configuration, and so refuses to start without it.
+    for line in one.into_iter().filter(|it| !it.starts_with("Assert")) {
         let of_instance = match line.as_str() {
             "Description=Aspen node" => "Description=Aspen node %i".to_owned(),
             "ExecStart=/usr/bin/aspen-node" => {

@@ -1,6 +1,7 @@
 //! The packaged service's sandbox: the drop-in that opens it for the legacy node's data and port, and a
 //! trial of the result before anything is stopped.
 
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt as _;
@@ -191,8 +192,11 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
         text += "# The service may not enter this directory. It sees only its data there.\n";
         text += &format!("TemporaryFileSystem={}\n", quoted(&format!("{path}:ro")));
     }
-    if durable::metadata(&note.service.state_dir()).is_ok_and(|dir| dir.is_symlink()) {
-        text += "# systemd refuses a state directory that is a symbolic link.\nStateDirectory=\n";
+    let state_dir = note.service.state_dir();
+    let is_foreign =
+        |dir: Metadata| dir.is_symlink() || dir.uid() != user.uid && state_dir != note.data_dir;
+    if durable::metadata(&state_dir).is_ok_and(is_foreign) {
+        text += "# systemd refuses a symbolic link there, and would take all files of another user.\nStateDirectory=\n";
     }
     let mut ports = addresses_of(loaded)
         .into_iter()
