@@ -17,7 +17,7 @@ pub(super) fn steps_of(machine: &Machine, command: &str) -> Vec<String> {
 }
 
 /// Puts the machine back to a legacy node that runs on the recording.
-fn reset(machine: &Machine, node: &mut LegacyNode<'_>) {
+pub(super) fn reset(machine: &Machine, node: &mut LegacyNode<'_>) {
     node.ctl("rollback");
     let unit = &node.unit;
     machine.ok(&format!(

@@ -43,6 +43,31 @@ pub(super) fn usual<'a>(host: &'a Host, unit: &str, recording: &str) -> LegacyNo
     node
 }
 
+/// Like [`usual`] for the unit `kv`, with these further lines after its `[Service]` section.
+pub(super) fn usual_with<'a>(host: &'a Host, lines: &str) -> LegacyNode<'a> {
+    let node = LegacyNode::new(host, "kv", USUAL_DIR, "young", "aspen");
+    let unit = usual_unit().replace("[Install]", &format!("{lines}\n[Install]"));
+    host.write(&format!("{UNITS}/kv.service"), unit);
+    node.start();
+    host.dpkg("-i /root/this");
+    node
+}
+
+/// `aspenctl COMMAND` is refused with `code`, by a dry run too, and stops and changes nothing. Returns
+/// what it has printed.
+pub(super) fn refused_beforehand(host: &Host, command: &str, code: i32) -> String {
+    let state = || {
+        let files = host.snapshot("/etc/systemd /etc/aspen* /usr/local /run/systemd/system");
+        files + &host.ok("pgrep -f '^[^ ]*(perl .*)?/aspen-node' || :")
+    };
+    let before = state();
+    refused(host, &format!("aspenctl {command} --dry-run"), code);
+    let printed = refused(host, &format!("aspenctl {command} --yes"), code);
+    assert_eq!(state(), before, "{command}: {printed}");
+    println!("$ aspenctl {command}\n{printed}");
+    printed
+}
+
 /// Runs a command that must fail with `code`, and returns what it has printed.
 pub(super) fn refused(machine: &Machine, command: &str, code: i32) -> String {
     let ran = machine.run(&format!("{command} 2>&1"));
@@ -125,14 +150,14 @@ impl<'a> LegacyNode<'a> {
         self.wait_for("legacy on");
     }
 
-    fn wait_for(&self, health: &str) {
+    pub(super) fn wait_for(&self, health: &str) {
         self.machine.wait_until(&format!(
             "curl -sf localhost:{}/health | grep -q '{health}'",
             self.port
         ));
     }
 
-    fn health(&self) -> String {
+    pub(super) fn health(&self) -> String {
         self.machine
             .ok(&format!("curl -sS localhost:{}/health", self.port))
     }

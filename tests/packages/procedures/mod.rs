@@ -2,10 +2,13 @@
 
 mod cluster_interruptions;
 mod clusters;
+mod failures;
 mod interruptions;
 mod legacy_node;
+mod packages;
 mod refusals;
 mod released;
 mod repair;
 mod shapes;
 mod states;
+mod unit_settings;
