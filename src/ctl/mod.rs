@@ -168,14 +168,16 @@ enum CtlCommand {
     /// starts the packaged service with the same settings on the same data. A node of this release on
     /// redb is migrated to SQLite.
     ///
-    /// Run it as root. If it fails or is interrupted, run it again, or run aspenctl rollback.
+    /// Run it as root. If a step fails, the legacy node comes back. If the command is interrupted, run it
+    /// again, or run aspenctl rollback.
     Upgrade(upgrade::UpgradeOptions),
     /// Go back to the legacy node that upgrade has replaced, with all writes since
     ///
     /// The legacy node comes back with its own unit, user and paths, on its SQLite backend. aspenctl
     /// prints a plan with the limits of the legacy release, and asks once.
     ///
-    /// Run it as root. If it fails or is interrupted, run it again, or run aspenctl upgrade.
+    /// Run it as root. If a step fails, the packaged service comes back. If the command is interrupted, run
+    /// it again, or run aspenctl upgrade.
     Rollback(rollback::RollbackOptions),
     /// Write all that the members of a cluster share into one file: addresses, secrets and a CA
     ///
