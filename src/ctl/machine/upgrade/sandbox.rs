@@ -179,11 +179,15 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
          RequiresMountsFor={quoted_dir}\n\
          \n\
          [Service]\n\
-         BindPaths={quoted_dir}\n\
-         # This hides home directories as the unit's own setting does, but allows a mount in one.\n\
-         ProtectHome=tmpfs\n"
+         BindPaths={quoted_dir}\n"
     );
-    if let Some(closed) = closed_ancestor(&note.data_dir, user) {
+    // systemd hides the directories to which these paths lead.
+    let mut homes = ["/home", "/root", "/run/user"]
+        .iter()
+        .flat_map(|home| durable::resolved_dir(Path::new(home)));
+    if homes.any(|home| note.data_dir.starts_with(home)) {
+        text += "ProtectHome=tmpfs\n";
+    } else if let Some(closed) = closed_ancestor(&note.data_dir, user) {
         // This setting unescapes its path a second time.
         let path = closed
             .to_string_lossy()
