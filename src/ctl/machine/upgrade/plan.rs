@@ -257,14 +257,14 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     if !facts.is_up(NETWORK) {
         plan.add(UnitStep::Start(NETWORK.to_owned()));
     }
+    if !note.shares_unit_name() && facts.is_up(&service) {
+        plan.add(UnitStep::Stop(service.clone()));
+    }
     // A member that has stopped can go back only together with all others.
     if facts.is_new() {
         undo_steps_so_far(plan, facts);
     }
     plan.add(UnitStep::Stop(legacy.clone()));
-    if !note.shares_unit_name() && facts.is_up(&service) {
-        plan.add(UnitStep::Stop(service.clone()));
-    }
     if facts.is_swapping {
         plan.add(DataStep::Swap(dir.clone()));
     }

@@ -109,7 +109,7 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
         (
             "kv-upgraded",
             |facts| facts.running_units = vec!["aspen-node.service".into()],
-            &["Start network", "Stop kv", "Stop aspen-node"],
+            &["Start network", "Stop aspen-node", "Stop kv"],
             &[],
         ),
         (
