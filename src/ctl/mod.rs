@@ -31,6 +31,8 @@ use self::commands::{
 use self::connection::client::Client;
 use self::error::CtlError;
 use self::machine::cluster::file as cluster_file;
+#[cfg(feature = "fuzzing")]
+pub use self::machine::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
 use self::machine::{join, repair, rollback, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;

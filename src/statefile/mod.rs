@@ -18,3 +18,6 @@ pub mod read_only_overlay;
 pub mod reader;
 pub(crate) mod redb_expiry;
 pub mod writer;
+
+#[cfg(feature = "fuzzing")]
+pub use self::reader::salvage::fuzz_salvage;

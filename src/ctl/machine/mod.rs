@@ -21,6 +21,8 @@ mod drop_ins;
 mod executor;
 mod facts;
 mod figures;
+#[cfg(feature = "fuzzing")]
+pub(super) mod fuzzing;
 pub(super) mod join;
 mod note;
 mod own_service;

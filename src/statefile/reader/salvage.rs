@@ -81,6 +81,21 @@ pub(crate) fn salvage(
     sqlite::salvage(&file, sink).map_err(|StopScan| SourceError::Stopped)
 }
 
+/// Salvages a SQLite file by its pages alone.
+///
+/// # Panics
+/// When a key is saved twice.
+#[cfg(feature = "fuzzing")]
+pub fn fuzz_salvage(database: &File, wal: &File) {
+    let mut saved = std::collections::BTreeSet::new();
+    if let Some(file) = PageFile::new(database, Some(wal)) {
+        let _ = sqlite::salvage(&file, &mut |key, _, _| {
+            assert!(saved.insert(key.to_owned()), "{key:?}");
+            Ok(())
+        });
+    }
+}
+
 /// For a redb file that has lost its header, its end or its list of tables. `None` if it has no row.
 fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> {
     let pages = orphans::Pages {

@@ -79,9 +79,9 @@ enum Outcome {
 
 /// The settings of a legacy unit, without the harmless ones.
 #[derive(Debug, Default)]
-pub(super) struct SortedDirectives {
+pub(in crate::ctl::machine) struct SortedDirectives {
     /// As the packaged service must have them.
-    pub(super) carried_over: Vec<Directive>,
+    pub(in crate::ctl::machine) carried_over: Vec<Directive>,
     pub(super) named: Vec<Directive>,
     pub(super) refused: Vec<Directive>,
 }
@@ -91,7 +91,11 @@ fn is_in(list: &str, name: &str) -> bool {
 }
 
 /// `listen` is the address of the node's API.
-pub(super) fn sort(unit: &str, settings: &UnitSettings, listen: IpAddr) -> SortedDirectives {
+pub(in crate::ctl::machine) fn sort(
+    unit: &str,
+    settings: &UnitSettings,
+    listen: IpAddr,
+) -> SortedDirectives {
     let mut sorted = SortedDirectives::default();
     for directive in settings.effective() {
         match outcome(directive, settings) {

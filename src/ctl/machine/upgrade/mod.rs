@@ -9,7 +9,7 @@
 
 mod candidates;
 mod config;
-mod directives;
+pub(super) mod directives;
 mod facts;
 pub(super) mod legacy_node;
 pub(super) mod member;
