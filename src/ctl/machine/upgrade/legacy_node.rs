@@ -224,6 +224,9 @@ pub(super) fn sort_directives(
         });
     }
     let mut lines = Vec::new();
+    if node.unit.file.as_deref().is_none_or(is_packaged_unit) {
+        lines.push("all that its own file had, which has been overwritten or removed".to_owned());
+    }
     for directive in &sorted.named {
         // The value of a credential is a secret.
         if directive.name.contains("Credential") {
@@ -301,7 +304,9 @@ fn other_use_of(dir: &Path) -> Option<String> {
     let has_shell = !["nologin", "false"]
         .iter()
         .any(|name| owner.shell.ends_with(name));
-    let logs_in = has_shell || durable::exists(&dir.join(".ssh"));
+    // `useradd --system` gives a shell to a service's user too.
+    let is_system_user = (1..1000).contains(&owner.uid.as_raw()) && !owner.dir.starts_with("/home");
+    let logs_in = has_shell && !is_system_user || durable::exists(&dir.join(".ssh"));
     let is_home = durable::is_same_dir(&owner.dir, dir) && owner.name != SERVICE_USER;
     (is_home && logs_in).then(|| format!("it is the home directory of {}", owner.name))
 }
