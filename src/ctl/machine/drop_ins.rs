@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::service::LOCAL_UNITS;
+use super::service::{LOCAL_UNITS, TEMPLATE};
 
 /// Drop-ins apply in the order of their names. Those that must have the last word begin with `zz`.
 const GUARD: &str = "zz-aspenctl-guard.conf";
@@ -13,6 +13,18 @@ const DATA_ACCESS: &str = "10-aspenctl-upgrade.conf";
 /// The directory of the drop-ins of `unit`.
 pub(super) fn dir_of(unit: &str) -> PathBuf {
     Path::new(LOCAL_UNITS).join(format!("{unit}.d"))
+}
+
+/// The path that a file of the legacy template `aspen-node@.service` has once it is copied for `unit`.
+/// Other files keep theirs.
+pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
+    if file == Path::new(LOCAL_UNITS).join(TEMPLATE) {
+        return file.with_file_name(unit);
+    }
+    match file.strip_prefix(dir_of(TEMPLATE)) {
+        Ok(name) => dir_of(unit).join(name),
+        Err(_) => file.to_owned(),
+    }
 }
 
 /// Whether a procedure has written this file.

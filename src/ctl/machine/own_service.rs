@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use super::upgrade::legacy_node::settings_refusal;
 use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::connection::client::{Client, STATUS};
@@ -59,7 +58,7 @@ impl OwnService {
         if durable::exists(&service.config_file()) {
             let read = launch
                 .load(None)
-                .map_err(|error| settings_refusal(&unit, &error))?;
+                .map_err(|error| Refusal::settings(&unit, &error))?;
             if let Some(node) = node {
                 node.require_data_in(&read.0.settings.node.data_dir)?;
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use crate::config::ConfigError;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
@@ -254,6 +255,18 @@ pub(in crate::ctl) enum Refusal {
 }
 
 impl Refusal {
+    pub(super) fn settings(unit: &str, error: &ConfigError) -> Self {
+        let why = match error {
+            // The advice of that error is for a node's own start.
+            ConfigError::Invalid(problems) => {
+                problems.iter().map(|it| format!("\n    {it}")).collect()
+            }
+            error => crate::telemetry::Chain(error).to_string(),
+        };
+        let unit = unit.to_owned();
+        Self::Settings { unit, why }
+    }
+
     pub(in crate::ctl) fn exit(&self) -> u8 {
         let exit = match self {
             Self::OfMember { exit, .. } => return *exit,

@@ -9,6 +9,8 @@ use super::refusal::Refusal;
 use crate::config::DEFAULT_FILE;
 use crate::fs::durable::{self, system_files::FileOwner};
 
+/// The configuration that the packages install.
+pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../packaging/config.toml");
 /// The units that the operator owns.
 pub(super) const LOCAL_UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use crate::config::LoadedConfig;
 use crate::config::cluster_file::{ApiAuthority, ClusterFile};
 use crate::config::rewrite::NewSetting;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file::http_of;
 use crate::ctl::machine::cluster::{certificates, host_of, listen_address, resolve};
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::steps::FileStep;
 use crate::ctl::machine::steps::files::InstalledFile;
@@ -16,6 +18,8 @@ use crate::fs::durable::system_files::FileOwner;
 
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
+/// The keys that a cluster file decides, apart from its secrets.
+const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
 /// What a member needs besides its id and its data.
 pub(in crate::ctl::machine) struct MemberSetup {
@@ -100,6 +104,22 @@ impl MemberSetup {
             steps,
             warning,
         })
+    }
+}
+
+/// A variable or a flag of the service must not undo what the file says.
+pub(in crate::ctl::machine) fn require_no_override(
+    loaded: &LoadedConfig,
+    unit: &str,
+) -> Result<(), Refusal> {
+    let mut contradictions = loaded.contradictions();
+    contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
+    match contradictions.first() {
+        Some(first) => Err(Refusal::Settings {
+            unit: unit.to_owned(),
+            why: format!("{first}; remove one of them"),
+        }),
+        None => Ok(()),
     }
 }
 

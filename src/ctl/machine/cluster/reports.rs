@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::config::cluster_file::ClusterFile;
-
 use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::cluster::with_port;

@@ -6,12 +6,12 @@ use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::member_setup::MemberSetup;
+use crate::ctl::machine::cluster::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::cluster::{file, listen_address};
 use crate::ctl::machine::own_service::OwnService;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::service::PACKAGED_CONFIG;
 use crate::ctl::machine::steps::FileStep;
-use crate::ctl::machine::upgrade::legacy_node::{PACKAGED_CONFIG, settings_refusal};
-use crate::ctl::machine::upgrade::member;
 
 /// The service's settings as a member, and the steps that write them.
 pub(super) struct MemberConfig {
@@ -68,11 +68,11 @@ pub(super) fn read(
     launch.variables.extend(setup.variables);
     let (loaded, conflicts) = launch
         .load(Some((&path, &text)))
-        .map_err(|it| settings_refusal(&unit, &it))?;
+        .map_err(|it| Refusal::settings(&unit, &it))?;
     if !conflicts.is_empty() {
-        return Err(settings_refusal(&unit, &ConfigError::Invalid(conflicts)).into());
+        return Err(Refusal::settings(&unit, &ConfigError::Invalid(conflicts)).into());
     }
-    member::require_no_override(&loaded, &unit)?;
+    require_no_override(&loaded, &unit)?;
     Ok(MemberConfig {
         needs_restart: present
             .is_none_or(|it| !it.changes_that_need_a_restart(&loaded.settings).is_empty()),

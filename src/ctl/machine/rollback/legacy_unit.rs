@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::config::translate::Translation;
-use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::drop_ins::{self, for_instance};
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::wrapper;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{UnitFacts, trial};
-use crate::ctl::machine::upgrade::legacy_node::{for_instance, settings_refusal};
 use crate::fs::durable;
 
 /// Returns where the legacy node is going to listen.
@@ -49,7 +48,7 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
         command = command.with_config(config.as_deref());
     }
     let translation =
-        Translation::of(&command).map_err(|error| settings_refusal(&legacy.unit, &error))?;
+        Translation::of(&command).map_err(|error| Refusal::settings(&legacy.unit, &error))?;
     if !durable::is_same_dir(&translation.data_dir, &note.data_dir) {
         return Err(Refusal::DataMoved {
             former: translation.data_dir,

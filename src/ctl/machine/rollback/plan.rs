@@ -21,7 +21,6 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
 use crate::ctl::machine::{drop_ins, figures, upgrade};
-
 use crate::format::Kind;
 use crate::fs::names::{DataDir, with_suffix};
 use crate::migration::legacy::limits::limits;

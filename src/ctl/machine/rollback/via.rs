@@ -22,7 +22,6 @@ use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::transfer::{self, StoppedMember};
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
 use crate::ctl::machine::upgrade;
-
 use crate::fs::names::DataDir;
 
 /// A member's part in the rollback of its cluster.

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{legacy_node, to_sqlite};
+use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
@@ -143,7 +143,7 @@ pub(super) fn without_candidate(
         (Some(node), _) => {
             // Its settings may be what hides its data.
             let (translation, _) = legacy_node::translate(node)?;
-            legacy_node::sort_directives(node, &translation, &mut Vec::new())?;
+            set_up::sort_directives(node, &translation, &mut Vec::new())?;
             Refusal::NoNodeInUnit {
                 unit: node.unit.name.clone(),
                 looked_in: Some(node.data_dir.clone()),

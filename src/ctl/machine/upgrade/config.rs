@@ -2,15 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{legacy_node, member};
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
+use crate::config::translate::{self, Translation};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::member_setup::MemberSetup;
+use crate::ctl::machine::cluster::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::facts::files::FileListing;
-use crate::ctl::machine::note::UpgradeNote;
+use crate::ctl::machine::note::{SERVICE_SUFFIX, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::service::PACKAGED_CONFIG;
+use crate::ctl::machine::summary::modified;
 use crate::fs::durable;
 use crate::fs::names::with_suffix;
 use crate::http::ListenerAccess;
@@ -57,7 +59,7 @@ impl ServiceConfig {
             former_text = rewrite::text_of(&aside);
             // A mistake in it must be reported under the name that it has now.
             let loaded = launch.load(Some((&aside, &former_text)));
-            loaded.map_err(|error| legacy_node::settings_refusal(&note.service.unit(), &error))?;
+            loaded.map_err(|error| Refusal::settings(&note.service.unit(), &error))?;
             origin = ConfigOrigin::SetAside(aside);
         }
 
@@ -106,7 +108,7 @@ fn load_checked(
     text: &str,
 ) -> Result<LoadedConfig, Refusal> {
     let unit = note.service.unit();
-    let refuse = |error| legacy_node::settings_refusal(&unit, &error);
+    let refuse = |error| Refusal::settings(&unit, &error);
     let (loaded, conflicts) = launch.load(Some((file, text))).map_err(refuse)?;
     if !conflicts.is_empty() {
         return Err(refuse(ConfigError::Invalid(conflicts)));
@@ -122,7 +124,7 @@ fn load_checked(
     }
     if note.member.is_some() {
         // Its certificate is still to be made.
-        member::require_no_override(&loaded, &unit)?;
+        require_no_override(&loaded, &unit)?;
     } else if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
         return Err(Refusal::Start {
             why: Chain(&error).to_string(),
@@ -140,4 +142,56 @@ fn open_port_warning(note: &UpgradeNote) -> String {
         note.listen,
         note.service.config_file().display()
     )
+}
+
+/// The legacy node's settings in the file that the service has now, which may hold the operator's TLS
+/// and tokens. If it is the legacy node's own file, they go into the packaged one.
+pub(super) fn first_text(
+    note: &UpgradeNote,
+    translation: &Translation,
+    warnings: &mut Vec<String>,
+) -> Result<String, CtlError> {
+    let service = &note.service;
+    let file = service.config_file();
+    let mut settings = Vec::new();
+    let mut text = rewrite::text_of(&file);
+    let is_legacy = translate::is_legacy_file(&text) || translation.file.as_ref() == Some(&file);
+    // The tokens of the service have outlived a rollback, so its TLS must too.
+    let former = rolled_back_config(&file).filter(|it| is_legacy || modified(it) > modified(&file));
+    if let Some(former) = former {
+        text = rewrite::text_of(&former);
+        warnings.push(format!(
+            "The service gets its former settings again, from {}.",
+            former.display()
+        ));
+    } else if text.is_empty() || is_legacy {
+        text = PACKAGED_CONFIG.to_owned();
+        settings.push(NewSetting::path("log.file", &service.log_file()));
+    }
+    settings.extend([
+        NewSetting::number("node.id", note.node_id),
+        NewSetting::path("node.data_dir", &note.data_dir),
+        NewSetting::text("http.listen", &note.listen.to_string()),
+        NewSetting::text("cluster.storage_backend", "sqlite"),
+    ]);
+    settings.extend_from_slice(&translation.others);
+    with_settings(&text, &settings).map_err(|error| {
+        let why = format!("{}: {error}", file.display());
+        Refusal::Settings {
+            unit: service.unit(),
+            why,
+        }
+        .into()
+    })
+}
+
+/// The configuration that the last rollback has set aside.
+fn rolled_back_config(file: &Path) -> Option<PathBuf> {
+    let dir = durable::parent(file);
+    let prefix = format!("{}{SERVICE_SUFFIX}", file.file_name()?.display());
+    let names = durable::list(dir).ok()?.into_iter();
+    let newest = names
+        .filter(|name| name.to_string_lossy().starts_with(&prefix))
+        .max()?;
+    Some(dir.join(newest))
 }

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::config::ServiceConfig;
-use super::legacy_node::{NodeToUpgrade, UpgradeStage, for_instance};
+use super::legacy_node::{NodeToUpgrade, UpgradeStage};
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use crate::config::launch::Launch;
 use crate::config::translate::is_legacy_variable;
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::drop_ins::for_instance;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;

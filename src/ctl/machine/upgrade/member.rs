@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
@@ -19,9 +18,6 @@ use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::summary::DataSummary;
-
-/// The keys that a cluster file decides, apart from its secrets.
-const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
 /// Checks `file` against the legacy node's data, and notes it in `note`.
 pub(super) fn note(
@@ -94,22 +90,6 @@ fn guess_ports(file: &mut ClusterFile, membership: &Membership, own_id: u64, own
     for (id, line) in &mut file.members {
         let port = stored_port(*id).filter(|_| stores_http).unwrap_or(own_port);
         line.http.get_or_insert_with(|| with_port(&line.peer, port));
-    }
-}
-
-/// A variable or a flag of the service must not undo what the file says.
-pub(in crate::ctl::machine) fn require_no_override(
-    loaded: &LoadedConfig,
-    unit: &str,
-) -> Result<(), Refusal> {
-    let mut contradictions = loaded.contradictions();
-    contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
-    match contradictions.first() {
-        Some(first) => Err(Refusal::Settings {
-            unit: unit.to_owned(),
-            why: format!("{first}; remove one of them"),
-        }),
-        None => Ok(()),
     }
 }
 

@@ -1,8 +1,9 @@
 //! `aspenctl upgrade`.
 //!
 //! - `candidates` finds the node to work on.
-//! - `legacy_node` makes the note of a legacy node, and `member` adds what a cluster needs.
-//!   `running_node` corrects its settings by what its process does, and `directives` sorts those of its unit.
+//! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
+//!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
+//!   its successor, and `member` adds what a cluster needs.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
@@ -11,11 +12,13 @@ mod candidates;
 mod config;
 pub(super) mod directives;
 mod facts;
-pub(super) mod legacy_node;
-pub(super) mod member;
+mod legacy_node;
+mod member;
 mod plan;
 mod running_node;
 mod sandbox;
+mod service_choice;
+mod set_up;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;

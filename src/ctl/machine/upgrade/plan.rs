@@ -26,7 +26,6 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::ctl::machine::{drop_ins, figures, rollback};
-
 use crate::fs::names::DataDir;
 
 /// If `stores_address`, a member waits for the others, to have its peer address stored.

@@ -5,7 +5,6 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use super::legacy_node::settings_refusal;
 use crate::config::ConfigError;
 use crate::config::translate::Translation;
 use crate::ctl::machine::facts::nodes::FoundNode;
@@ -24,7 +23,7 @@ pub(super) fn translate(
     process: &NodeProcess,
 ) -> Result<(Translation, Vec<String>), Refusal> {
     let unit = &node.unit.name;
-    let refuse = |error| settings_refusal(unit, &error);
+    let refuse = |error| Refusal::settings(unit, &error);
     let launch = node.launch();
     let mut warnings = Vec::new();
     let mut translation = match Translation::of(&launch) {

@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
-use super::legacy_node::for_instance;
 use crate::config::LoadedConfig;
 use crate::config::launch::Launch;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::drop_ins::{self, quoted};
+use crate::ctl::machine::drop_ins::{self, for_instance, quoted};
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;

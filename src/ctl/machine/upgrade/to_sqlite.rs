@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::legacy_node::settings_refusal;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::sections::Sections;
@@ -125,7 +124,7 @@ fn load_with_sqlite(
     is_live: bool,
 ) -> Result<(LoadedConfig, Option<ConfigChange>), CtlError> {
     let unit = &node.unit.name;
-    let refuse = |error: ConfigError| settings_refusal(unit, &error);
+    let refuse = |error: ConfigError| Refusal::settings(unit, &error);
     let mut launch = node.launch();
     let (loaded, _) = launch.load(None).map_err(refuse)?;
     choose_sqlite(&mut launch);

@@ -1,0 +1,143 @@
+//! Checks that the packaged service can take a legacy node's place: its unit, its directory and its data.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::User;
+
+use super::directives;
+use crate::config::settings::Backend;
+use crate::config::translate::Translation;
+use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::nodes::FoundNode;
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::service::{SERVICE_USER, is_packaged_unit};
+use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
+use crate::fs::durable;
+
+pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
+    let unit = node.unit.name.clone();
+    let data_dir = node.data_dir.clone();
+    if node.unit.is_masked() {
+        return Err(Refusal::Masked(unit));
+    }
+    if data_dir
+        .to_str()
+        .is_none_or(|path| path.contains(char::is_control))
+    {
+        return Err(Refusal::UnusablePath(data_dir));
+    }
+    if let Some(why) = other_use_of(&data_dir) {
+        return Err(Refusal::SharedDirectory { data_dir, why });
+    }
+    match &node.process {
+        Some(process) if !process.has_data_in(&data_dir) => {
+            Err(Refusal::OwnViewOfData { unit, data_dir })
+        }
+        Some(process) if process.has_own_network => Err(Refusal::OwnNetwork(unit)),
+        _ => Ok(()),
+    }
+}
+
+/// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
+fn other_use_of(dir: &Path) -> Option<String> {
+    const STICKY: u32 = 0o1000;
+    const SYSTEM_DIRS: [&str; 9] = [
+        "/",
+        "/etc",
+        "/home",
+        "/opt",
+        "/srv",
+        "/usr/local",
+        "/usr/local/bin",
+        "/var",
+        "/var/lib",
+    ];
+    let metadata = durable::metadata(dir).ok()?;
+    if metadata.mode() & STICKY != 0
+        || SYSTEM_DIRS
+            .iter()
+            .any(|it| durable::is_same_dir(Path::new(it), dir))
+    {
+        return Some("other programs use it too".to_owned());
+    }
+    let owner = User::from_uid(metadata.uid().into()).ok()??;
+    let has_shell = !["nologin", "false"]
+        .iter()
+        .any(|name| owner.shell.ends_with(name));
+    // `useradd --system` gives a shell to a service's user too.
+    let is_system_user = (1..1000).contains(&owner.uid.as_raw()) && !owner.dir.starts_with("/home");
+    let logs_in = has_shell && !is_system_user || durable::exists(&dir.join(".ssh"));
+    let is_home = durable::is_same_dir(&owner.dir, dir) && owner.name != SERVICE_USER;
+    (is_home && logs_in).then(|| format!("it is the home directory of {}", owner.name))
+}
+
+pub(super) fn require_data_on_disk(
+    node: &FoundNode,
+    translation: &Translation,
+) -> Result<(), Refusal> {
+    let has_files_elsewhere = translation
+        .legacy
+        .files
+        .iter()
+        .any(|it| durable::exists(&it.path));
+    let has_files = match &node.process {
+        // A node that has only begun to start has none open yet.
+        Some(process) if translation.backend.is_none() => process.has_data_open(),
+        _ => durable::has_node_data(&node.data_dir),
+    };
+    if translation.backend != Some(Backend::Memory) && (has_files || has_files_elsewhere) {
+        return Ok(());
+    }
+    if node.process.is_some() {
+        return Err(Refusal::InMemory(node.unit.name.clone()));
+    }
+    Err(Refusal::NoData(node.data_dir.clone()))
+}
+
+/// Returns the settings of the node's unit that are carried over, and warns of those that are not.
+pub(super) fn sort_directives(
+    node: &FoundNode,
+    translation: &Translation,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Directive>, Refusal> {
+    let unit = &node.unit.name;
+    // The drop-ins in `service.d` are for all services, and so for the packaged one too.
+    let is_own = |file: &&PathBuf| {
+        !drop_ins::is_generated(file)
+            && !is_packaged_unit(file)
+            && !durable::parent(file).ends_with("service.d")
+    };
+    let settings = UnitSettings::read(node.unit.files().filter(is_own));
+    let sorted = directives::sort(unit, &settings, translation.listen.ip());
+    if !sorted.refused.is_empty() {
+        return Err(Refusal::UnitSettings {
+            unit: unit.clone(),
+            lines: sorted.refused.iter().map(ToString::to_string).collect(),
+        });
+    }
+    let mut lines = Vec::new();
+    if node.unit.file.as_deref().is_none_or(is_packaged_unit) {
+        lines.push("all that its own file had, which has been overwritten or removed".to_owned());
+    }
+    for directive in &sorted.named {
+        // The value of a credential is a secret.
+        if directive.name.contains("Credential") {
+            lines.push(format!("{}=", directive.name));
+        } else {
+            lines.push(directive.to_string());
+        }
+    }
+    let variables = directives::other_variables(node.command.variables.keys());
+    if !variables.is_empty() {
+        lines.push(format!("the variables {}", variables.join(", ")));
+    }
+    if !lines.is_empty() {
+        warnings.push(format!(
+            "These settings of {unit} are not carried over. Add those that you still need with systemctl \
+             edit, after the upgrade:\n    {}",
+            lines.join("\n    ")
+        ));
+    }
+    Ok(sorted.carried_over)
+}
