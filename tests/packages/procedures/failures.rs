@@ -186,6 +186,23 @@ fn a_join_that_changes_a_working_member_brings_its_settings_back() {
     ));
 }
 
+#[test]
+fn an_undone_rollback_does_not_revive_a_token_that_was_rotated() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let node = legacy_node::usual(&host, "kv", "young");
+    host.ok("aspenctl cluster-file /root/cluster.toml 1=127.0.0.1");
+    node.ctl("upgrade --cluster /root/cluster.toml");
+    let file = "/etc/credstore/aspen-node.http.token";
+    let token = "the-token-that-has-replaced-the-first";
+    host.write(file, token);
+    let last = steps_of(&host, "rollback").len();
+    assert!(fail_at(&host, "rollback", last - 1).contains("was undone"));
+    assert_eq!(host.ok(&format!("cat {file}")), token);
+    node.assert_exports_rows("");
+}
+
 /// Stands in for ssh. On the hosts in `$HOSTS`, the commands that have `$IN` fail at `$AT`.
 const FAILING_SSH: &str = r#"host=$1; shift
     case "$HOSTS $*" in *$host*"$IN"*--yes*) set -- "ASPEN_TEST_FAIL_AT='$AT'" "$@" ;; esac

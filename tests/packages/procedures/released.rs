@@ -28,6 +28,16 @@ fn put_recorded_files(machine: &Machine, name: &str) {
     );
 }
 
+/// The recorded certificate expires, so the recorded CA signs another one.
+fn renew_certificate(machine: &Machine, id: u16) {
+    machine.ok(&format!(
+        "cd /etc/aspen-api; sed -n 's/^ca_key = \"\\(.*\\)\"/\\1/p' {CLUSTER_FILE} | base64 -d >/root/ca.key
+         openssl req -x509 -key node.key -CA ca.crt -CAkey /root/ca.key -subj /CN=node -out node.crt \\
+           -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:10.0.0.{id},IP:127.0.0.1
+         cat ca.crt >>node.crt"
+    ));
+}
+
 fn expect_later_write(node: &mut LegacyNode<'_>, state: &str) {
     if state != "upgrade-interrupted" {
         node.rows.insert("later".to_owned(), "kept".to_owned());
@@ -95,6 +105,7 @@ fn cluster_carries_on(state: &str, commands: &[&str]) {
             expect_later_write(&mut node, state);
             nodes.push(node);
             put_recorded_files(machine, &format!("cluster-{state}-{id}"));
+            renew_certificate(machine, id);
             machine.reboot();
         }
         let first = &machines[0];
@@ -116,7 +127,6 @@ fn cluster_carries_on(state: &str, commands: &[&str]) {
     });
 }
 
-/// `join` comes first, because it renews the recorded certificates, which expire.
 #[test]
 fn a_cluster_that_was_upgraded() {
     cluster_carries_on("upgraded", &["join", "rollback"]);

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::legacy_node::UpgradeStage;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::translate::{self, Translation};
@@ -45,9 +46,10 @@ impl ServiceConfig {
         note: &UpgradeNote,
         files: &FileListing,
         mut launch: Launch,
-        is_new: bool,
+        stage: UpgradeStage,
         is_live: bool,
     ) -> Result<Self, CtlError> {
+        let is_new = stage == UpgradeStage::New;
         let file = note.service.config_file();
         let aside = with_suffix(&file, &note.service_suffix());
         let mut origin = ConfigOrigin::Note;
@@ -69,7 +71,12 @@ impl ServiceConfig {
         if is_live {
             changes.push(NewSetting::text("migration.mode", "live"));
         }
-        if let Some(cluster) = note.cluster_file() {
+        // A member's secrets are installed before its configuration. The operator may have rotated them
+        // since, so the cluster file in the note counts only until that is written for the first time.
+        let is_first_config = origin == ConfigOrigin::Note && stage != UpgradeStage::Disturbed;
+        if let Some(cluster) = note.cluster_file()
+            && is_first_config
+        {
             let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service)?;
             changes.extend_from_slice(&setup.settings);
             launch.variables.extend(setup.variables.clone());
@@ -78,7 +85,8 @@ impl ServiceConfig {
             }
             warnings.extend(setup.warning.map(str::to_owned));
             member = Some(setup);
-        } else if let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
+        } else if note.member.is_none()
+            && let Ok((_, conflicts)) = launch.load(Some((&file, &former_text)))
             && conflicts
                 .iter()
                 .any(|conflict| conflict.key.as_deref() == Some("http.listen"))

@@ -93,7 +93,7 @@ impl UpgradeFacts {
         launch
             .variables
             .retain(|name, _| !note.hidden_variables.contains(name));
-        let mut config = ServiceConfig::read(&note, &files, launch, is_new, is_live)?;
+        let mut config = ServiceConfig::read(&note, &files, launch, node.stage, is_live)?;
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
         let names = [
             note.legacy.unit.clone(),

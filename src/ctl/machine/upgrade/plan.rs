@@ -73,6 +73,7 @@ pub(super) fn plan(
     retire_legacy_node(&mut plan, &facts, machine);
     if let Some(file) = note.cluster_file()
         && (stores_address || note.must_rejoin())
+        && facts.stage != UpgradeStage::Disturbed
     {
         plan.add(member::add_step(&note, &file, settings));
     }

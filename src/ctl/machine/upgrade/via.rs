@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::reports::take_ports;
 use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::executor::Undo;
@@ -66,11 +65,11 @@ fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
 pub(in crate::ctl::machine) fn after_failed_rollback(
     machines: &RemoteMachines,
 ) -> Result<Vec<Step>, CtlError> {
-    let mut machines = machines.clone();
+    // The cluster has its addresses already, and may no longer take the tokens in the file.
     let arguments = arguments(false);
-    let reports = machines.dry_run(arguments)?;
-    take_ports(&mut machines, &reports);
-    Ok(plan(&machines, &reports, arguments)?.steps)
+    let ids = members_with(&machines.dry_run(arguments)?, has_steps);
+    let step = remote_step(machines, ids, arguments, "Start this release again");
+    Ok(Vec::from_iter(step.map(Step::from)))
 }
 
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.
