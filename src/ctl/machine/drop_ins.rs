@@ -39,7 +39,7 @@ pub(super) fn guard_file(unit: &str) -> PathBuf {
 }
 
 /// Keeps a unit from starting: by hand, at a boot, and after a crash. It lets the unit run on. Unlike a
-/// mask, it needs no change to the unit's own file.
+/// mask, it needs no change to the unit's own file. It also has a stop end all of the unit's processes.
 pub(super) fn guard() -> String {
     format!(
         "# Written by aspenctl. This unit must not start: on its present files, it could lose writes.\n\
@@ -50,7 +50,8 @@ pub(super) fn guard() -> String {
          \n\
          [Service]\n\
          Restart=no\n\
-         KillMode=control-group\n"
+         KillMode=control-group\n\
+         SendSIGKILL=yes\n"
     )
 }
 

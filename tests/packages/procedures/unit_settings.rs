@@ -287,6 +287,17 @@ fn a_unit_that_is_bound_to_the_node_runs_again() {
 }
 
 #[test]
+fn a_legacy_node_that_ignores_the_stop_is_killed() {
+    on_host(|host| {
+        let program = legacy_node::PROGRAM.replace("$SIG{PIPE}", "$SIG{TERM} = $SIG{PIPE}");
+        host.write("/usr/local/bin/aspen-node", program);
+        let node = usual_with(host, "SendSIGKILL=no\nTimeoutStopSec=1");
+        node.ctl("upgrade");
+        node.assert_upgraded();
+    });
+}
+
+#[test]
 fn a_home_is_not_given_away_and_a_mask_is_named() {
     on_host(|host| {
         let node = node_in(host, "/home/kv", "", "--data-dir /home/kv");

@@ -53,7 +53,9 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
     let mut taken_dirs: Vec<_> = facts.legacy_nodes().map(|node| &node.data_dir).collect();
     for note in &facts.notes {
         let unit = &note.legacy.unit;
-        let is_free = !durable::exists(&drop_ins::guard_file(unit));
+        // With the service's drop-in, the unit is no longer the legacy one, whatever runs in it.
+        let is_free = !durable::exists(&drop_ins::guard_file(unit))
+            && !durable::exists(&drop_ins::data_access_file(unit));
         // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
         if let Some(node) = facts.running_legacy_node(unit)
             && is_free
