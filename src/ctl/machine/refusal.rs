@@ -255,6 +255,13 @@ pub(in crate::ctl) enum Refusal {
 }
 
 impl Refusal {
+    pub(super) fn bad_setting(unit: &str) -> Self {
+        Self::BrokenUnit {
+            unit: unit.to_owned(),
+            why: format!("it has a bad setting, which systemctl status {unit} names"),
+        }
+    }
+
     pub(super) fn settings(unit: &str, error: &ConfigError) -> Self {
         let why = match error {
             // The advice of that error is for a node's own start.

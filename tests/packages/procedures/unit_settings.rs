@@ -71,6 +71,7 @@ fn a_service_that_could_not_start_is_found_by_a_trial() {
         for (line, part) in [
             ("InaccessiblePaths=/var/lib/aspen/data", "sandbox"),
             ("SupplementaryGroups=gone", "group"),
+            ("ExecStart=/usr/bin/aspen-node", "bad setting"),
             (
                 "Environment=ASPEN_HTTP__MAX_CONNECTIONS=none",
                 "MAX_CONNECTIONS",

@@ -24,6 +24,9 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     if unit.is_masked() {
         return Err(Refusal::Masked(unit.name));
     }
+    if unit.has_bad_setting() && !note.shares_unit_name() {
+        return Err(Refusal::bad_setting(&unit.name));
+    }
     let settings = UnitSettings::read(&unit_files(note, &unit, files));
     let mut command = trial::launch_of(&legacy.unit, &settings).map_err(broken)?;
     command.directory.clone_from(&legacy.command.directory);

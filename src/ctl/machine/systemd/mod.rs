@@ -130,6 +130,10 @@ impl UnitFacts {
         Ok(found)
     }
 
+    pub(super) fn has_bad_setting(&self) -> bool {
+        self.load_state == "bad-setting"
+    }
+
     pub(super) fn is_masked(&self) -> bool {
         self.load_state == "masked"
     }

@@ -30,6 +30,7 @@ pub(super) struct ServiceUnit {
     name: String,
     file: PathBuf,
     drop_ins: Vec<PathBuf>,
+    is_refused_by_systemd: bool,
 }
 
 impl ServiceUnit {
@@ -43,12 +44,14 @@ impl ServiceUnit {
                     .displaced(file)
                     .is_some_and(|file| !file.is_aside(files))
         };
-        let mut drop_ins = UnitFacts::of(&name)?.drop_ins;
+        let unit = UnitFacts::of(&name)?;
+        let mut drop_ins = unit.drop_ins.clone();
         drop_ins.retain(|file| !drop_ins::is_generated(file) && !is_of_legacy_unit(file));
         Ok(Self {
             file: note.service.unit_file().ok_or(Refusal::NoPackage)?,
             name,
             drop_ins,
+            is_refused_by_systemd: unit.has_bad_setting(),
         })
     }
 
@@ -76,6 +79,10 @@ impl ServiceUnit {
 
     /// Has this program check `needs` from within the sandbox.
     pub(super) fn try_sandbox(&self, drop_in: &str, needs: &SandboxNeeds) -> Result<(), Refusal> {
+        // The trial has its own command, so it would not show a mistake in that of the unit.
+        if self.is_refused_by_systemd {
+            return Err(Refusal::bad_setting(&self.name));
+        }
         let refuse = |why| Refusal::Sandbox {
             unit: self.name.clone(),
             why,
