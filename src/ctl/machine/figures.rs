@@ -18,6 +18,8 @@ const BYTES_PER_SECOND: u64 = 300_000_000;
 const KEYS_PER_SECOND: u64 = 400_000;
 /// The steps between the stop and the start, and a start with nothing to convert.
 const FIXED_SECONDS: u64 = 2;
+/// What a node keeps free on a large volume: docs/disk-space.md.
+const USUAL_RESERVE_BYTES: u64 = 100 << 20;
 /// From this downtime on, the plan offers the live mode.
 const LONG_SECONDS: u64 = 10;
 
@@ -100,6 +102,17 @@ pub(super) fn add_start(
         if seconds >= LONG_SECONDS {
             remark = "; with --live, the node serves while it migrates";
         }
+    }
+    if let Some(space) = &start.space_for_migration
+        && space
+            .free
+            .is_some_and(|free| free < space.needed + USUAL_RESERVE_BYTES)
+    {
+        plan.warnings.push(format!(
+            "The space is enough for the migration, but the node keeps up to {} free besides. With less, it \
+             refuses writes.",
+            DecimalBytes(USUAL_RESERVE_BYTES)
+        ));
     }
     add_downtime(sheet, seconds, remark);
     for (at, step) in forecast.steps.iter().enumerate() {

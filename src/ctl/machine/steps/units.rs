@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::checks::{self, ExpectedNode};
 use crate::ctl::error::CtlError;
@@ -17,6 +17,8 @@ use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// From then on, the operator is told what a start waits for.
+const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 /// A command to systemd, or a wait for the node of a unit.
 #[derive(Debug)]
@@ -190,7 +192,13 @@ fn run_job(verb: &str, unit: &str) -> Result<(), CtlError> {
     command.args([verb, "--", unit]).stderr(Stdio::piped());
     let mut job = command.spawn().map_err(run_error)?;
     let bar = progress::percent();
+    let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
     while job.try_wait().map_err(run_error)?.is_none() {
+        if notice_at.take_if(|at| Instant::now() > *at).is_some() {
+            let notice =
+                format!("Waiting for {unit}. systemctl status {unit} shows how far it is.");
+            bar.suspend(|| output::stderr_line(&notice));
+        }
         if !bar.is_hidden() {
             let status = UnitFacts::of(unit)?.status_text;
             let percent = status

@@ -145,6 +145,9 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
         ..Plan::default()
     };
     if let Some(problem) = &facts.rollback_problem {
+        let upgrade = machine.command_for("upgrade", &note.legacy.unit);
+        plan.after_failure =
+            format!("No write is lost. Remove the cause, and run {upgrade} again.");
         plan.warnings.push(format!(
             "aspenctl rollback will not work, so a failed step can leave the node down: {problem}"
         ));

@@ -128,14 +128,19 @@ pub(super) fn sort_directives(
             lines.push(directive.to_string());
         }
     }
-    let variables = directives::other_variables(node.command.variables.keys());
+    let mut variables = directives::other_variables(node.command.variables.keys());
+    // The command line is translated, and with it what these hold.
+    let command = settings.last("ExecStart").map_or("", |it| &it.value);
+    variables.retain(|name| {
+        !command.contains(&format!("${name}")) && !command.contains(&format!("${{{name}}}"))
+    });
     if !variables.is_empty() {
-        lines.push(format!("the variables {}", variables.join(", ")));
+        lines.push(format!("variables: {}", variables.join(", ")));
     }
     if !lines.is_empty() {
         warnings.push(format!(
-            "These settings of {unit} are not carried over. Add those that you still need with systemctl \
-             edit, after the upgrade:\n    {}",
+            "These settings of {unit} are not carried over. If you still need one, adapt it to the packaged \
+             program, and add it with systemctl edit after the upgrade:\n    {}",
             lines.join("\n    ")
         ));
     }

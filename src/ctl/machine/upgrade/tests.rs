@@ -231,6 +231,14 @@ fn a_node_that_would_not_start_is_refused() {
 }
 
 #[test]
+fn space_that_would_leave_none_for_writes_gets_a_warning() {
+    let tight = plan("kv-upgraded", |facts| {
+        facts.start.as_mut().unwrap().space_for_migration = Some(samples::space(1 << 20))
+    });
+    assert!(tight.unwrap().warnings[0].contains("refuses writes"));
+}
+
+#[test]
 fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
     let mut facts = RedbNodeFacts {
         unit: "aspen-node.service".into(),
