@@ -129,9 +129,9 @@ for file in default/aspen-node:aspen-node.default logrotate.d/aspen:logrotate; d
     install -D -m 644 "/usr/share/aspen/${file#*:}" "$to"
   fi
 done
-# A directory that root or nobody owns becomes the node's. That takes nothing from a legacy node.
+# A directory that root or nobody owns becomes the node's. It is closed to others only if it is empty.
 find /var/lib/aspen /var/log/aspen -maxdepth 0 -type d \( -user root -group root -o -nouser \) \
-  -exec chown aspen:aspen {} + || :
+  -exec chown aspen:aspen {} + -empty -exec chmod 750 {} + || :
 # Files belong to nobody if they were restored by numeric id, and `aspen` has another id here.
 find /etc/aspen /var/log/aspen -xdev -maxdepth 1 -type f -links 1 -nouser \
   -exec chown -h aspen:aspen {} + || :
