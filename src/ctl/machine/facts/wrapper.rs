@@ -19,6 +19,11 @@ const PREFIXES: [&str; 9] = [
 ];
 /// Scripts may call or source each other in a circle.
 const MAX_SCRIPTS: usize = 8;
+/// A script can double a value or its arguments again and again. No node gets more than this.
+const MAX_VALUE_BYTES: usize = 16 << 10;
+const MAX_WORDS: usize = 256;
+/// Defaults within defaults, as in `${A:-${B:-c}}`, are read by recursion.
+const MAX_NESTING: usize = 8;
 
 /// The node at the end of a command.
 #[derive(Clone, Debug)]
@@ -36,7 +41,8 @@ pub(in crate::ctl::machine) fn follow(
 ) -> WrappedNode {
     let mut scripts = Vec::new();
     let mut launch = command.clone();
-    loop {
+    // A script on the command line is not among `scripts`.
+    for _ in 0..MAX_SCRIPTS {
         let mut shell = ShellReader::new(&launch, edit, scripts.clone());
         // The command of a unit may begin with `env`.
         launch = shell.launch_of(&launch.arguments);
@@ -226,6 +232,10 @@ impl<'a> ShellReader<'a> {
         let mut word = String::new();
         let mut in_quotes = false;
         while let Some(character) = text.next() {
+            words.truncate(MAX_WORDS);
+            if word.len() > MAX_VALUE_BYTES {
+                word.clear();
+            }
             match character {
                 '"' => in_quotes = !in_quotes,
                 '\\' => match text.next() {
@@ -252,13 +262,14 @@ impl<'a> ShellReader<'a> {
                 _ if in_quotes => word.push(character),
                 '\'' => word.extend(text.by_ref().take_while(|it| *it != '\'')),
                 '#' if word.is_empty() => while text.next_if(|it| *it != '\n').is_some() {},
+                ' ' | '\t' | '\r' if word.is_empty() => {}
                 ' ' | '\t' | '\r' => words.push(std::mem::take(&mut word)),
                 '\n' | ';' | '&' | '|' | '(' | ')' => break,
                 _ => word.push(character),
             }
         }
         words.push(word);
-        words.retain(|word| !word.is_empty());
+        words.retain(|word| !word.is_empty() && word.len() <= MAX_VALUE_BYTES);
         words
     }
 
@@ -289,8 +300,10 @@ impl<'a> ShellReader<'a> {
         let default = operation.trim_start_matches(':').strip_prefix(['-', '=']);
         match (value.filter(|it| !it.is_empty()), default) {
             (Some(value), _) => value.clone(),
-            (None, Some(default)) => self.read_command(&mut default.chars().peekable()).join(" "),
-            (None, None) => String::new(),
+            (None, Some(default)) if default.matches("${").count() < MAX_NESTING => {
+                self.read_command(&mut default.chars().peekable()).join(" ")
+            }
+            (None, _) => String::new(),
         }
     }
 }
@@ -368,6 +381,19 @@ mod tests {
             let launch = followed(Path::new("/"), command).launch;
             assert_eq!(launch.arguments, ["/opt/aspen-node", "--node-id", "1"]);
             assert_eq!(launch.variables["A"], "1");
+        }
+    }
+
+    #[test]
+    fn a_script_that_grows_without_bound_ends() {
+        let again = r#"exec sh -c "$0" "$0" aspen-node "$@" "$@" "$@""#;
+        for script in [
+            format!("a=1\n{}", "a=$a$a$a\n".repeat(60)),
+            "${a:-".repeat(100_000),
+            again.to_owned(),
+        ] {
+            let node = followed(Path::new("/"), &["sh", "-c", &script, &script]);
+            assert!(node.launch.arguments.len() <= MAX_WORDS);
         }
     }
 
