@@ -236,10 +236,8 @@ fn files_that_choose_redb(
         return Err(fixed(file, None));
     }
     files.retain(|file| {
-        let text = note
-            .present_place(file, listing)
-            .and_then(|place| read_text(&place));
-        text.is_some_and(|text| chooses_redb(&text))
+        let aside = note.displaced(file).filter(|file| file.is_aside(listing));
+        read_text(aside.map_or(file, |file| &file.aside)).is_some_and(|text| chooses_redb(&text))
     });
     for other in machine
         .legacy_nodes()
