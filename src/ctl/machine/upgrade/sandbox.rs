@@ -194,11 +194,13 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
     if homes.any(|home| note.data_dir.starts_with(home)) {
         text += "ProtectHome=tmpfs\n";
     } else if let Some(closed) = closed_ancestor(&note.data_dir, user) {
-        // This setting unescapes its path a second time.
+        // Releases of systemd differ in how this setting takes these characters.
+        let is_plain = |dir: &&Path| !dir.to_string_lossy().contains([':', '\\']);
         let path = closed
-            .to_string_lossy()
-            .replace('\\', "\\\\")
-            .replace(':', "\\:");
+            .ancestors()
+            .find(is_plain)
+            .unwrap_or(closed)
+            .display();
         text += "# The service may not enter this directory. It sees only its data there.\n";
         text += &format!("TemporaryFileSystem={}\n", quoted(&format!("{path}:ro")));
     }
