@@ -6,8 +6,9 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::FileStep;
+use super::data::SET_ASIDE;
 use super::units::{POLL_INTERVAL, require_running, stop};
+use super::{FileStep, files};
 use crate::config::sections::Sections;
 use crate::ctl::commands::wait_migration;
 use crate::ctl::connection::client::{Client, HttpRequest};
@@ -15,6 +16,7 @@ use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::systemd::systemctl;
+use crate::ctl::machine::time_stamp;
 use crate::ctl::output;
 use crate::format::wire::api::answers::Page;
 use crate::fs::durable;
@@ -149,6 +151,7 @@ pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Res
         FileStep::guard(unit).run()?;
         systemctl(&["daemon-reload"])?;
         stop(unit)?;
+        set_redb_files_aside(dir)?;
         return has_data;
     }
     // It may open its port for other actors first.
@@ -165,6 +168,21 @@ pub(super) fn await_legacy(unit: &str, dir: &DataDir, listen: SocketAddr) -> Res
         (CtlError::Transient(_), Some(wrong_address)) => wrong_address,
         (error, _) => error,
     })
+}
+
+/// The directory had none before this start. A node of this release would refuse to choose between them
+/// and its data.
+fn set_redb_files_aside(dir: &DataDir) -> Result<(), CtlError> {
+    let aside = dir
+        .path()
+        .join(format!("{SET_ASIDE}-redb-{}", time_stamp()));
+    for name in [names::RAFT_LOG, names::STATE_MACHINE_REDB] {
+        if durable::exists(&dir.path().join(name)) {
+            durable::create_dir(&aside)?;
+            files::rename(&dir.path().join(name), &aside.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 enum Readiness {
