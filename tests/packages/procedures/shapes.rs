@@ -87,15 +87,22 @@ fn a_wrapper_with_a_user_of_its_own_is_found_running_and_stopped() {
         let Some(host) = legacy_node::machine(Kind::Deb) else {
             return;
         };
-        let dir = r#"/home/kv/it's "100%h" $x/data"#;
-        let mut node = LegacyNode::new(&host, r"my\x20kv", dir, "sigterm-tore-redb-log", "kv");
+        // The systemd of Debian 13 takes no quotes in `BindPaths=`, so the upgrade is refused there.
+        let (name, escaped) = match host.ok("systemctl --version").starts_with("systemd 252") {
+            true => (r#"it's "100%h" $x"#, r#"it's \"100%h\" \$x"#),
+            false => ("a 100%h $x", r"a 100%h \$x"),
+        };
+        let dir = format!("/home/kv/{name}/data");
+        let mut node = LegacyNode::new(&host, r"my\x20kv", &dir, "sigterm-tore-redb-log", "kv");
         node.port = 8181;
         host.write(
             "/opt/kv/run",
-            r#"#!/bin/sh
-               cd "$HOME/it's \"100%h\" \$x"
-               export ASPEN_STORAGE_BACKEND=redb
-               aspen-node --node-id 1 --data-dir data --http-addr "127.0.0.1:$PORT" "$@""#,
+            format!(
+                r#"#!/bin/sh
+                   cd "$HOME/{escaped}"
+                   export ASPEN_STORAGE_BACKEND=redb
+                   aspen-node --node-id 1 --data-dir data --http-addr "127.0.0.1:$PORT" "$@""#
+            ),
         );
         let unit = "[Service]\nUser=kv\nEnvironment=PORT=8181\nRestart=always\nKillMode=process\n\
                     ExecStart=/bin/sh /opt/kv/run --heartbeat-interval-ms 123\n";
