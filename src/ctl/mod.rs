@@ -392,7 +392,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             wait_migration::wait(&client()?, options, connection.timeout, json)
         }
         CtlCommand::Upgrade(options) => upgrade::run(options, json),
-        CtlCommand::Rollback(options) => rollback::run(options, json),
+        CtlCommand::Rollback(options) => machine::roll_back(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
         CtlCommand::Join(options) => join::run(options, json),
         CtlCommand::Repair(options) => repair::run(options, json),

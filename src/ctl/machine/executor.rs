@@ -1,4 +1,4 @@
-//! Runs the steps of a plan, and brings back what ran before if one fails.
+//! Shows a plan, runs its steps, and brings back what ran before if one fails.
 //!
 //! An undo is itself a list of steps. It is tried once, and is never undone. Whatever has happened, the
 //! error says which node serves now, as the machine shows it.
@@ -9,23 +9,14 @@ use std::sync::Arc;
 use signal_hook::consts::SIGHUP;
 
 use super::facts::processes::NodeProcess;
-use super::plan::Plan;
+use super::plan::{FactSheet, Plan, Undo};
 use super::steps::Step;
 use super::systemd::{UnitFacts, systemctl};
+use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable::system_files;
 use crate::telemetry::Chain;
-
-/// How a plan is undone.
-pub(super) enum Undo {
-    /// Each step that has begun is [reversed](Step::reversal), the last one first. This would lose the
-    /// writes of a node that has served other data in between.
-    Reverse,
-    /// The opposite command reads the machine, and plans as it would after an interruption. It converts
-    /// the data, so every write stays.
-    Opposite(Box<dyn Fn() -> Result<Vec<Step>, CtlError>>),
-}
 
 struct FailedStep {
     /// Counted from 1.
@@ -33,7 +24,58 @@ struct FailedStep {
     error: Box<CtlError>,
 }
 
-pub(super) fn execute(plan: &Plan) -> Result<(), CtlError> {
+impl Plan {
+    /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
+    pub(super) fn carry_out(
+        &self,
+        consent: &ConsentOptions,
+        json: bool,
+        summary: impl FnOnce() -> FactSheet,
+    ) -> Result<bool, CtlError> {
+        let mut report = self.for_programs();
+        if !json {
+            output::line(&self.text())?;
+        }
+        if self.steps.is_empty() {
+            report["status"] = "nothing_to_do".into();
+        } else if consent.dry_run {
+            report["status"] = "planned".into();
+            if !json {
+                output::line(
+                    "\nThis was a dry run. No obstacle was found, and nothing was changed.",
+                )?;
+            }
+        } else {
+            self.require_consent(consent, json)?;
+            output::stderr_line(
+                "If this is interrupted, the node may stay down until you run it again.",
+            );
+            execute(self)?;
+            let summary = summary();
+            if !json {
+                output::line(&format!("\n{}", summary.text()))?;
+            }
+            report["status"] = "done".into();
+            report["result"] = summary.fields.into();
+        }
+        if json {
+            output::json(&report)?;
+        }
+        Ok(true)
+    }
+
+    fn require_consent(&self, consent: &ConsentOptions, json: bool) -> Result<(), CtlError> {
+        let question = if json { self.text() } else { String::new() };
+        if !consent.yes && !output::ask_yes_or_no(&question)? {
+            let why =
+                "nothing was changed: the question was not answered with yes (--yes answers it)";
+            return Err(CtlError::Transient(why.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+fn execute(plan: &Plan) -> Result<(), CtlError> {
     // A lost connection must not leave the node down. Without the handler, it only may.
     let _ = signal_hook::flag::register(SIGHUP, Arc::default());
     let mut reversals = Vec::new();

@@ -22,18 +22,18 @@ const CERTIFICATE: &str = "node.crt";
 const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
 /// What a member needs besides its id and its data.
-pub(in crate::ctl::machine) struct MemberSetup {
-    pub(in crate::ctl::machine) settings: Vec<NewSetting>,
+pub(super) struct MemberSetup {
+    pub(super) settings: Vec<NewSetting>,
     /// The secrets as variables, for a check of the settings before the credentials are written.
-    pub(in crate::ctl::machine) variables: BTreeMap<String, String>,
-    pub(in crate::ctl::machine) steps: Vec<FileStep>,
+    pub(super) variables: BTreeMap<String, String>,
+    pub(super) steps: Vec<FileStep>,
     /// What the file leaves unprotected.
-    pub(in crate::ctl::machine) warning: Option<&'static str>,
+    pub(super) warning: Option<&'static str>,
 }
 
 impl MemberSetup {
     /// For the member with the line `id`, whose API listens on `listen`.
-    pub(in crate::ctl::machine) fn of(
+    pub(super) fn of(
         file: &ClusterFile,
         id: u64,
         listen: SocketAddr,
@@ -108,10 +108,7 @@ impl MemberSetup {
 }
 
 /// A variable or a flag of the service must not undo what the file says.
-pub(in crate::ctl::machine) fn require_no_override(
-    loaded: &LoadedConfig,
-    unit: &str,
-) -> Result<(), Refusal> {
+pub(super) fn require_no_override(loaded: &LoadedConfig, unit: &str) -> Result<(), Refusal> {
     let mut contradictions = loaded.contradictions();
     contradictions.retain(|it| KEYS.contains(&it.key.as_str()));
     match contradictions.first() {

@@ -11,7 +11,8 @@
 //! - `systemd` asks the service manager, and `drop_ins` has the files that are written for it.
 //! - `service` has the paths of a packaged service, and `own_service` its present state.
 //! - `note` is what an upgrade records for a rollback.
-//! - `cluster` has the cluster file, and the ways to the other members.
+//! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
+//!   into a member's settings, and `reports` makes a plan of what the members answer.
 //! - `figures` and `summary` describe the data, before and after a command.
 //! - `backend_choice` edits the files that choose redb.
 
@@ -24,11 +25,13 @@ mod figures;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
 pub(super) mod join;
+mod member_setup;
 mod note;
 mod own_service;
 mod plan;
 pub(super) mod refusal;
 pub(super) mod repair;
+mod reports;
 pub(super) mod restore;
 pub(super) mod rollback;
 #[cfg(test)]
@@ -38,6 +41,25 @@ mod steps;
 mod summary;
 mod systemd;
 pub(super) mod upgrade;
+
+use std::path::Path;
+
+use super::error::CtlError;
+use crate::fs::durable;
+
+/// No unit, environment file or wrapper script is longer. A program is.
+const MAX_TEXT_BYTES: u64 = 1 << 20;
+
+/// `aspenctl rollback`. It is given its undo, because `upgrade` builds on `rollback`.
+pub(super) fn roll_back(options: &rollback::RollbackOptions, json: bool) -> Result<bool, CtlError> {
+    rollback::run(options, json, upgrade::after_failed_rollback)
+}
+
+/// The content of a small text file, through links.
+fn read_text(path: &Path) -> Option<String> {
+    let bytes = durable::read_regular_following_links(path, MAX_TEXT_BYTES).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
 
 /// The present time in UTC, for the name of what is set aside.
 fn time_stamp() -> String {

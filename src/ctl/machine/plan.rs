@@ -1,17 +1,15 @@
-//! A plan: what was found, and the steps. It is shown, agreed to, and carried out.
+//! A plan: what was found, the steps, and their undo.
 
 use std::fs::File;
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use super::executor::{self, Undo};
 use super::refusal::Refusal;
 use super::steps::Step;
 use super::systemd;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::ctl::output;
 use crate::fs::durable;
 
 const LOCK: &str = "/run/aspenctl.lock";
@@ -21,7 +19,7 @@ const LOCK: &str = "/run/aspenctl.lock";
 pub(super) struct FactSheet {
     headline: String,
     lines: Vec<String>,
-    fields: Map<String, Value>,
+    pub(super) fields: Map<String, Value>,
 }
 
 impl FactSheet {
@@ -50,7 +48,7 @@ impl FactSheet {
         }
     }
 
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let lines = std::iter::once(&self.headline).chain(&self.lines);
         lines.cloned().collect::<Vec<_>>().join("\n")
     }
@@ -67,6 +65,16 @@ pub(super) struct Plan {
     pub(super) on_failure: Option<OnFailure>,
     /// What the operator can do if a step fails, and is not undone.
     pub(super) after_failure: String,
+}
+
+/// How a plan is undone.
+pub(super) enum Undo {
+    /// Each step that has begun is [reversed](Step::reversal), the last one first. This would lose the
+    /// writes of a node that has served other data in between.
+    Reverse,
+    /// The opposite command reads the machine, and plans as it would after an interruption. It converts
+    /// the data, so every write stays.
+    Opposite(Box<dyn Fn() -> Result<Vec<Step>, CtlError>>),
 }
 
 /// The undo of a plan's first steps.
@@ -122,56 +130,7 @@ impl Plan {
         }
     }
 
-    /// Shows the plan, asks, does the steps, and prints what `summary` then finds.
-    pub(super) fn carry_out(
-        &self,
-        consent: &ConsentOptions,
-        json: bool,
-        summary: impl FnOnce() -> FactSheet,
-    ) -> Result<bool, CtlError> {
-        let mut report = self.for_programs();
-        if !json {
-            output::line(&self.text())?;
-        }
-        if self.steps.is_empty() {
-            report["status"] = "nothing_to_do".into();
-        } else if consent.dry_run {
-            report["status"] = "planned".into();
-            if !json {
-                output::line(
-                    "\nThis was a dry run. No obstacle was found, and nothing was changed.",
-                )?;
-            }
-        } else {
-            self.require_consent(consent, json)?;
-            output::stderr_line(
-                "If this is interrupted, the node may stay down until you run it again.",
-            );
-            executor::execute(self)?;
-            let summary = summary();
-            if !json {
-                output::line(&format!("\n{}", summary.text()))?;
-            }
-            report["status"] = "done".into();
-            report["result"] = summary.fields.into();
-        }
-        if json {
-            output::json(&report)?;
-        }
-        Ok(true)
-    }
-
-    fn require_consent(&self, consent: &ConsentOptions, json: bool) -> Result<(), CtlError> {
-        let question = if json { self.text() } else { String::new() };
-        if !consent.yes && !output::ask_yes_or_no(&question)? {
-            let why =
-                "nothing was changed: the question was not answered with yes (--yes answers it)";
-            return Err(CtlError::Transient(why.to_owned()));
-        }
-        Ok(())
-    }
-
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let mut lines = vec![self.found.text()];
         if !self.steps.is_empty() {
             lines.push("\nThe plan:".to_owned());
@@ -188,7 +147,7 @@ impl Plan {
         lines.join("\n")
     }
 
-    fn for_programs(&self) -> Value {
+    pub(super) fn for_programs(&self) -> Value {
         let steps: Vec<_> = self.steps.iter().map(ToString::to_string).collect();
         json!({
             "message": self.found.headline,

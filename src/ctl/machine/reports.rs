@@ -13,7 +13,7 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::steps::ClusterStep;
 
 /// The members whose report has what `is_wanted` accepts.
-pub(in crate::ctl::machine) fn members_with(
+pub(super) fn members_with(
     reports: &MemberReports,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Vec<u64> {
@@ -21,11 +21,11 @@ pub(in crate::ctl::machine) fn members_with(
     wanted.map(|(id, _)| *id).collect()
 }
 
-pub(in crate::ctl::machine) fn has_steps(report: &Value) -> bool {
+pub(super) fn has_steps(report: &Value) -> bool {
     report["status"] == "planned"
 }
 
-pub(in crate::ctl::machine) fn remote_step(
+pub(super) fn remote_step(
     machines: &RemoteMachines,
     ids: Vec<u64>,
     arguments: &str,
@@ -40,7 +40,7 @@ pub(in crate::ctl::machine) fn remote_step(
 }
 
 /// A legacy node keeps the port of its API, which the file need not name.
-pub(in crate::ctl::machine) fn take_ports(machines: &mut RemoteMachines, reports: &MemberReports) {
+pub(super) fn take_ports(machines: &mut RemoteMachines, reports: &MemberReports) {
     for (id, line) in &mut machines.file.members {
         let port = reports[id]["found"]["port"]
             .as_u64()
@@ -53,11 +53,7 @@ pub(in crate::ctl::machine) fn take_ports(machines: &mut RemoteMachines, reports
 }
 
 /// A plan that shows what each member has found, and has no steps yet.
-pub(in crate::ctl::machine) fn plan_of(
-    machines: &RemoteMachines,
-    reports: &MemberReports,
-    verb: &str,
-) -> Plan {
+pub(super) fn plan_of(machines: &RemoteMachines, reports: &MemberReports, verb: &str) -> Plan {
     let mut plan = Plan {
         found: FactSheet::new(format!("Asked {} members.", reports.len())),
         after_failure: format!("Remove the cause, and run aspenctl {verb} again in the same way."),
@@ -93,7 +89,7 @@ pub(in crate::ctl::machine) fn plan_of(
 }
 
 /// The summary of a cluster that serves.
-pub(in crate::ctl::machine) fn summary(file: &ClusterFile) -> FactSheet {
+pub(super) fn summary(file: &ClusterFile) -> FactSheet {
     let mut sheet =
         FactSheet::new("Done. The cluster serves, and its members hold the same data.".to_owned());
     let Ok(members) = ClusterAccess::to_all(file).members_now() else {
@@ -110,4 +106,13 @@ pub(in crate::ctl::machine) fn summary(file: &ClusterFile) -> FactSheet {
         );
     }
     sheet
+}
+
+/// The arguments of `upgrade --via` on each member.
+pub(super) fn upgrade_arguments(is_live: bool) -> &'static str {
+    if is_live {
+        "upgrade --cluster - --with-others --live"
+    } else {
+        "upgrade --cluster - --with-others"
+    }
 }

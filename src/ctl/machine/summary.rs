@@ -6,10 +6,10 @@ use std::time::SystemTime;
 use indicatif::HumanCount;
 use serde_json::json;
 
-use super::facts::read_text;
 use super::figures::add_data;
 use super::plan::FactSheet;
-use super::steps::data::SET_ASIDE;
+use super::read_text;
+use super::steps::aside::SET_ASIDE;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::history::{Record, Verified};

@@ -1,15 +1,12 @@
 //! What the procedures need for a member of a cluster.
 //!
 //! - `file` reads and makes cluster files, and `certificates` is their CA.
-//! - `member_setup` turns a cluster file into a member's settings and files.
 //! - `access` asks the members that a file names.
-//! - `via` runs a command on other machines, and `reports` makes a plan of what they answer.
+//! - `via` runs a command on other machines.
 
 pub(super) mod access;
 pub(super) mod certificates;
 pub(in crate::ctl) mod file;
-pub(super) mod member_setup;
-pub(super) mod reports;
 pub(super) mod via;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};

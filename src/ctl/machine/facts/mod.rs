@@ -11,16 +11,3 @@ pub(super) mod processes;
 pub(super) mod programs;
 pub(super) mod start;
 pub(super) mod wrapper;
-
-use std::path::Path;
-
-use crate::fs::durable;
-
-/// No unit, environment file or wrapper script is longer. A program is.
-const MAX_TEXT_BYTES: u64 = 1 << 20;
-
-/// The content of a small text file, through links.
-pub(super) fn read_text(path: &Path) -> Option<String> {
-    let bytes = durable::read_regular_following_links(path, MAX_TEXT_BYTES).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
-}

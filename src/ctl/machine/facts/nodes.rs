@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use super::processes::NodeProcess;
+use super::programs;
 use super::wrapper::{self, WrappedNode};
-use super::{programs, read_text};
 use crate::config::launch::Launch;
 use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::chooses_redb;
 use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
+use crate::ctl::machine::read_text;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::is_packaged_unit;
 use crate::ctl::machine::systemd::unit_file::UnitSettings;

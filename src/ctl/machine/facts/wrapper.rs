@@ -9,8 +9,9 @@ use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::str::Chars;
 
-use super::{programs, read_text};
+use super::programs;
 use crate::config::launch::Launch;
+use crate::ctl::machine::read_text;
 
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
 /// Words before a command that do not change what it gets.

@@ -5,7 +5,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::steps::data;
+use crate::ctl::machine::steps::aside;
 use crate::format::wire::api::answers::{Member, Status};
 use crate::fs::durable;
 use crate::migration::summary::DataSummary;
@@ -132,7 +132,7 @@ impl OwnData {
                 ..Self::default()
             },
             _ => Self {
-                exists: has_files || data::is_setting_aside(&dir),
+                exists: has_files || aside::is_setting_aside(&dir),
                 has_files,
                 ..Self::default()
             },

@@ -1,9 +1,9 @@
 //! The plan of `aspenctl join --via`.
 
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::reports::{members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::plan::Plan;
+use crate::ctl::machine::reports::{members_with, plan_of, remote_step};
 use crate::ctl::machine::steps::ClusterStep;
 
 /// Members with data and founders go first. The others are added one at a time, so that each gets an id

@@ -8,7 +8,7 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::start::Space;
 use crate::ctl::machine::own_service::OwnService;
-use crate::ctl::machine::steps::data;
+use crate::ctl::machine::steps::{aside, data};
 use crate::ctl::machine::time_stamp;
 use crate::format::wire::api::damage::Scrubbed;
 use crate::fs::durable;
@@ -53,7 +53,7 @@ impl DamageFacts {
         if from.is_some() || !log.is_whole() {
             backup = Some(choose_backup(dir, &log, from)?);
         }
-        let aside = format!("{}-damaged-{}", data::SET_ASIDE, time_stamp());
+        let aside = format!("{}-damaged-{}", aside::SET_ASIDE, time_stamp());
         Ok(Some(Self {
             state: log.state.clone(),
             cause,

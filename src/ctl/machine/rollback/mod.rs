@@ -53,7 +53,10 @@ pub(crate) struct RollbackOptions {
     consent: ConsentOptions,
 }
 
-pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlError> {
+/// Plans the steps that undo a failed rollback of the given legacy unit.
+pub(super) type PlanUndo = fn(&String) -> Result<Vec<Step>, CtlError>;
+
+pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Result<bool, CtlError> {
     if let Some(template) = options.via.clone() {
         return via::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }
@@ -76,7 +79,7 @@ pub(crate) fn run(options: &RollbackOptions, json: bool) -> Result<bool, CtlErro
             Some(stage) => via::run_stage(stage, note, &machine, &options.consent, json),
             None => {
                 let facts = RollbackFacts::read(note, &machine)?;
-                let mut plan = plan::plan(&facts, &machine)?;
+                let mut plan = plan::plan(&facts, &machine, Some(undo))?;
                 let needs_others =
                     |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
                 if plan.steps.iter().any(needs_others) {
@@ -103,7 +106,7 @@ pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError>
     let Some(note) = machine.note(unit) else {
         return Ok(Vec::new());
     };
-    Ok(plan::plan(&RollbackFacts::read(note, &machine)?, &machine)?.steps)
+    Ok(plan::plan(&RollbackFacts::read(note, &machine)?, &machine, None)?.steps)
 }
 
 /// Why the legacy node of `note` could not be brought back after its upgrade, if it could not. If

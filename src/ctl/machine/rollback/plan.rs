@@ -9,23 +9,27 @@ use std::path::Path;
 
 use serde_json::json;
 
+use super::PlanUndo;
 use super::facts::{BACKEND_VARIABLE, DataFigures, DataState, RollbackFacts};
 use crate::config::cluster_file::ClusterFile;
-use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::{SHARED_NAMES, kept_name};
 use crate::ctl::machine::note::UpgradeNote;
-use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
-use crate::ctl::machine::{drop_ins, figures, upgrade};
+use crate::ctl::machine::{drop_ins, figures};
 use crate::format::Kind;
 use crate::fs::names::{DataDir, with_suffix};
 use crate::migration::legacy::limits::limits;
 
-pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan, Refusal> {
+pub(super) fn plan(
+    facts: &RollbackFacts,
+    machine: &MachineFacts,
+    undo: Option<PlanUndo>,
+) -> Result<Plan, Refusal> {
     let note = &facts.note;
     let mut plan = describe(note, machine);
     if matches!(facts.data, DataState::InUseByLegacyNode) {
@@ -44,7 +48,7 @@ pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan
         // Once a member has told the others how far it has come, they may convert their data. It must
         // then confirm no further write.
         if note.is_complete {
-            undo_steps_so_far(&mut plan, facts);
+            undo_steps_so_far(&mut plan, facts, undo);
         }
         convert_data(&mut plan, facts)?;
         put_files_back(&mut plan, facts);
@@ -57,7 +61,7 @@ pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan
         );
         start_legacy_node(&mut plan, facts);
         if note.listed_members() == 1 {
-            undo_steps_so_far(&mut plan, facts);
+            undo_steps_so_far(&mut plan, facts, undo);
         }
     }
     let from = note.file();
@@ -67,7 +71,10 @@ pub(super) fn plan(facts: &RollbackFacts, machine: &MachineFacts) -> Result<Plan
 }
 
 /// Nothing is undone if the operator had stopped the service.
-fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts) {
+fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts, undo: Option<PlanUndo>) {
+    let Some(undo) = undo else {
+        return;
+    };
     if facts.note.is_complete && !facts.is_service_up {
         return;
     }
@@ -76,7 +83,7 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts) {
         facts.note.service.unit()
     );
     let unit = facts.note.legacy.unit.clone();
-    let undo = Undo::Opposite(Box::new(move || upgrade::after_failed_rollback(&unit)));
+    let undo = Undo::Opposite(Box::new(move || undo(&unit)));
     plan.undo_steps_so_far(undo, outcome);
 }
 

@@ -57,7 +57,7 @@ fn plan(note: &str, change: Change) -> Result<Plan, Refusal> {
     change(&mut facts);
     facts.require_legacy_files()?;
     facts.require_legacy_program()?;
-    super::plan::plan(&facts, &MachineFacts::default())
+    super::plan::plan(&facts, &MachineFacts::default(), Some(|_| Ok(Vec::new())))
 }
 
 fn without(facts: &mut RollbackFacts, part: &str) {

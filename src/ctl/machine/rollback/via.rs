@@ -10,18 +10,18 @@ use super::facts::RollbackFacts;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file;
-use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
-use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::note::UpgradeNote;
-use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::reports::{
+    has_steps, members_with, plan_of, remote_step, upgrade_arguments,
+};
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::transfer::{self, StoppedMember};
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
-use crate::ctl::machine::upgrade;
 use crate::fs::names::DataDir;
 
 /// A member's part in the rollback of its cluster.
@@ -135,7 +135,11 @@ fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
         );
         steps.extend(discard.map(Step::from));
     }
-    steps.extend(upgrade::via::after_failed_rollback(machines)?);
+    // The cluster has its addresses already, and may no longer take the tokens in the file.
+    let arguments = upgrade_arguments(false);
+    let ids = members_with(&machines.dry_run(arguments)?, has_steps);
+    let start = remote_step(machines, ids, arguments, "Start this release again");
+    steps.extend(start.map(Step::from));
     Ok(steps)
 }
 
@@ -181,9 +185,8 @@ pub(super) fn run_stage(
             if let Some(member) = &mut note.member {
                 member.has_shared_files = true;
             }
-            plan = super::plan::plan(&RollbackFacts::read(&note, machine)?, machine)?;
-            // The command that runs the stages decides for all members.
-            plan.on_failure = None;
+            // No undo: the command that runs the stages decides for all members.
+            plan = super::plan::plan(&RollbackFacts::read(&note, machine)?, machine, None)?;
         }
     }
     plan.carry_out(consent, json, FactSheet::default)
@@ -200,7 +203,7 @@ fn check(note: &UpgradeNote, machine: &MachineFacts) -> Result<Plan, CtlError> {
     if machine.running_legacy_node(&note.legacy.unit).is_some() {
         state = "runs";
     }
-    let mut plan = super::plan::plan(&RollbackFacts::read(note, machine)?, machine)?;
+    let mut plan = super::plan::plan(&RollbackFacts::read(note, machine)?, machine, None)?;
     plan.found.add_fields(json!({"state": state}));
     Ok(plan)
 }

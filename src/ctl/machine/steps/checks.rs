@@ -6,8 +6,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::data::SET_ASIDE;
-use super::units::{POLL_INTERVAL, require_running, stop};
+use super::aside::SET_ASIDE;
+use super::running::{POLL_INTERVAL, require_running, stop};
 use super::{FileStep, files};
 use crate::config::sections::Sections;
 use crate::ctl::commands::wait_migration;

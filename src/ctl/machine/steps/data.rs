@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use super::aside::{SET_ASIDE, SETTING_ASIDE, files_in};
 use super::{exchange, files, legacy_files, transfer};
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::commands::restore;
@@ -16,11 +17,6 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::progress::Control;
 use crate::raft::Rebuild;
-
-/// The beginning of the name of a directory with the files that a procedure has replaced.
-pub(in crate::ctl::machine) const SET_ASIDE: &str = "set-aside";
-/// Its name until all files are in it.
-const SETTING_ASIDE: &str = "set-aside.unfinished";
 
 /// A change of a data directory.
 #[derive(Debug)]
@@ -172,19 +168,6 @@ Self::PutBack { dir, .. } => write!(f, "Put the former data back in {}", dir.pat
     }
 }
 
-/// The regular files in `dir` whose names `is_wanted` accepts.
-pub(super) fn files_in(
-    dir: &Path,
-    is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<PathBuf>, CtlError> {
-    let mut names = durable::list(dir).map_err(CtlError::file("list", dir))?;
-    names.retain(|name| is_wanted(&name.to_string_lossy()));
-    let paths = names.iter().map(|name| dir.join(name));
-    Ok(paths
-        .filter(|path| durable::require_file(path).is_ok())
-        .collect())
-}
-
 /// Other files keep their owner: the directory may also hold a program, or be somebody's home.
 fn give(dir: &DataDir, dir_owner: FileOwner, file_owner: FileOwner) -> Result<(), CtlError> {
     legacy_files::stop_catch_up()?;
@@ -202,10 +185,6 @@ fn give(dir: &DataDir, dir_owner: FileOwner, file_owner: FileOwner) -> Result<()
 /// Whether [`set_aside`] moves the file of this name. A backup stays: it may be what is restored.
 pub(in crate::ctl::machine) fn is_replaced(name: &str) -> bool {
     names::is_data_file(name) && !name.contains(names::BACKUP_INFIX)
-}
-
-pub(in crate::ctl::machine) fn is_setting_aside(dir: &DataDir) -> bool {
-    durable::exists(&dir.path().join(SETTING_ASIDE))
 }
 
 fn set_aside(dir: &DataDir, name: &str) -> Result<(), CtlError> {

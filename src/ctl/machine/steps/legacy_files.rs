@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use serde::de::IgnoredAny;
 
-use super::data::{SET_ASIDE, files_in};
-use super::{files, units};
+use super::aside::{SET_ASIDE, files_in};
+use super::{files, running};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{NewSetting, with_settings};
@@ -199,7 +199,7 @@ fn catch_up(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
         Client::of_node(&loaded.settings)
             .and_then(|it| it.ask_patiently::<IgnoredAny>(read).map(drop))
     } else {
-        Err(units::failure_of(&UnitFacts::of(CATCH_UP_UNIT)?))
+        Err(running::failure_of(&UnitFacts::of(CATCH_UP_UNIT)?))
     };
     stop_catch_up()?;
     result
@@ -212,7 +212,7 @@ pub(in crate::ctl::machine) fn is_catching_up() -> bool {
 
 pub(super) fn stop_catch_up() -> Result<(), CtlError> {
     if is_catching_up() {
-        units::stop(CATCH_UP_UNIT)?;
+        running::stop(CATCH_UP_UNIT)?;
         // A unit that has not failed is gone already.
         let _ = systemd::systemctl(&["reset-failed", CATCH_UP_UNIT]);
         durable::remove(Path::new(CATCH_UP_CONFIG))?;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use super::running::require_running;
 use super::transfer;
-use super::units::require_running;
 use crate::config::sections::Sections;
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;

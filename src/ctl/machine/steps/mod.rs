@@ -1,15 +1,18 @@
 //! The steps of all commands, by what they change. Each kind has a file, with what its steps do, how
-//! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `transfer` carries it between members,
-//! and `exchange` does that without `--via`. `checks` holds a started node against the plan.
+//! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `transfer`
+//! carries it between members, and `exchange` does that without `--via`. `checks` holds a started node
+//! against the plan. `aside` and `running` have what several kinds share.
 //!
 //! A step is durable when it ends, and may be repeated.
 
+pub(super) mod aside;
 mod checks;
 pub(super) mod data;
 mod exchange;
 pub(super) mod files;
 pub(super) mod legacy_files;
 mod members;
+mod running;
 pub(super) mod transfer;
 pub(super) mod units;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{data, files, legacy_files};
+use super::{aside, files, legacy_files};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::via::RemoteMachines;
 use crate::ctl::machine::note::UpgradeNote;
@@ -31,7 +31,7 @@ impl StoppedMember {
     pub(in crate::ctl::machine) fn read(note: &UpgradeNote) -> Self {
         let dir = DataDir::new(&note.data_dir);
         let has_lost_writes = note.must_rejoin();
-        if has_lost_writes && data::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
+        if has_lost_writes && aside::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
             return Self {
                 is_closed: true,
                 applied: None,

@@ -8,15 +8,14 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::checks::{self, ExpectedNode};
+use super::running::{POLL_INTERVAL, failure_of, stop};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::service::LOCAL_UNITS;
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
 use crate::ctl::{output, progress};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::os::exit::Exit;
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// From then on, the operator is told what a start waits for.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
@@ -166,15 +165,6 @@ fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
     Ok(durable::fsync_parent(&units.join(unit))?)
 }
 
-/// Units that require this one run on: its node comes back at the same address. Those with `BindsTo=` stop
-/// all the same.
-pub(super) fn stop(unit: &str) -> Result<(), CtlError> {
-    if UnitFacts::of(unit)?.is_up() {
-        systemctl(&["stop", "--job-mode=ignore-requirements", "--", unit])?;
-    }
-    Ok(())
-}
-
 fn start(unit: &str) -> Result<(), CtlError> {
     // `start` would sit out the pause before an automatic restart.
     if UnitFacts::of(unit)?.sub_state.starts_with("auto-restart") {
@@ -217,26 +207,4 @@ fn run_job(verb: &str, unit: &str) -> Result<(), CtlError> {
             Ok(unit) if unit.exit_code != 0 => failure_of(&unit),
             _ => error,
         })
-}
-
-/// The error of a unit whose program has ended. It has that program's exit code, if that is one of ours.
-pub(super) fn failure_of(unit: &UnitFacts) -> CtlError {
-    let words = unit.last_words().replace('\n', "\n    ");
-    let is_ours = (Exit::Usage.code()..=Exit::Config.code()).contains(&unit.exit_code);
-    CtlError::Partial {
-        message: format!("{} has not started. It says:\n    {words}", unit.name),
-        exit: if is_ours {
-            unit.exit_code
-        } else {
-            Exit::Config.code()
-        },
-    }
-}
-
-pub(super) fn require_running(unit: &str) -> Result<(), CtlError> {
-    let unit = UnitFacts::of(unit)?;
-    if unit.has_ended() {
-        return Err(failure_of(&unit));
-    }
-    Ok(())
 }

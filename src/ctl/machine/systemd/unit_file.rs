@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ctl::machine::facts::read_text;
+use crate::ctl::machine::read_text;
 
 /// One assignment. Its value is as it was written, on one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::stage::has_legacy_unit_again;
 use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
@@ -81,12 +82,6 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
             .map(Upgradable::OnRedb),
     );
     found
-}
-
-/// As after a run of the playbook that had installed the legacy node.
-pub(super) fn has_legacy_unit_again(note: &UpgradeNote, facts: &MachineFacts) -> bool {
-    let unit = facts.node(&note.legacy.unit).map(|node| &node.unit);
-    note.shares_unit_name() && unit.is_some_and(|unit| !unit.is_masked() && !unit.reports_readiness)
 }
 
 /// Says why there is nothing to upgrade. That is no error if the upgrade is done.

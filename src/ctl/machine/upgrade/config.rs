@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use super::legacy_node::UpgradeStage;
+use super::stage::UpgradeStage;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
 use crate::config::translate::{self, Translation};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::facts::files::FileListing;
+use crate::ctl::machine::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::note::{SERVICE_SUFFIX, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PACKAGED_CONFIG;

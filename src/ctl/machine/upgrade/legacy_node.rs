@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::candidates::has_legacy_unit_again;
+use super::stage::{UpgradeStage, has_legacy_unit_again};
 use super::{config, running_node, service_choice, set_up};
 use crate::config::legacy::LegacySettings;
 use crate::config::rewrite;
@@ -27,16 +27,6 @@ pub(super) struct NodeToUpgrade {
     /// The names of the legacy node's variables.
     pub(super) legacy_variables: Vec<String>,
     pub(super) warnings: Vec<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UpgradeStage {
-    /// No command has begun on this node.
-    New,
-    /// An upgrade or a rollback has begun.
-    Unfinished,
-    /// The upgrade was complete, and something else has undone a part of it.
-    Disturbed,
 }
 
 impl NodeToUpgrade {

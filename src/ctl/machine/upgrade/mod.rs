@@ -1,6 +1,6 @@
 //! `aspenctl upgrade`.
 //!
-//! - `candidates` finds the node to work on.
+//! - `candidates` finds the node to work on, and `stage` says how far it has come.
 //! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
 //!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
 //!   its successor, and `member` adds what a cluster needs.
@@ -19,10 +19,11 @@ mod running_node;
 mod sandbox;
 mod service_choice;
 mod set_up;
+mod stage;
 #[cfg(test)]
 mod tests;
 mod to_sqlite;
-pub(super) mod via;
+mod via;
 
 use std::path::PathBuf;
 
@@ -33,12 +34,13 @@ use self::candidates::{Upgradable, candidates, without_candidate, without_id};
 use self::facts::UpgradeFacts;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
+use super::cluster::file;
 use super::cluster::via::{RemoteMachines, parse_template};
-use super::cluster::{file, reports};
 use super::facts::nodes::MachineFacts;
 use super::note::UpgradeNote;
 use super::plan::{FactSheet, take_machine};
 use super::refusal::Refusal;
+use super::reports;
 use super::service::full_unit_name;
 use super::steps::Step;
 use super::summary;
@@ -87,7 +89,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
         let mut machines = RemoteMachines { template, file };
-        let arguments = via::arguments(options.live);
+        let arguments = reports::upgrade_arguments(options.live);
         let reports = machines.dry_run(arguments)?;
         reports::take_ports(&mut machines, &reports);
         let plan = via::plan(&machines, &reports, arguments)?;

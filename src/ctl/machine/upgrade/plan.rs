@@ -13,15 +13,14 @@ use serde_json::json;
 
 use super::config::ConfigOrigin;
 use super::facts::{NETWORK, UpgradeFacts};
-use super::legacy_node::UpgradeStage;
 use super::member;
+use super::stage::UpgradeStage;
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::executor::Undo;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::kept_name;
 use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
-use crate::ctl::machine::plan::{FactSheet, Plan};
+use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};

@@ -3,7 +3,7 @@
 
 use super::config::{ConfigOrigin, ServiceConfig};
 use super::facts::{LegacyTemplate, NETWORK, UpgradeFacts};
-use super::legacy_node::UpgradeStage;
+use super::stage::UpgradeStage;
 use super::to_sqlite::{self, RedbNodeFacts};
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;

@@ -6,22 +6,12 @@ use serde_json::Value;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
-use crate::ctl::machine::executor::Undo;
-use crate::ctl::machine::plan::Plan;
+use crate::ctl::machine::plan::{Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::reports::{has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::rollback;
 use crate::ctl::machine::steps::{ClusterStep, Step};
-
-/// The arguments of the command on each member.
-pub(super) fn arguments(is_live: bool) -> &'static str {
-    if is_live {
-        "upgrade --cluster - --with-others --live"
-    } else {
-        "upgrade --cluster - --with-others"
-    }
-}
 
 /// All members at the same time: the releases cannot talk to each other.
 pub(super) fn plan(
@@ -59,17 +49,6 @@ fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
         return Err(CtlError::Transient(why.to_owned()));
     }
     Ok(rollback::via::read_and_plan(machines)?.steps)
-}
-
-/// The steps that undo a failed rollback of all members.
-pub(in crate::ctl::machine) fn after_failed_rollback(
-    machines: &RemoteMachines,
-) -> Result<Vec<Step>, CtlError> {
-    // The cluster has its addresses already, and may no longer take the tokens in the file.
-    let arguments = arguments(false);
-    let ids = members_with(&machines.dry_run(arguments)?, has_steps);
-    let step = remote_step(machines, ids, arguments, "Start this release again");
-    Ok(Vec::from_iter(step.map(Step::from)))
 }
 
 /// The member that has applied most knows the members best. One that has lost writes only seems to have.
