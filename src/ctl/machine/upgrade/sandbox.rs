@@ -176,6 +176,26 @@ fn addresses_of(loaded: &LoadedConfig) -> Vec<SocketAddr> {
     addresses
 }
 
+/// The settings that show `data_dir`, if it is among the homes that `ProtectHome=` hides.
+fn opening_home(data_dir: &Path) -> Option<String> {
+    let homes = ["/home", "/root", "/run/user"];
+    let (home, real) = homes.iter().find_map(|home| {
+        let real = durable::resolved_dir(Path::new(home)).ok()?;
+        data_dir.starts_with(&real).then_some((home, real))
+    })?;
+    if real == Path::new(home) {
+        return Some("ProtectHome=tmpfs\n".to_owned());
+    }
+    // systemd orders mounts before it follows links, so `ProtectHome=` could cover the data again.
+    let others = homes.iter().filter(|other| *other != home);
+    let others: Vec<_> = others.map(|other| format!("-{other}")).collect();
+    Some(format!(
+        "ProtectHome=no\nTemporaryFileSystem={}\nInaccessiblePaths={}\n",
+        quoted(&format!("{}:ro", real.display())),
+        others.join(" ")
+    ))
+}
+
 /// The drop-in that lets the service, which runs as `user`, use the data under its own path.
 pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner) -> String {
     let quoted_dir = quoted(&note.data_dir.to_string_lossy());
@@ -187,12 +207,8 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
          [Service]\n\
          BindPaths={quoted_dir}\n"
     );
-    // systemd hides the directories to which these paths lead.
-    let mut homes = ["/home", "/root", "/run/user"]
-        .iter()
-        .flat_map(|home| durable::resolved_dir(Path::new(home)));
-    if homes.any(|home| note.data_dir.starts_with(home)) {
-        text += "ProtectHome=tmpfs\n";
+    if let Some(lines) = opening_home(&note.data_dir) {
+        text += &lines;
     } else if let Some(closed) = closed_ancestor(&note.data_dir, user) {
         // Releases of systemd differ in how this setting takes these characters.
         let is_plain = |dir: &&Path| !dir.to_string_lossy().contains([':', '\\']);
