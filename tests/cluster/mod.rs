@@ -8,6 +8,7 @@ mod live_migration;
 mod members_differ;
 mod missing_raft_log;
 mod problem_reports;
+mod python_example;
 mod replication;
 mod restore;
 mod security;

@@ -1,0 +1,113 @@
+//! The example application, `examples/python/app.py`, on a cluster whose leader is killed.
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use common::client::{eventually, put, value, wait_for};
+use common::cluster::Cluster;
+use common::events::Events;
+use common::fixture::scratch;
+use common::paths::repository;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// A link to the system's Python, which may have been removed.
+fn python() -> PathBuf {
+    repository().join("target/generators/bin/python")
+}
+
+/// One copy of the application. Dropping it kills it.
+struct App {
+    process: Child,
+    output: PathBuf,
+}
+
+impl App {
+    /// Its TTL is so long that a busy machine does not make it step down.
+    fn start(endpoints: &[String], output: &Path) -> Self {
+        let process = Command::new(python())
+            .arg(repository().join("examples/python/app.py"))
+            .args(["--ttl", "60"])
+            .args(endpoints)
+            .stdout(std::fs::File::create(output).unwrap())
+            .spawn()
+            .unwrap();
+        Self {
+            process,
+            output: output.to_owned(),
+        }
+    }
+
+    fn printed(&self) -> String {
+        std::fs::read_to_string(&self.output).unwrap()
+    }
+
+    /// Waits for a whole line that contains `event`, and returns the rest of that line.
+    fn until_event(&self, event: &str) -> String {
+        wait_for(&format!("never printed: {event}"), || {
+            let printed = self.printed();
+            let (_, rest) = printed.split_once(event)?;
+            rest.split_once('\n').map(|(rest, _)| rest.to_owned())
+        })
+    }
+
+    fn fencing_token(&self) -> u64 {
+        let token = self.until_event("leading with fencing token ");
+        token.parse().unwrap()
+    }
+
+    fn terminate(&mut self) {
+        let id = Pid::from_raw(self.process.id().cast_signed());
+        kill(id, Signal::SIGTERM).unwrap();
+        assert!(self.process.wait().unwrap().success());
+    }
+}
+
+impl Drop for App {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test(slow)]
+fn the_example_reloads_renews_and_releases_after_the_leader_of_the_cluster_dies() {
+    if !python().exists() {
+        return common::skip("tools from PyPI and npm");
+    }
+    let (mut cluster, dir) = (Cluster::all(&["sqlite"; 3]), scratch());
+    put(cluster.address(1), "config/myapp/color", "blue");
+    let leader = cluster.leader();
+    let others = cluster.others(leader);
+    let survivor = cluster.address(others[0]);
+    // The leader comes first, so that both copies have to fail over.
+    let endpoints = [leader, others[0], others[1]];
+    let endpoints = endpoints.map(|id| format!("http://{}", cluster.address(id)));
+
+    let mut first = App::start(&endpoints, &dir.join("first"));
+    let token = first.fencing_token();
+    let mut second = App::start(&endpoints, &dir.join("second"));
+    let holder = second.until_event("waiting for ");
+    for app in [&first, &second] {
+        assert_eq!(app.until_event("config color="), "blue");
+    }
+
+    cluster.kill(leader);
+    let index = put(survivor, "config/myapp/color", "green");
+    for app in [&first, &second] {
+        app.until_event("config color=green");
+    }
+    let query = format!("key=leaders/myapp&after={index}");
+    eventually("a renewal", || {
+        let event = Events::open(survivor, &query, "").next();
+        event.is_some_and(|event| event["changes"][0]["value"] == holder)
+    });
+    assert!(!first.printed().contains("stepped down"));
+    assert!(!second.printed().contains("leading"));
+
+    first.terminate();
+    assert!(first.printed().ends_with("stepped down\nreleased\n"));
+    assert!(second.fencing_token() > token);
+    second.terminate();
+    assert_eq!(value(survivor, "leaders/myapp"), None);
+}
