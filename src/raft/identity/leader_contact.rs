@@ -40,6 +40,8 @@ struct ContactState {
     heard: Option<Instant>,
     /// The vote of the latest leader, and the committed entry that its first append named.
     first_append: Option<(Vote, Option<LogId>)>,
+    /// The latest term in which this node was elected, and when.
+    elected: Option<(u64, Instant)>,
     admitted: bool,
 }
 
@@ -49,6 +51,20 @@ impl LeaderContact {
         let mut state = self.0.lock();
         state.heard = Some(Instant::now());
         state.admitted = true;
+    }
+
+    /// Notes that this node was elected in `term`. Only the first call for a term counts.
+    pub(crate) fn record_election(&self, term: u64) {
+        let mut state = self.0.lock();
+        if state.elected.is_none_or(|(known, _)| known != term) {
+            state.elected = Some((term, Instant::now()));
+        }
+    }
+
+    /// How long ago this node was elected in `term`; `None` if that is not recorded yet.
+    pub(crate) fn time_since_election(&self, term: u64) -> Option<Duration> {
+        let (known, at) = self.0.lock().elected?;
+        (known == term).then(|| at.elapsed())
     }
 
     /// Notes an append from the leader with `vote`, which has committed its log up to `committed`.
@@ -103,6 +119,19 @@ mod tests {
         assert!(!admit(&[(3, 2, 7), (3, 2, 8)]), "an earlier leader's entry");
         assert!(admit(&[(2, 2, 7), (2, 2, 8)]));
         assert!(admit(&[(3, 2, 7), (3, 3, 8), (4, 3, 8)]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_since_an_election_starts_again_only_in_a_new_term() {
+        let contact = LeaderContact::default();
+        let minute = Duration::from_secs(60);
+        contact.record_election(2);
+        tokio::time::advance(minute).await;
+        contact.record_election(2);
+        assert_eq!(contact.time_since_election(2), Some(minute));
+        assert_eq!(contact.time_since_election(3), None);
+        contact.record_election(3);
+        assert_eq!(contact.time_since_election(3), Some(Duration::ZERO));
     }
 
     #[test]

@@ -85,6 +85,7 @@ pub(crate) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
 /// voter.
 pub(crate) fn time_without_majority(
     metrics: &RaftMetrics<Types>,
+    local: &LocalNode,
     election_timeout: Duration,
 ) -> Option<Duration> {
     let mut voters = metrics.membership_config.voter_ids();
@@ -92,9 +93,10 @@ pub(crate) fn time_without_majority(
         return None;
     }
     let majority_silence = metrics.last_quorum_acked.map(|at| at.elapsed());
-    // If no majority has answered yet, count from this node's election. openraft stores that time
-    // as the leader's own heartbeat.
-    let silence = majority_silence.or_else(|| silence(metrics, metrics.id));
+    // If no majority has answered yet, count from this node's election. The leader's own entry in
+    // `metrics.heartbeat` is not that time: openraft advances it whenever any member answers.
+    let term = metrics.vote.leader_id.term;
+    let silence = majority_silence.or_else(|| local.leader_contact.time_since_election(term));
     silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election_timeout)
 }
 
@@ -106,7 +108,7 @@ pub(crate) fn known_leader(
     election_timeout: Duration,
 ) -> Option<u64> {
     let leads = match metrics.state {
-        ServerState::Leader => time_without_majority(metrics, election_timeout).is_none(),
+        ServerState::Leader => time_without_majority(metrics, local, election_timeout).is_none(),
         _ => {
             let silence = local.leader_contact.silence();
             silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election_timeout)

@@ -67,7 +67,8 @@ pub(crate) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
 /// lead, or has lost its majority.
 pub(crate) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), Refusal> {
     let metrics = leader_metrics(&context.raft)?;
-    match leadership_transfer::time_without_majority(&metrics, context.election_timeout) {
+    let local = context.peers.local();
+    match leadership_transfer::time_without_majority(&metrics, local, context.election_timeout) {
         Some(_) => Err(Refusal::NotLeader),
         None => Ok((metrics.id, member_states(&metrics))),
     }

@@ -145,9 +145,9 @@ impl Node {
         let voters: Vec<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
         let election_timeout = node.options.election_timeout;
-        let lost_majority =
-            leadership_transfer::time_without_majority(&metrics, election_timeout).is_some();
         let local = node.context.peers.local();
+        let lost_majority =
+            leadership_transfer::time_without_majority(&metrics, local, election_timeout).is_some();
         let (gate, health) = (&node.context.gate, node.context.gate.health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {

@@ -36,6 +36,7 @@ pub(crate) fn start(leader: &LeaderClient) -> AbortHandle {
     let task = tokio::spawn(async move {
         tokio::join!(
             watch_membership(&leader),
+            record_elections(&leader.context),
             record_committed(&leader.context),
             notice_removal(&leader),
             cluster_id::agree(&leader, machine.as_ref()),
@@ -95,6 +96,21 @@ async fn watch_membership(leader: &LeaderClient) {
                     _ => continue,
                 }
             }
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Notes when this node is elected. [`watch_membership`] would be late: it may wait for seconds.
+async fn record_elections(context: &Context) {
+    let contact = &context.peers.local().leader_contact;
+    let mut changes = context.raft.server_metrics();
+    loop {
+        let metrics = changes.borrow_watched().clone();
+        if metrics.state == ServerState::Leader {
+            contact.record_election(metrics.vote.leader_id.term);
         }
         if changes.changed().await.is_err() {
             return;

@@ -29,14 +29,15 @@ struct LastLogged {
 }
 
 /// Logs when this node, the elected leader, loses its majority, and when it regains a majority.
-async fn watch_majority(raft: &Raft, id: u64, election_timeout: Duration) {
+async fn watch_majority(raft: &Raft, local: &LocalNode, election_timeout: Duration) {
+    let id = local.id();
     let metrics = raft.metrics();
     let mut had_no_majority = false;
     loop {
         sleep(election_timeout).await;
         let (without_majority, leads, term) = {
             let now = metrics.borrow_watched();
-            let silence = leadership_transfer::time_without_majority(&now, election_timeout);
+            let silence = leadership_transfer::time_without_majority(&now, local, election_timeout);
             (silence, now.state == ServerState::Leader, now.current_term)
         };
         match without_majority {
@@ -123,7 +124,7 @@ pub(crate) fn start(context: &Context) -> AbortHandle {
     let watching = tokio::spawn(async move {
         tokio::select! {
             () = log_changes => {}
-            () = watch_majority(&raft, id, election_timeout) => {}
+            () = watch_majority(&raft, &local, election_timeout) => {}
             () = watch_leader(&raft, &local, election_timeout) => {}
         }
     });

@@ -1,12 +1,15 @@
 //! Leadership transfer, partitioned leaders, and nodes that return after a partition.
 
+use openraft::raft::VoteRequest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
+use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Answer, Call};
 use crate::raft::CommandError;
+use crate::raft::types::from_log_id;
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];
 
@@ -173,6 +176,43 @@ async fn a_leader_without_other_voters_stops_without_a_hand_over() {
         "{refused:?}"
     );
     set(cluster.node(1), "key", "value").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_that_only_a_learner_answers_steps_down() {
+    let mut cluster = Cluster::all(&SQLITE).await;
+    cluster.id().await;
+    let learner = cluster.newcomer(Backend::Sqlite).await;
+    cluster.add(1, learner, false).await.unwrap();
+    for id in [1, learner] {
+        let knows_all = || (cluster.node(id).status().members.len() == 4).then_some(());
+        eventually("a learner", knows_all).await;
+    }
+    cluster.stop(2).await;
+    cluster.stop(3).await;
+
+    // Real voters cannot be stopped between their vote and the first append. So node 1 is handed
+    // the result of an election: a committed vote for itself.
+    let node = cluster.node(1);
+    let term = node.status().term + 1;
+    eventually_async("an election", || async {
+        let last = from_log_id(LogId::of(term, 1, 0));
+        let elected = VoteRequest::new(openraft::Vote::new_committed(term, 1), Some(last));
+        node.raft().vote(elected).await.unwrap().vote_granted
+    })
+    .await;
+    eventually("a learner that follows", || {
+        let status = cluster.node(learner).status();
+        (status.term == term && status.leader == Some(1)).then_some(())
+    })
+    .await;
+
+    let status = eventually("a leader that steps down", || {
+        Some(node.status()).filter(|status| status.term == term && status.role == "candidate")
+    })
+    .await;
+    assert_eq!(status.leader, None);
+    assert_eq!(status.quorum_age_ms, None, "a majority has answered");
 }
 
 /// A relay to `address` that works while `open` is true. When `open` becomes false, its connections
