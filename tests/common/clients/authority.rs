@@ -27,6 +27,9 @@ impl Authority {
     pub fn new() -> Self {
         let (dir, key) = (scratch(), KeyPair::generate().unwrap());
         let mut params = CertificateParams::new(Vec::new()).unwrap();
+        // OpenSSL takes a certificate with the name of its issuer for self-signed.
+        let name = &mut params.distinguished_name;
+        name.push(rcgen::DnType::CommonName, "Test CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let own = params.self_signed(&key).unwrap();
         std::fs::write(dir.join("ca"), own.pem()).unwrap();

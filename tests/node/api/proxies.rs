@@ -4,21 +4,27 @@
 //! on loopback refuses. Clients saw every restart of a node as 502. The proxies also retried writes
 //! that a killed node had applied, so a client got a conflict with its own value.
 
+use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 
-use common::client::{Client, ask_with_retry, put, until};
+use common::authority::Authority;
+use common::client::{Client, ask, ask_with_retry, eventually, put, until};
 use common::cluster::Cluster;
 use common::events::Events;
-use common::fixture::scratch;
+use common::fixture::{Scratch, scratch};
 use common::load::OnDrop;
 use common::node::{request, reserved_address};
 use common::retrying::{clients, while_counting};
+use common::tls::secured;
 use common::{find, has};
 
 /// How often a client tries a request. Most proxies retry on another node by themselves. Caddy
@@ -26,69 +32,198 @@ use common::{find, has};
 /// stops.
 const TRIES: usize = 5;
 
+const TOKEN: &str = "the-token-of-clients";
+
 /// A proxy; it ends with the test.
-struct Proxy(Child);
+struct Proxy {
+    child: Child,
+    address: SocketAddr,
+    _dir: Scratch,
+}
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
 impl Proxy {
-    /// Starts a program, and waits until it listens.
-    fn start(command: &mut Command, address: SocketAddr) -> Self {
+    /// Starts the program of `example` with `config` in front of three nodes, and waits until it
+    /// listens.
+    fn start(example: &Example, config: &str, cluster: &Cluster) -> Self {
+        let address = reserved_address();
+        let mut config = replaced(config, ":8000", &format!(":{}", address.port()));
+        for id in 1..=3 {
+            let node = cluster.address(id).to_string();
+            config = replaced(&config, &format!("10.0.0.{id}:8080"), &node);
+        }
+        let dir = scratch();
+        std::fs::write(dir.join("proxy.conf"), config).unwrap();
+        let mut command = Command::new(find(example.program).unwrap());
+        (example.set_up)(&mut command, &dir);
         let log = Stdio::null;
         let child = command.stdin(log()).stdout(log()).stderr(log()).spawn();
-        let mut proxy = Self(child.unwrap());
+        let mut proxy = Self {
+            child: child.unwrap(),
+            address,
+            _dir: dir,
+        };
         let since = Instant::now();
         while TcpStream::connect(address).is_err() {
-            assert!(proxy.0.try_wait().unwrap().is_none(), "{command:?} ended");
+            let ended = proxy.child.try_wait().unwrap();
+            assert!(ended.is_none(), "{command:?} ended");
             assert!(since.elapsed() < Duration::from_secs(60), "{command:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
         proxy
     }
+
+    fn wait_until_ready(&self) {
+        // The client may use any host name for the proxy.
+        let host = [("Host", "aspen.example.org")];
+        let through = || request(self.address, "GET", "/readyz", &host);
+        until(through, |answer| answer.status == 200);
+    }
+}
+
+#[track_caller]
+fn replaced(config: &str, from: &str, to: &str) -> String {
+    assert!(config.contains(from), "{from}");
+    config.replace(from, to)
+}
+
+/// A configuration in `packaging/examples`.
+struct Example {
+    program: &'static str,
+    config: &'static str,
+    /// Makes the change that its comment describes for a cluster without TLS.
+    without_tls: fn(&str) -> String,
+    /// Sets up the command for `proxy.conf` in a directory.
+    set_up: fn(&mut Command, &Path),
+}
+
+const NGINX: Example = Example {
+    program: "nginx",
+    config: include_str!("../../../packaging/examples/nginx.conf"),
+    without_tls: |config| without_lines(config, "proxy_ssl_").replace("https://", "http://"),
+    set_up: |command, dir| {
+        let path = dir.display();
+        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+        let temporary = temporary.map(|name| format!("{name}_temp_path {path}/{name};"));
+        let whole = format!(
+            "daemon off; master_process off; pid {path}/pid; error_log {path}/log; events {{}}\n\
+             http {{ access_log off; {} include {path}/proxy.conf; }}",
+            temporary.concat()
+        );
+        std::fs::write(dir.join("nginx.conf"), whole).unwrap();
+        command.arg("-c").arg(dir.join("nginx.conf"));
+    },
+};
+
+const HAPROXY: Example = Example {
+    program: "haproxy",
+    config: include_str!("../../../packaging/examples/haproxy.cfg"),
+    without_tls: |config| without_lines(config, "default-server ssl"),
+    set_up: |command, dir| {
+        command.arg("-db").arg("-f").arg(dir.join("proxy.conf"));
+    },
+};
+
+const CADDY: Example = Example {
+    program: "caddy",
+    config: include_str!("../../../packaging/examples/Caddyfile"),
+    without_tls: |config| without_lines(config, "tls_trusted_ca_certs"),
+    set_up: |command, dir| {
+        let site = std::fs::read_to_string(dir.join("proxy.conf")).unwrap();
+        let whole = format!("{{\n admin off\n}}\n{site}");
+        std::fs::write(dir.join("Caddyfile"), whole).unwrap();
+        command.args(["run", "--adapter", "caddyfile", "--config"]);
+        command.arg(dir.join("Caddyfile")).env("HOME", dir);
+    },
+};
+
+fn without_lines(config: &str, beginning: &str) -> String {
+    let lines = config.split_inclusive('\n');
+    lines
+        .filter(|line| !line.trim_start().starts_with(beginning))
+        .collect()
 }
 
 /// A test of a cluster and the proxy in front of it.
 type Check = fn(&mut Cluster, SocketAddr);
 
-/// Runs `check` with three nodes behind a proxy. `run` sets up the proxy's command for a
-/// configuration in a directory. `listen` is the text in `example` that makes it listen on port 80.
-fn behind_proxy(
-    program: &str,
-    example: &str,
-    listen: &str,
-    run: impl FnOnce(&mut Command, &Path),
-    check: Check,
-) {
-    if !has(&[program]) {
+/// Runs `check` with three nodes without TLS behind a proxy.
+fn behind_proxy(example: &Example, check: Check) {
+    if !has(&[example.program]) {
         return;
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let address = reserved_address();
-    assert!(example.contains(listen), "{listen}");
-    let listening = listen
-        .replace(":80", "80")
-        .replace("80", &address.to_string());
-    let mut config = example.replacen(listen, &listening, 1);
-    for id in 1..=3 {
-        let node = format!("10.0.0.{id}:8080");
-        assert!(config.contains(&node), "{node}");
-        config = config.replace(&node, &cluster.address(id).to_string());
-    }
-    let dir = scratch();
-    std::fs::write(dir.join("proxy.conf"), config).unwrap();
-    let mut command = Command::new(find(program).unwrap());
-    run(&mut command, &dir);
-    let _proxy = Proxy::start(&mut command, address);
+    let proxy = Proxy::start(example, &(example.without_tls)(example.config), &cluster);
+    proxy.wait_until_ready();
+    check(&mut cluster, proxy.address);
+}
 
-    // The client may use any host name for the proxy.
-    let through = || request(address, "GET", "/readyz", &[("Host", "aspen.example.org")]);
-    until(through, |answer| answer.status == 200);
-    check(&mut cluster, address);
+/// Starts a node with a token, and with a certificate for the names that `aspenctl join` puts in.
+fn start_with_tls(cluster: &mut Cluster, ca: &Authority, id: u64) {
+    let host = cluster.peer_address(id).replace(":7000", "");
+    let names = ["localhost", "127.0.0.1", "::1", &host].map(str::to_owned);
+    let [certificate, key] = ca.sign_for(&host, names.into(), &[ServerAuth], 2100);
+    cluster.settings[1] = format!(
+        "tls_certificate = '{}'\ntls_key = '{}'\ntoken = '{TOKEN}'\n",
+        certificate.display(),
+        key.display()
+    );
+    cluster.start(id);
+}
+
+fn wait_until_ready_with_tls(node: SocketAddr, ca: &Authority) {
+    let root = CertificateDer::from_pem_file(ca.ca_file()).unwrap();
+    eventually("a ready node", || {
+        let mut stream = secured(node, &root);
+        write!(stream, "GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        let mut status = *b"HTTP/1.1 000";
+        stream.read_exact(&mut status).unwrap();
+        status.ends_with(b"200")
+    });
+}
+
+fn check_with_tls_and_tokens(example: &Example) {
+    if !has(&[example.program]) {
+        return;
+    }
+    let ca = Authority::new();
+    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    (1..=3).for_each(|id| start_with_tls(&mut cluster, &ca, id));
+    (1..=3).for_each(|id| wait_until_ready_with_tls(cluster.address(id), &ca));
+    let trusting = |ca: &Authority| {
+        let file = ca.ca_file().display().to_string();
+        let config = example.config.replace("/etc/aspen-api/ca.crt", &file);
+        Proxy::start(example, &config, &cluster)
+    };
+
+    let other_ca = Authority::new();
+    let refused = ask(trusting(&other_ca).address, "GET", "/livez", None);
+    assert!([502, 503].contains(&refused.status), "{refused:?}");
+
+    let proxy = trusting(&ca);
+    proxy.wait_until_ready();
+    assert_eq!(ask(proxy.address, "GET", "/api/kv/k", None).status, 401);
+    let authorization = format!("Authorization: Bearer {TOKEN}\r\n");
+    assert_eq!(Events::open(proxy.address, "", &authorization).status, 200);
+    let mut clients = clients(4, &[proxy.address; TRIES]);
+    for client in &mut clients {
+        client.tries = TRIES;
+        client.token = Some(TOKEN);
+    }
+    while_counting(&mut clients, || {
+        for id in 1..=3 {
+            cluster.stop(id);
+            start_with_tls(&mut cluster, &ca, id);
+            wait_until_ready_with_tls(cluster.address(id), &ca);
+        }
+    });
+    assert!(clients.iter().all(|client| client.count() > 0));
 }
 
 /// Starts a node that has ended, and waits until it serves.
@@ -185,54 +320,30 @@ fn behind_each_proxy_a_watch_gets_each_change_as_it_happens() {
 }
 
 pub(super) fn behind_nginx(check: Check) {
-    behind_proxy(
-        "nginx",
-        include_str!("../../../packaging/examples/nginx.conf"),
-        "listen 80;",
-        |command, dir| {
-            let path = dir.display();
-            let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-            let temporary = temporary.map(|name| format!("{name}_temp_path {path}/{name};"));
-            let whole = format!(
-                "daemon off; master_process off; pid {path}/pid; error_log {path}/log; events {{}}\n\
-                 http {{ access_log off; {} include {path}/proxy.conf; }}",
-                temporary.concat()
-            );
-            std::fs::write(dir.join("nginx.conf"), whole).unwrap();
-            command.arg("-c").arg(dir.join("nginx.conf"));
-        },
-        check,
-    );
+    behind_proxy(&NGINX, check);
 }
 
 fn behind_haproxy(check: Check) {
-    behind_proxy(
-        "haproxy",
-        include_str!("../../../packaging/examples/haproxy.cfg"),
-        "bind :80\n",
-        |command, dir| {
-            command.arg("-db").arg("-f").arg(dir.join("proxy.conf"));
-        },
-        check,
-    );
+    behind_proxy(&HAPROXY, check);
 }
 
 fn behind_caddy(check: Check) {
-    behind_proxy(
-        "caddy",
-        include_str!("../../../packaging/examples/Caddyfile"),
-        ":80 {",
-        |command, dir| {
-            let site = std::fs::read_to_string(dir.join("proxy.conf")).unwrap();
-            // With an address, Caddy would want a certificate and answer only to that name.
-            let site = site.replacen("127.0.0.1:", ":", 1);
-            let whole = format!("{{\n admin off\n}}\n{site}");
-            std::fs::write(dir.join("Caddyfile"), whole).unwrap();
-            command.args(["run", "--adapter", "caddyfile", "--config"]);
-            command.arg(dir.join("Caddyfile")).env("HOME", dir);
-        },
-        check,
-    );
+    behind_proxy(&CADDY, check);
+}
+
+#[test(slow)]
+fn nginx_serves_a_default_cluster_and_verifies_its_certificates() {
+    check_with_tls_and_tokens(&NGINX);
+}
+
+#[test(slow)]
+fn haproxy_serves_a_default_cluster_and_verifies_its_certificates() {
+    check_with_tls_and_tokens(&HAPROXY);
+}
+
+#[test(slow)]
+fn caddy_serves_a_default_cluster_and_verifies_its_certificates() {
+    check_with_tls_and_tokens(&CADDY);
 }
 
 #[test(slow)]
