@@ -44,6 +44,7 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
     let ready: BTreeSet<_> = ready.map(|(id, _)| *id).collect();
     problems.extend(problems_of_cluster(client, &survey));
+    problems.extend(survey.local_certificate_problem(client));
     let no_members = Members::default();
     let member_list = survey.members.as_ref().unwrap_or(&no_members);
     let ids = member_list.members.iter().map(|member| member.id);
@@ -59,6 +60,7 @@ pub(crate) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
             }
             None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
+                .chain(survey.certificate_problem_of(id))
                 .collect(),
         };
         if node.is_none() && node_problems.is_empty() {

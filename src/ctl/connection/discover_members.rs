@@ -9,6 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
+use super::endpoints::Endpoints;
+use super::tls;
+use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Member, Members, Status};
 
@@ -176,6 +179,36 @@ impl Survey {
         let named = client.endpoints().iter();
         let failures = named.filter_map(|endpoint| self.failures.get(endpoint));
         failures.map(CtlError::node_message)
+    }
+
+    /// Says so if the certificate of the node on this machine has expired or is not valid yet. The
+    /// connection to that node succeeds all the same.
+    pub(crate) fn local_certificate_problem(&self, client: &Client) -> Option<String> {
+        let [endpoint] = client.endpoints() else {
+            return None;
+        };
+        let node = self
+            .nodes
+            .values()
+            .find(|node| node.endpoint == *endpoint)?;
+        if !endpoint.starts_with("https://") {
+            return None;
+        }
+        // The local certificate says nothing about another endpoint that the user has named.
+        let local = Endpoints::of(&ConnectionOptions::default()).ok()?;
+        if local.urls != client.endpoints() {
+            return None;
+        }
+        let problem = local.tls_pin?.validity_problem()?;
+        Some(format!("node {} {problem}", node.status.node_id))
+    }
+
+    /// Says so if a member's certificate was refused because it has expired or is not valid yet.
+    pub(crate) fn certificate_problem_of(&self, id: u64) -> Option<String> {
+        match self.failure_of(id)? {
+            CtlError::Protocol { why, .. } if tls::is_validity_problem(why) => Some(why.clone()),
+            _ => None,
+        }
     }
 
     pub(crate) fn why_no_answer(&self, id: u64) -> String {

@@ -1,10 +1,11 @@
 //! TLS for `aspenctl`, and which certificates it trusts.
 //!
 //! If the user names no endpoint, `aspenctl` reads the address and the certificate of the local
-//! node from that node's configuration. The node must present exactly that certificate. Its expiry
-//! date is not checked. Nor are its host names, because they seldom include `127.0.0.1`. Every
-//! other node needs that same certificate, or one that has the node's host name and that a trusted
-//! certificate authority (CA) has signed. The CAs in the local node's chain are trusted too.
+//! node from that node's configuration. The node must present exactly that certificate. It is
+//! accepted even if it has expired, so that the node can still be operated; `status` reports that.
+//! Its host names are not checked, because they seldom include `127.0.0.1`. Every other node needs
+//! that same certificate, or one that has the node's host name and that a trusted certificate
+//! authority (CA) has signed. The CAs in the local node's chain are trusted too.
 
 use std::fmt;
 use std::fs::File;
@@ -21,13 +22,17 @@ use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore,
     SignatureScheme, StreamOwned,
 };
+use time::OffsetDateTime;
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
     TransportAdapter,
 };
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::rfc3339;
 use crate::net::certificate;
 use crate::typed::encoding;
 use crate::typed::standard_stream::or_standard_input;
@@ -128,6 +133,22 @@ impl LocalCertificate {
     /// Never empty.
     fn chain(&self) -> Result<Vec<CertificateDer<'static>>, certificate::TlsError> {
         certificate::read_all(&self.certificate, ("certificate", "http.tls_certificate"))
+    }
+
+    /// Says so if the certificate has expired or is not valid yet, and what to do.
+    pub(super) fn validity_problem(&self) -> Option<String> {
+        let certificate = Certificate::from_der(self.chain().ok()?.first()?).ok()?;
+        let validity = certificate.tbs_certificate().validity();
+        let not_before = UnixTime::since_unix_epoch(validity.not_before.to_unix_duration());
+        let not_after = UnixTime::since_unix_epoch(validity.not_after.to_unix_duration());
+        let now = UnixTime::now();
+        if now > not_after {
+            Some(explain_validity(EXPIRED, not_after, now))
+        } else if now < not_before {
+            Some(explain_validity(NOT_VALID_YET, not_before, now))
+        } else {
+            None
+        }
     }
 }
 
@@ -307,6 +328,26 @@ impl<T: Transport> fmt::Debug for Encrypted<T> {
     }
 }
 
+const EXPIRED: &str = "has a certificate that expired at";
+const NOT_VALID_YET: &str = "has a certificate that is not valid before";
+
+/// Whether this text of [`explain_error`] is about an expired or not yet valid certificate.
+pub(super) fn is_validity_problem(why: &str) -> bool {
+    why.starts_with(EXPIRED) || why.starts_with(NOT_VALID_YET)
+}
+
+fn explain_validity(problem: &str, limit: UnixTime, now: UnixTime) -> String {
+    let [limit, now] = [limit, now].map(|time| {
+        let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        OffsetDateTime::from_unix_timestamp(seconds).map_or_else(|_| seconds.to_string(), rfc3339)
+    });
+    format!(
+        "{problem} {limit}, and this machine's clock says {now}. If the clock is right, renew the \
+         certificate: run aspenctl renew on that member if Aspen generated it; otherwise install a \
+         new one there and run systemctl reload aspen-node"
+    )
+}
+
 /// Explains a failed connection to a node, and what to do; `None` if TLS is not the reason.
 pub(super) fn explain_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
@@ -316,6 +357,13 @@ pub(super) fn explain_error(error: &io::Error) -> Option<String> {
              file is newer, run systemctl reload aspen-node"
                 .to_owned()
         }
+        rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {
+            explain_validity(EXPIRED, *not_after, *time)
+        }
+        rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            time,
+            not_before,
+        }) => explain_validity(NOT_VALID_YET, *not_before, *time),
         rustls::Error::InvalidCertificate(why) if why.to_string().contains("CaUsedAsEndEntity") => {
             "presents a CA certificate as its own; give the node a certificate with \
              basicConstraints = CA:false"

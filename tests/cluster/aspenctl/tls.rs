@@ -4,8 +4,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use nix::sys::signal::Signal;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 
+use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{bare_node, node_on, reserved_address};
 
@@ -165,4 +166,58 @@ fn a_member_trusts_the_others_by_its_own_certificate_or_by_the_ca_in_its_chain()
         assert!(until_printed(digest, 0, "").contains("same"));
         drop(nodes);
     }
+}
+
+#[test(slow)]
+fn status_names_each_certificate_that_has_expired_or_is_not_valid_yet_and_how_to_renew_it() {
+    let dir = scratch();
+    let ca_key = KeyPair::generate().unwrap();
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca_pem = ca.self_signed(&ca_key).unwrap().pem();
+    let issuer = rcgen::Issuer::new(ca, ca_key);
+    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    // The last one to start is the node on this machine.
+    for (id, from, until) in [(3, 2200, 2202), (2, 2020, 2022), (1, 2019, 2021)] {
+        let host = cluster.peer_address(id).replace(":7000", "");
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new([host.clone()]).unwrap();
+        params.not_before = date_time_ymd(from, 1, 1);
+        params.not_after = date_time_ymd(until, 1, 1);
+        let chain = params.signed_by(&key, &issuer).unwrap().pem() + &ca_pem;
+        let name = dir.join(id.to_string()).display().to_string();
+        std::fs::write(format!("{name}.crt"), chain).unwrap();
+        std::fs::write(format!("{name}.key"), key.serialize_pem()).unwrap();
+        cluster.settings[1] = format!(
+            "listen = '{host}:8080'\ntls_certificate = '{name}.crt'\ntls_key = '{name}.key'\n"
+        );
+        cluster.start(id);
+    }
+    let config = cluster.configure(1, &cluster.members());
+    let local = |arguments: &[&str]| {
+        let mut command = Command::new(ctl_program());
+        command.env_clear().env("ASPEN_CONFIG", &config);
+        run_with_input(command.args(arguments), "")
+    };
+    // The local node stays usable, so that the operator can repair it.
+    printed(&local(&["put", "key", "value"]), 0);
+
+    let report = printed(&local(&["status"]), 1);
+    for problem in [
+        "! node 1 has a certificate that expired at 2021-01-01T00:00:00Z",
+        "! node 2 has a certificate that expired at 2022-01-01T00:00:00Z",
+        "! node 3 has a certificate that is not valid before 2200-01-01T00:00:00Z",
+    ] {
+        let line = report.lines().find(|line| line.starts_with(problem));
+        let line = line.unwrap_or_else(|| panic!("no {problem:?} in {report}"));
+        for advice in ["clock", "aspenctl renew", "systemctl reload aspen-node"] {
+            assert!(line.contains(advice), "{line}");
+        }
+    }
+    assert!(!report.contains("could not be asked"), "{report}");
+
+    let endpoint = format!("--endpoint=https://{}", cluster.address(2));
+    let refused = offline(&[&endpoint, "get", "key"]);
+    assert_refused(&refused, "aspenctl renew");
+    assert!(!text(&refused).contains("--cacert"), "{refused:?}");
 }
