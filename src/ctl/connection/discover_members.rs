@@ -42,7 +42,7 @@ pub(crate) struct Survey {
 
 impl ReachableNode {
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.status.membership.as_str(), "voter" | "learner")
+        self.status.is_member()
     }
 
     /// The URL of another member's API, if this node knows it.

@@ -27,6 +27,12 @@ pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     for member in &mut body.members {
         member.http = app.address(&node, member);
     }
+    let is_no_member = |id: &u64| body.members.iter().all(|member| member.id != *id);
+    body.former_members = node.known_members();
+    body.former_members.retain(is_no_member);
+    body.configured_peers = node.configured_peers();
+    body.configured_peers.retain(|id, _| is_no_member(id));
+    body.token_settings = node.token_settings();
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
     body.signs_of_data = app.refresh_signs_of_data(&node).await;
@@ -84,6 +90,9 @@ fn body(
         migration: migration.cloned().map(self::migration),
         live_migration: None,
         watchers_exhausted: None,
+        former_members: Vec::new(),
+        configured_peers: std::collections::BTreeMap::new(),
+        token_settings: None,
         signs_of_data: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),

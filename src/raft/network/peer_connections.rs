@@ -356,6 +356,11 @@ impl Peers {
             .map_err(|error: HandshakeError| error.explained(local))
     }
 
+    /// The addresses in `cluster.initial_members`.
+    pub(crate) fn configured_addresses(&self) -> &BTreeMap<u64, String> {
+        &self.0.configured_addresses
+    }
+
     /// The address of node `id`: from the configuration, else from the current membership, else
     /// `fallback_address`, which may be empty.
     pub(crate) fn address(&self, id: u64, fallback_address: &str) -> String {

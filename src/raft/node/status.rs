@@ -1,5 +1,7 @@
 //! What a node reports about itself.
 
+use std::collections::BTreeMap;
+
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
@@ -101,6 +103,32 @@ impl Node {
     /// Where this node reaches `member`. A configured address overrides the stored one.
     pub(crate) fn peer_address(&self, member: &Member) -> String {
         self.0.context.peers.address(member.id, &member.address)
+    }
+
+    /// The peer addresses in `cluster.initial_members`.
+    pub(crate) fn configured_peers(&self) -> BTreeMap<u64, String> {
+        self.0.context.peers.configured_addresses().clone()
+    }
+
+    /// The other nodes that this one has met while they were members.
+    pub(crate) fn known_members(&self) -> Vec<u64> {
+        let known = &self.0.context.peers.local().known;
+        known.identities.read().to_record().into_keys().collect()
+    }
+
+    /// The keys of the tokens that are set, apart from those of clients.
+    pub(crate) fn token_settings(&self) -> Option<Vec<String>> {
+        let roles = self.0.service.settings.own_settings()?.api.roles;
+        let mut keys = Vec::new();
+        for name in ["token", "admin_token"] {
+            if let Some(role) = roles.get(&format!("http.{name}")) {
+                keys.push(format!("http.{name}"));
+                if role.has_second_token {
+                    keys.push(format!("http.second_{name}"));
+                }
+            }
+        }
+        Some(keys)
     }
 
     /// The last entry that member `id` is known to have. Only the leader knows it.

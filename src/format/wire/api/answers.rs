@@ -1,6 +1,7 @@
 //! The response bodies of nodes.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -182,6 +183,16 @@ pub(crate) struct Status {
     /// Null if this node takes another watcher; else a message that says what to do.
     #[schema(required)]
     pub(crate) watchers_exhausted: Option<String>,
+    /// The ids of the removed members that this node has known. A new member needs another id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) former_members: Vec<u64>,
+    /// The peer addresses in `cluster.initial_members` of nodes that are no members, by id. This node
+    /// would look for a new member with such an id only there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) configured_peers: BTreeMap<u64, String>,
+    /// Which of `http.token`, `http.admin_token` and their `second_` variants are set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token_settings: Option<Vec<String>>,
     /// Only while this node has no data, if it has started empty beside signs of some: their paths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) signs_of_data: Option<String>,
@@ -237,6 +248,10 @@ pub(crate) struct Recovery {
 }
 
 impl Status {
+    pub(crate) fn is_member(&self) -> bool {
+        matches!(self.membership.as_str(), "voter" | "learner")
+    }
+
     /// The cluster that this node serves. A barred node serves none, whatever id its data has.
     pub(crate) fn serving_cluster(&self) -> Option<&String> {
         self.cluster_id.as_ref().filter(|_| self.barred.is_none())
