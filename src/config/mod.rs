@@ -56,7 +56,9 @@ use self::keys::value_types::Doubt;
 use self::legacy::LegacySettings;
 pub(crate) use self::loader::{Loader, without_conflicts};
 use self::sections::Sections;
-pub(crate) use self::sources::credentials::CREDENTIAL_STORES;
+pub(crate) use self::sources::credentials::{
+    CREDENTIAL_STORES, CredentialUpdate, credential_update_file,
+};
 use self::sources::fragments::{self, Fragment};
 pub(crate) use self::sources::legacy::LegacyFlags;
 pub(crate) use self::sources::secret_files::ReadBy;

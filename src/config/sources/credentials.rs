@@ -1,5 +1,9 @@
 //! Reads secrets from systemd's credentials (`LoadCredential=`).
+//!
+//! systemd passes them only at a start. So `aspenctl` leaves newer ones in a file that is named after
+//! that start, where a reload finds them, and no later start does.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +19,31 @@ use crate::typed::secret;
 pub(crate) const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
+/// No set of credentials is longer.
+const MAX_UPDATE_BYTES: u64 = 1 << 20;
+
+/// Credentials that replace those of the start, by key. `None` removes one.
+pub(crate) type CredentialUpdate = BTreeMap<String, Option<String>>;
+
+/// The file of the [`CredentialUpdate`] for the service that has this `$INVOCATION_ID`, as JSON.
+pub(crate) fn credential_update_file(invocation: impl AsRef<Path>) -> PathBuf {
+    Path::new("/run/aspen-credentials").join(invocation)
+}
+
+fn read_update(variables: &[(OsString, OsString)]) -> io::Result<CredentialUpdate> {
+    let invocation = variables
+        .iter()
+        .find(|(name, value)| name == "INVOCATION_ID" && !value.is_empty());
+    let Some(file) = invocation
+        .map(|(_, id)| credential_update_file(id))
+        .filter(|file| durable::exists(file))
+    else {
+        return Ok(CredentialUpdate::new());
+    };
+    let bytes = durable::read_regular_following_links(&file, MAX_UPDATE_BYTES)?;
+    // The parser's message could quote a secret.
+    serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
+}
 
 impl ConfigSource {
     /// Reads systemd's credentials. The value of a secret key is the content of the file with the
@@ -30,8 +59,24 @@ impl ConfigSource {
         let dir = variables
             .iter()
             .find(|(name, value)| name == CREDENTIALS_DIRECTORY && !value.is_empty());
+        let update = read_update(variables);
         for key in KEYS.iter().filter(|key| key.secret) {
             let origin = Origin::Credential(key.path);
+            match update.as_ref().map(|update| update.get(key.path)) {
+                Ok(None) => {}
+                Ok(Some(value)) => {
+                    if let Some(text) = value {
+                        source.add(key, key.path.into(), Raw::Text(text), origin);
+                    }
+                    continue;
+                }
+                // The credentials of the start may have been revoked.
+                Err(error) => {
+                    let message = format!("its update cannot be read: {error}; restart the node");
+                    source.refuse(&origin, Some(key.path.into()), message);
+                    break;
+                }
+            }
             let paths: Vec<_> = match dir {
                 Some((_, dir)) => vec![Path::new(dir).join(key.path)],
                 None => store_prefixes
