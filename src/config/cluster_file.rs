@@ -2,8 +2,11 @@
 //!
 //! People edit it, and copy it through Windows. So it is read as leniently as a configuration file, and
 //! each value is one line. No message shows a secret.
+//!
+//! Release 0.5.0 refuses a key that it does not know, and must still read what this one writes. So newer
+//! keys are written behind [`NEWER_KEY`], which is a comment to that release.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use base64::Engine as _;
@@ -16,12 +19,18 @@ use super::sources::near_toml::repaired;
 use super::values::Secret;
 use crate::typed::{address, encoding, words};
 
-const KEYS: [&str; 6] = [
+const NEWER_KEY: &str = "#:";
+const KEYS: [&str; 11] = [
     "secret",
     "admin_token",
     "token",
     "ca_certificate",
     "ca_key",
+    "names",
+    "second_token",
+    "second_admin_token",
+    "cluster_id",
+    "history",
     "members",
 ];
 
@@ -34,6 +43,15 @@ pub(crate) struct ClusterFile {
     pub(crate) token: Option<Secret>,
     /// Without it, the API has no TLS.
     pub(crate) ca: Option<ApiAuthority>,
+    /// Further host names and IP addresses for the certificate of every member.
+    pub(crate) names: Vec<String>,
+    /// The new tokens, while they are rotated.
+    pub(crate) second_token: Option<Secret>,
+    pub(crate) second_admin_token: Option<Secret>,
+    /// Set if the file describes a cluster that has run.
+    pub(crate) cluster_id: Option<String>,
+    /// Fingerprints of the values that the file was written with, and of those that they have replaced.
+    pub(crate) history: BTreeSet<String>,
     /// Never empty.
     pub(crate) members: BTreeMap<u64, MemberLine>,
 }
@@ -60,9 +78,25 @@ pub(crate) struct MemberLine {
 }
 
 impl ClusterFile {
+    /// A file without tokens and TLS.
+    pub(crate) fn new(secret: Secret, members: BTreeMap<u64, MemberLine>) -> Self {
+        Self {
+            secret,
+            admin_token: None,
+            token: None,
+            ca: None,
+            names: Vec::new(),
+            second_token: None,
+            second_admin_token: None,
+            cluster_id: None,
+            history: BTreeSet::new(),
+            members,
+        }
+    }
+
     /// The error says what is wrong, and what was expected.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = repaired(&encoding::decode(bytes).0);
+        let text = repaired(&with_newer_keys(&encoding::decode(bytes).0));
         let document = Document::parse(text.as_str()).map_err(|error| {
             let start = error.span().map_or(text.len(), |span| span.start);
             let line = text.get(..start).unwrap_or(&text).matches('\n').count() + 1;
@@ -93,6 +127,11 @@ impl ClusterFile {
             admin_token: secret("admin_token", SettingKind::Token)?,
             token: secret("token", SettingKind::Token)?,
             ca,
+            names: read_names(items.get("names").copied())?,
+            second_token: secret("second_token", SettingKind::Token)?,
+            second_admin_token: secret("second_admin_token", SettingKind::Token)?,
+            cluster_id: read_words("cluster_id", items.get("cluster_id").copied())?.pop(),
+            history: BTreeSet::from_iter(read_words("history", items.get("history").copied())?),
             members: read_members(items.get("members").copied())?,
         };
         file.require_distinct_addresses()?;
@@ -148,6 +187,7 @@ impl ClusterFile {
             );
             add("Its private key.", "ca_key", Some(&BASE64.encode(&ca.key)));
         }
+        text += &self.newer_keys();
         text += "\n# Members reach each other at `peer`. Add http = \"HOST:PORT\" to choose the port of an API.\n[members]\n";
         for (id, line) in &self.members {
             let http = line
@@ -163,6 +203,89 @@ impl ClusterFile {
         }
         text
     }
+
+    fn newer_keys(&self) -> String {
+        let mut text = format!(
+            "\n# A line that begins with {NEWER_KEY} is a setting too.\n\
+             # Further host names and addresses for the certificates, such as a load balancer's.\n\
+             {NEWER_KEY} names = {}\n\
+             \n# Do not edit these. They tell your changes from a file that is out of date.\n",
+            toml_edit::Array::from_iter(&self.names)
+        );
+        let history = Vec::from_iter(self.history.iter().map(String::as_str)).join(" ");
+        for (name, value) in [
+            (
+                "second_token",
+                self.second_token.as_ref().map(Secret::reveal),
+            ),
+            (
+                "second_admin_token",
+                self.second_admin_token.as_ref().map(Secret::reveal),
+            ),
+            ("cluster_id", self.cluster_id.as_deref()),
+            ("history", Some(history.as_str())),
+        ] {
+            if let Some(value) = value {
+                let _ = writeln!(
+                    text,
+                    "{NEWER_KEY} {name} = {}",
+                    toml_edit::Value::from(value)
+                );
+            }
+        }
+        text
+    }
+}
+
+/// `text` without [`NEWER_KEY`] before the keys. Other comments stay, also if they begin like that.
+fn with_newer_keys(text: &str) -> String {
+    let lines = text.split_inclusive('\n').map(|line| {
+        let rest = line.trim_start().strip_prefix(NEWER_KEY).unwrap_or(line);
+        let name = rest.split_once('=').map(|(name, _)| words::name(name));
+        if name.is_some_and(|name| KEYS.contains(&name.as_str())) {
+            rest
+        } else {
+            line
+        }
+    });
+    lines.collect()
+}
+
+/// The words of a text, or of a list of texts.
+fn read_words(name: &str, item: Option<&Item>) -> Result<Vec<String>, String> {
+    let texts: Vec<_> = match item {
+        None => Vec::new(),
+        Some(item) => match item.as_array() {
+            Some(list) => list.iter().map(toml_edit::Value::as_str).collect(),
+            None => vec![item.as_str()],
+        },
+    };
+    let mut found = Vec::new();
+    for text in texts {
+        let text =
+            text.ok_or_else(|| format!("{name} must be text in quotes, or a list of such texts"))?;
+        let words = words::bare(text).split(|it: char| it == ',' || it.is_whitespace());
+        found.extend(words.filter(|word| !word.is_empty()).map(str::to_owned));
+    }
+    Ok(found)
+}
+
+fn read_names(item: Option<&Item>) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for word in read_words("names", item)? {
+        let name = word
+            .trim_matches(['[', ']'])
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
+        let host = name.strip_prefix("*.").unwrap_or(&name);
+        if rustls::pki_types::ServerName::try_from(host).is_err() {
+            return Err(format!(
+                "found {word:?} in names, expected a host name or an IP address, without a port"
+            ));
+        }
+        names.push(name);
+    }
+    Ok(names)
 }
 
 /// The items of `table` by their names, however these are spelt. A name must be one of `known`.
@@ -262,6 +385,11 @@ mod tests {
                 certificate: vec![1, 2, 3],
                 key: vec![4, 5],
             }),
+            names: vec!["*.example.org".into(), "10.0.0.9".into()],
+            second_token: None,
+            second_admin_token: Some(Secret::new("the-next-token-of-admins")),
+            cluster_id: Some("c1".into()),
+            history: BTreeSet::from(["0a".into(), "1b".into()]),
             members: BTreeMap::from([
                 (1, line("db1:7000", None)),
                 (12, line("[::1]:7000", Some("[::1]:81"))),
@@ -280,6 +408,25 @@ mod tests {
     }
 
     #[test]
+    fn the_previous_release_finds_only_its_own_keys() {
+        let text = sample().to_text();
+        let document = Document::parse(text.as_str()).unwrap();
+        let keys: Vec<_> = document.iter().map(|(key, _)| key).collect();
+        assert_eq!(
+            keys,
+            [
+                "secret",
+                "admin_token",
+                "ca_certificate",
+                "ca_key",
+                "members"
+            ]
+        );
+        let edited = text.replace("#: names", "#: see the wiki\nnames");
+        assert_eq!(ClusterFile::parse(edited.as_bytes()).unwrap(), sample());
+    }
+
+    #[test]
     fn a_mistake_is_named_and_no_secret_is_shown() {
         for (from, to, message) in [
             ("admin_token =", "admin_tokn =", "admin_tokn"),
@@ -288,6 +435,7 @@ mod tests {
             ("\"AQID\"", "\"AQ!\"", "ca_certificate is damaged"),
             ("db1:7000", "db1", "peer of member 1"),
             ("[::1]:7000", "DB1:7000", "named twice"),
+            ("10.0.0.9", "lb:443", "without a port"),
             ("12 =", "01 =", "two lines"),
             ("12 =", "token =", "under [members]"),
         ] {

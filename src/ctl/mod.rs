@@ -33,7 +33,7 @@ use self::error::CtlError;
 use self::machine::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
 pub use self::machine::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
-use self::machine::{join, repair, rollback, upgrade};
+use self::machine::{join, renew, repair, rollback, rotate, upgrade};
 use crate::config::visible_path;
 use crate::format::limits::InvalidWrite;
 use crate::os::system_resources;
@@ -52,6 +52,9 @@ pub struct CtlArguments {
     /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
+    /// --via has started this command, and reads its report
+    #[arg(long, global = true, hide = true)]
+    report: bool,
     // Keep this after the other options: its help heading would also apply to those that follow.
     #[command(flatten)]
     connection: ConnectionOptions,
@@ -189,11 +192,24 @@ enum CtlCommand {
     /// Make this machine a member of the cluster in a cluster file
     ///
     /// The machine founds the cluster if none answers, and joins it otherwise. On a member, the command
-    /// renews the certificate. With --replace, a member that is barred, damaged or stopped, or that has
-    /// the data of another cluster, comes back with the data of the others.
+    /// applies what you have changed in the file, and refuses a file that is out of date. With --replace,
+    /// a member that is barred, corrupt, stopped or empty, or that has the data of another cluster, comes
+    /// back with the data of the others.
     ///
     /// Run it as root. It prints a plan, and asks once.
     Join(join::JoinOptions),
+    /// Rotate the token, the admin token or the cluster's secret, without a restart
+    ///
+    /// For a token, the first call adds a new one beside the old one, and says where to find it. When all
+    /// clients have it, --finish revokes the old one. The secret needs one call.
+    ///
+    /// Run it as root on a member. It prints a plan, and asks once. If it is interrupted, run it again.
+    Rotate(rotate::RotateOptions),
+    /// Renew the API certificates that join has generated on this machine
+    ///
+    /// aspen-renew.timer does this when it is due. The nodes are not restarted, and a certificate that you
+    /// have installed yourself stays. Run it as root.
+    Renew(renew::RenewOptions),
     /// Restart all members one after another while the cluster serves
     RollingRestart(rolling_restart::RestartOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
@@ -295,12 +311,16 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            if arguments.json {
+            if arguments.json || arguments.report {
                 // If this fails, there is still the line on standard error, and the exit code.
-                let _ = output::json(&json!({
+                let mut report = json!({
                     "status": "failed", "exit_code": error.exit(),
                     "error": telemetry::Chain(&error).to_string(),
-                }));
+                });
+                if let CtlError::Machine(problems) = &error {
+                    report["problems"] = problems.iter().map(ToString::to_string).collect();
+                }
+                let _ = output::json(&report);
             }
             telemetry::print_failure("aspenctl", &error);
             ExitCode::from(error.exit())
@@ -334,6 +354,8 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         CtlCommand::Upgrade(_)
         | CtlCommand::Rollback(_)
         | CtlCommand::Join(_)
+        | CtlCommand::Rotate(_)
+        | CtlCommand::Renew(_)
         | CtlCommand::Repair(_)
         | CtlCommand::ClusterFile(_) => "works on this machine",
         _ => return Ok(()),
@@ -346,7 +368,10 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
 }
 
 fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
-    let json = arguments.json;
+    let json = arguments.json || arguments.report;
+    if arguments.report {
+        machine::cluster::via::begin_as_member()?;
+    }
     require_one_reader_of_input(arguments)?;
     let mut connection = arguments.connection.clone();
     if let CtlCommand::RollingRestart(_) | CtlCommand::RollingMigrate(_) = arguments.command {
@@ -395,6 +420,8 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Rollback(options) => machine::roll_back(options, json),
         CtlCommand::ClusterFile(options) => cluster_file::run(options, json),
         CtlCommand::Join(options) => join::run(options, json),
+        CtlCommand::Rotate(options) => rotate::run(options, json),
+        CtlCommand::Renew(options) => renew::run(options, json),
         CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) if options.replace => machine::restore::run(options, json),

@@ -21,6 +21,22 @@ use crate::telemetry::visible_lines;
 static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
 /// Whether standard output carries the command's data.
 static IS_RESERVED: AtomicBool = AtomicBool::new(false);
+/// Whether `--via` reads standard output.
+static IS_REPORT: AtomicBool = AtomicBool::new(false);
+
+/// What precedes the version and the JSON of a report, so that `--via` finds it among the output of a
+/// login script.
+pub(super) const REPORT_MARK: &str = "aspenctl-report ";
+
+/// From now on, JSON is printed as a report for `--via`.
+pub(super) fn begin_report() {
+    IS_REPORT.store(true, Ordering::Relaxed);
+}
+
+/// Whether another `aspenctl` runs this one through `--via`.
+pub(super) fn is_report() -> bool {
+    IS_REPORT.load(Ordering::Relaxed)
+}
 
 /// From now on, results go to standard error.
 pub(super) fn reserve_for_data() {
@@ -78,7 +94,14 @@ pub(super) fn nodes(ids: &[u64]) -> String {
 
 /// Writes one JSON object on a line.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
-    raw_line(&serde_json::to_string(value).map_err(|error| CtlError::Output(error.into()))?)
+    let text = serde_json::to_string(value).map_err(|error| CtlError::Output(error.into()))?;
+    if is_report() {
+        return raw_line(&format!(
+            "\n{REPORT_MARK}{} {text}",
+            env!("CARGO_PKG_VERSION")
+        ));
+    }
+    raw_line(&text)
 }
 
 /// Writes rows under their headings, each column as wide as its widest cell.

@@ -19,7 +19,9 @@ use ureq::http::Response;
 use super::endpoints::{self, Endpoints};
 use super::request::{Sender, Wait, require_success};
 use super::tls::ClientTls;
+use super::token::BearerToken;
 use crate::config::sections::Sections;
+use crate::config::settings::Secret;
 use crate::ctl::error::CtlError;
 use crate::ctl::{ConnectionOptions, output};
 use crate::format::wire::api::answers::{NEWCOMER_UNREACHABLE, Status};
@@ -62,6 +64,16 @@ impl Client {
     /// Asks the node on this machine that has these settings.
     pub(crate) fn of_node(settings: &Sections) -> Result<Self, CtlError> {
         Self::for_endpoints(endpoints::of_node(settings), &ConnectionOptions::default())
+    }
+
+    /// Like [`Self::of_node`], with exactly this token.
+    pub(crate) fn of_node_with_token(
+        settings: &Sections,
+        token: &Secret,
+    ) -> Result<Self, CtlError> {
+        let mut endpoints = endpoints::of_node(settings);
+        endpoints.token = BearerToken::fixed(Some(token));
+        Self::for_endpoints(endpoints, &ConnectionOptions::default())
     }
 
     pub(crate) fn for_endpoints(

@@ -47,9 +47,11 @@ impl Plan {
             }
         } else {
             self.require_consent(consent, json)?;
-            output::stderr_line(
-                "If this is interrupted, the node may stay down until you run it again.",
-            );
+            if !self.spares_nodes {
+                output::stderr_line(
+                    "If this is interrupted, the node may stay down until you run it again.",
+                );
+            }
             execute(self)?;
             let summary = summary();
             if !json {

@@ -1,7 +1,7 @@
 //! The parsers of these commands, for the targets in `fuzz`. Each function panics if its parser is wrong.
 
 use super::backend_choice::text_with_sqlite;
-use super::cluster::file::http_of;
+use super::cluster::http_of;
 use super::facts::wrapper;
 use super::systemd::unit_file::UnitSettings;
 use super::upgrade::directives;

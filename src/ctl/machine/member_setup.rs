@@ -1,23 +1,21 @@
 //! The settings and the files that make a service a member of the cluster in a file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::{ApiAuthority, ClusterFile};
 use crate::config::rewrite::NewSetting;
+use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::file::http_of;
-use crate::ctl::machine::cluster::{certificates, host_of, listen_address, resolve};
+use crate::ctl::machine::cluster::certificates::{self, FoundCertificate};
+use crate::ctl::machine::cluster::{credentials, host_of, http_of, listen_address};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::steps::FileStep;
 use crate::ctl::machine::steps::files::InstalledFile;
 use crate::fs::durable::system_files::FileOwner;
 
-const KEY: &str = "node.key";
-const CERTIFICATE: &str = "node.crt";
 /// The keys that a cluster file decides, apart from its secrets.
 const KEYS: [&str; 3] = ["node.id", "http.listen", "cluster.peer_listen"];
 
@@ -29,64 +27,58 @@ pub(super) struct MemberSetup {
     pub(super) steps: Vec<FileStep>,
     /// What the file leaves unprotected.
     pub(super) warning: Option<&'static str>,
+    /// Whether the operator has installed the certificate, which then stays.
+    pub(super) has_own_certificate: bool,
 }
 
 impl MemberSetup {
-    /// For the member with the line `id`, whose API listens on `listen`.
+    /// For the member with the line `id`, whose API listens on `listen`. `present` are its settings so far.
     pub(super) fn of(
         file: &ClusterFile,
         id: u64,
         listen: SocketAddr,
         service: &PackagedService,
+        present: Option<&Sections>,
     ) -> Result<Self, CtlError> {
+        let peer = &file.members[&id].peer;
         let mut settings = vec![
             NewSetting::text("http.listen", &listen.to_string()),
-            NewSetting::text(
-                "cluster.peer_listen",
-                &listen_address(&file.members[&id].peer).to_string(),
-            ),
+            NewSetting::text("cluster.peer_listen", &listen_address(peer).to_string()),
         ];
-        for (id, line) in &file.members {
-            let table = format!("cluster.initial_members.{id}");
-            settings.push(NewSetting::text(&format!("{table}.peer"), &line.peer));
-            settings.push(NewSetting::text(
-                &format!("{table}.http"),
-                &http_of(file, *id),
-            ));
-        }
-        let private = |path: PathBuf, text: String| InstalledFile {
-            path,
-            content: text.into(),
-            mode: 0o600,
-            owner: None,
-        };
-        let mut files = vec![private(service.cluster_file(), file.to_text())];
+        settings.extend(initial_members(file, present));
+        let mut files = vec![InstalledFile::private(
+            service.cluster_file(),
+            file.to_text(),
+        )];
         let mut variables = BTreeMap::new();
-        let secrets = [
-            ("cluster.secret", Some(&file.secret)),
-            ("http.admin_token", file.admin_token.as_ref()),
-            ("http.token", file.token.as_ref()),
-        ];
-        for (key, secret) in secrets {
-            if let Some(secret) = secret {
-                let name = format!("ASPEN_{}", key.replace('.', "__").to_ascii_uppercase());
-                variables.insert(name, secret.reveal().to_owned());
-                files.push(private(
-                    service.credential(key),
-                    format!("{}\n", secret.reveal()),
-                ));
-            }
+        for (key, secret) in credentials::by_key(file) {
+            variables.insert(credentials::variable_of(key), secret.reveal().to_owned());
+            files.push(InstalledFile::private(
+                service.credential(key),
+                format!("{}\n", secret.reveal()),
+            ));
         }
         let purpose = "Install the cluster's secrets in /etc/credstore".to_owned();
         let mut steps = vec![FileStep::Install { files, purpose }];
+        let has_own_certificate =
+            present.is_some_and(|settings| has_own_certificate(settings, service));
         if let Some(ca) = &file.ca {
             let dir = service.cluster_dir();
-            settings.push(NewSetting::path("http.tls_key", &dir.join(KEY)));
-            settings.push(NewSetting::path(
-                "http.tls_certificate",
-                &dir.join(CERTIFICATE),
-            ));
-            steps.push(issue_step(ca, names_of(file, id, listen), &dir)?);
+            let mut files = vec![InstalledFile::public(
+                dir.join("ca.crt"),
+                certificates::authority_pem(ca),
+            )];
+            let mut purpose = format!("Install the CA's certificate in {}", dir.display());
+            if !has_own_certificate {
+                let (certificate, key) = service.certificate_files();
+                settings.push(NewSetting::path("http.tls_key", &key));
+                settings.push(NewSetting::path("http.tls_certificate", &certificate));
+                let http = http_of(file, id);
+                let names = certificates::names_for([host_of(peer), host_of(&http)], &file.names);
+                files.extend(certificate_files(ca, names, service)?);
+                purpose = format!("Issue a certificate for the API in {}", dir.display());
+            }
+            steps.push(FileStep::Install { files, purpose });
         }
         let warning = match (&file.ca, &file.token) {
             (_, None) => Some(
@@ -103,6 +95,7 @@ impl MemberSetup {
             variables,
             steps,
             warning,
+            has_own_certificate,
         })
     }
 }
@@ -120,43 +113,52 @@ pub(super) fn require_no_override(loaded: &LoadedConfig, unit: &str) -> Result<(
     }
 }
 
-fn issue_step(ca: &ApiAuthority, names: Vec<String>, dir: &Path) -> Result<FileStep, CtlError> {
-    let issued = certificates::issue(ca, names)?;
-    let public = |name: &str, text: String| InstalledFile {
-        path: dir.join(name),
-        content: text.into(),
-        mode: 0o644,
-        owner: None,
-    };
+/// The lines of `file` that the configuration needs. A node that lists its cluster already learns of new
+/// members from that cluster, and is not restarted for them. A member that has replaced another at the
+/// same address stays listed under the former id.
+fn initial_members(file: &ClusterFile, present: Option<&Sections>) -> Vec<NewSetting> {
+    let listed = present
+        .map(|settings| settings.cluster.initial_members.clone())
+        .unwrap_or_default();
+    let mut settings = Vec::new();
+    for (id, line) in &file.members {
+        let http = http_of(file, *id);
+        let is_taken = listed
+            .values()
+            .any(|member| member.peer == line.peer || member.http == http);
+        let is_needed = listed.len() < 2 || file.cluster_id.is_none();
+        if listed.contains_key(id) || is_needed && !is_taken {
+            let table = format!("cluster.initial_members.{id}");
+            settings.push(NewSetting::text(&format!("{table}.peer"), &line.peer));
+            settings.push(NewSetting::text(&format!("{table}.http"), &http));
+        }
+    }
+    settings
+}
+
+/// Whether the API has a certificate in another file than the generated one, or in its place.
+pub(super) fn has_own_certificate(settings: &Sections, service: &PackagedService) -> bool {
+    settings.http.tls().is_some_and(|(path, _)| {
+        path != service.certificate_files().0
+            || matches!(certificates::examine(path), FoundCertificate::OfOperator)
+    })
+}
+
+/// The key of the API, and a new certificate for `names`.
+pub(super) fn certificate_files(
+    ca: &ApiAuthority,
+    names: BTreeSet<String>,
+    service: &PackagedService,
+) -> Result<[InstalledFile; 2], CtlError> {
+    let (certificate_path, key_path) = service.certificate_files();
+    let issued = certificates::issue(ca, names, &key_path)?;
     let key = InstalledFile {
         mode: 0o640,
         owner: Some(FileOwner {
             uid: 0,
             ..service::owner()?
         }),
-        ..public(KEY, issued.key)
+        ..InstalledFile::public(key_path, issued.key)
     };
-    Ok(FileStep::Install {
-        files: vec![
-            public("ca.crt", certificates::authority_pem(ca)),
-            key,
-            public(CERTIFICATE, issued.chain),
-        ],
-        purpose: format!("Issue a certificate for the API in {}", dir.display()),
-    })
-}
-
-/// The names by which clients may reach the member.
-fn names_of(file: &ClusterFile, id: u64, listen: SocketAddr) -> Vec<String> {
-    let mut names = Vec::from(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    for address in [&file.members[&id].peer, &http_of(file, id)] {
-        names.push(host_of(address).to_owned());
-        names.extend(resolve(address).iter().map(ToString::to_string));
-    }
-    if !listen.ip().is_unspecified() {
-        names.push(listen.ip().to_string());
-    }
-    names.sort();
-    names.dedup();
-    names
+    Ok([key, InstalledFile::public(certificate_path, issued.chain)])
 }

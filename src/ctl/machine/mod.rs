@@ -10,6 +10,7 @@
 //!
 //! - `systemd` asks the service manager, and `drop_ins` has the files that are written for it.
 //! - `service` has the paths of a packaged service, and `own_service` its present state.
+//! - `lock` keeps two commands apart.
 //! - `note` is what an upgrade records for a rollback.
 //! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
 //!   into a member's settings, and `reports` makes a plan of what the members answer.
@@ -25,15 +26,18 @@ mod figures;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
 pub(super) mod join;
+mod lock;
 mod member_setup;
 mod note;
 mod own_service;
 mod plan;
 pub(super) mod refusal;
+pub(super) mod renew;
 pub(super) mod repair;
 mod reports;
 pub(super) mod restore;
 pub(super) mod rollback;
+pub(super) mod rotate;
 #[cfg(test)]
 mod samples;
 mod service;

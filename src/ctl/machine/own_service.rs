@@ -121,6 +121,21 @@ impl OwnService {
         Self::of(services.pop().unwrap_or_default(), facts)
     }
 
+    /// The service whose node has this `id`.
+    pub(super) fn with_id(facts: &MachineFacts, id: u64) -> Result<Self, Refusal> {
+        for service in Self::in_use(facts) {
+            let own = Self::of(service, facts)?;
+            if own
+                .loaded
+                .as_ref()
+                .is_some_and(|loaded| loaded.settings.node.id == id)
+            {
+                return Ok(own);
+            }
+        }
+        Err(Refusal::NoSuchNode(id))
+    }
+
     /// The packaged services that have run, or that are being set up.
     pub(super) fn in_use(facts: &MachineFacts) -> Vec<PackagedService> {
         let is_in_use = |node: &&FoundNode| {
@@ -151,6 +166,12 @@ impl OwnService {
         let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
         let client = Client::of_node(&loaded.settings).ok()?;
         client.ask_briefly(&client.endpoints()[0], STATUS).ok()
+    }
+
+    /// Whether its node runs, and is of release 0.6.0 or later. Earlier ones read credentials only at a start.
+    pub(super) fn can_reload_credentials(&self) -> bool {
+        self.status()
+            .is_some_and(|status| status.token_settings.is_some())
     }
 
     /// Has the steps so far reversed if one fails, unless the node was down before them.

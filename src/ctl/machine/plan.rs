@@ -1,18 +1,9 @@
 //! A plan: what was found, the steps, and their undo.
 
-use std::fs::File;
-use std::path::Path;
-
 use serde_json::{Map, Value, json};
 
-use super::refusal::Refusal;
 use super::steps::Step;
-use super::systemd;
-use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::fs::durable;
-
-const LOCK: &str = "/run/aspenctl.lock";
 
 /// Facts under a headline, for people and for programs.
 #[derive(Debug, Default)]
@@ -62,6 +53,8 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<String>,
     /// The units of this machine that run the node, before or after the plan.
     pub(super) units: Vec<String>,
+    /// Whether no step stops a node.
+    pub(super) spares_nodes: bool,
     pub(super) on_failure: Option<OnFailure>,
     /// What the operator can do if a step fails, and is not undone.
     pub(super) after_failure: String,
@@ -158,25 +151,4 @@ impl Plan {
             "warnings": self.warnings,
         })
     }
-}
-
-/// Fails unless this process can change the machine. No other procedure runs while the result lives.
-pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, CtlError> {
-    if !systemd::is_running() {
-        return Err(Refusal::NoSystemd.into());
-    }
-    if !nix::unistd::geteuid().is_root() {
-        return Err(Refusal::NotRoot.into());
-    }
-    crate::fs::sqlite_vfs::install();
-    if consent.dry_run {
-        return Ok(None);
-    }
-    let path = Path::new(LOCK);
-    let lock = durable::open_to_append(path, durable::FILE_MODE);
-    let lock = lock.map_err(CtlError::file("open", path))?;
-    if fs2::FileExt::try_lock_exclusive(&lock).is_err() {
-        return Err(Refusal::Busy.into());
-    }
-    Ok(Some(lock))
 }

@@ -8,6 +8,9 @@ use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
 const BY_HAND: &str = "/usr/share/doc/aspen/docs/by-hand.md";
+/// What to do about a cluster file that does not fit.
+const CURRENT_FILE: &str =
+    "To write a current file, run this on a working member: aspenctl cluster-file current.toml";
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::ctl) enum Refusal {
@@ -168,16 +171,54 @@ pub(in crate::ctl) enum Refusal {
         ids => format!("the lines {ids:?} of the cluster file lead to this machine. Name one at a time with --id"),
     })]
     NoOwnLine(Vec<u64>),
-    #[error(
-        "something answers at the address of member {id}, but not as a member with this file's secrets: \
-         {why}. Make the file of a running cluster on one of its members: aspenctl cluster-file FILE"
-    )]
+    #[error("member {id} does not accept this cluster file: {why}. {CURRENT_FILE}")]
     Stranger { id: u64, why: String },
     #[error(
-        "no cluster with a leader answers at the addresses in the file, so this machine cannot get its \
-         data from one. Start the other members; aspenctl status on one of them says more"
+        "something answers at the address of member {id}, but this machine cannot talk to it: {why}. If the cluster file is of another cluster, or out of date, write a current one on a working member: aspenctl cluster-file current.toml"
     )]
-    NoLeader,
+    UntrustedMember { id: u64, why: String },
+    #[error("member {id} runs, but this machine cannot use it: {why}")]
+    MemberUnreachable { id: u64, why: String },
+    #[error(
+        "no cluster with a leader answers at the addresses in the file, so this machine cannot get its \
+         data from one:{}\nStart the members that are down, and open their ports to this machine",
+        .0.iter().map(|why| format!("\n    {why}")).collect::<String>()
+    )]
+    NoLeader(Vec<String>),
+    #[error(
+        "the cluster file is out of date: it has a former {}. {CURRENT_FILE}",
+        .0.join(", and a former ")
+    )]
+    OutdatedFile(Vec<String>),
+    #[error(
+        "the cluster file has another {} than this node, and may be out of date. {CURRENT_FILE}\n\
+         If you want the change, make it in that file. aspenctl rotate replaces a token or the secret",
+        .0.join(", and another ")
+    )]
+    DoubtfulFile(Vec<String>),
+    #[error(
+        "the cluster file has no {0}, but this node has one, which join never removes. {CURRENT_FILE}"
+    )]
+    LessProtection(String),
+    #[error(
+        "the cluster file lacks the members {0:?}, which would not get its changes. {CURRENT_FILE}"
+    )]
+    UnlistedMembers(Vec<u64>),
+    #[error(
+        "the cluster has removed node {0}, so it stays removed. To bring this machine back under a new id, \
+         run aspenctl join with --replace on it"
+    )]
+    Removed(u64),
+    #[error("no packaged service on this machine is node {0}")]
+    NoSuchNode(u64),
+    #[error("{why}. Run aspenctl rotate {command}")]
+    RotationUnfinished { why: String, command: String },
+    #[error("{0} cannot be rotated: {1}")]
+    NotRotatable(&'static str, String),
+    #[error(
+        "the aspenctl that has started this one is of release 0.5.0. Install the same release on all machines"
+    )]
+    EarlierController,
     #[error(
         "this machine has data of another cluster, or of another member. With --replace, it is set aside"
     )]
@@ -281,12 +322,17 @@ impl Refusal {
             | Self::OtherData
             | Self::UnreadableNote { .. }
             | Self::OtherNode { .. }
+            | Self::Removed(_)
             | Self::DataLost(_) => Exit::Data,
             Self::NotRoot => Exit::Permission,
-            Self::Busy | Self::NoLeader | Self::MemberMigrates => Exit::TemporaryFailure,
+            Self::Busy
+            | Self::NoLeader(_)
+            | Self::MemberUnreachable { .. }
+            | Self::MemberMigrates => Exit::TemporaryFailure,
             Self::SeveralNodes { .. } | Self::NoSuchUnit(_) | Self::NoOwnLine(_) => Exit::Usage,
             Self::NoNode
             | Self::NoNodeInUnit { .. }
+            | Self::NoSuchNode(_)
             | Self::NoUpgrade
             | Self::LegacyFileGone(_)
             | Self::Overwritten(_)
@@ -324,6 +370,14 @@ impl Refusal {
             | Self::MembersChanged { .. }
             | Self::StillLegacy(_)
             | Self::Stranger { .. }
+            | Self::UntrustedMember { .. }
+            | Self::OutdatedFile(_)
+            | Self::DoubtfulFile(_)
+            | Self::LessProtection(_)
+            | Self::UnlistedMembers(_)
+            | Self::RotationUnfinished { .. }
+            | Self::NotRotatable(..)
+            | Self::EarlierController
             | Self::TooManyFounders => Exit::Config,
         };
         exit.code()

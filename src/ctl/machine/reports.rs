@@ -1,28 +1,28 @@
-//! What `upgrade`, `join` and `rollback` share with `--via`: each makes a dry run on every member, and
-//! turns their reports into a plan whose steps run the same command there.
+//! What the commands with `--via` share: each makes a dry run on every member, and turns their reports into
+//! a plan whose steps run the same command there.
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::machine::cluster::access::ClusterAccess;
-use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
+use crate::ctl::machine::cluster::via::{MemberReport, MemberReports, RemoteMachines};
 use crate::ctl::machine::cluster::with_port;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::steps::ClusterStep;
 
 /// The members whose report has what `is_wanted` accepts.
-pub(super) fn members_with(
-    reports: &MemberReports,
-    is_wanted: impl Fn(&Value) -> bool,
+pub(super) fn members_with<F>(
+    reports: &MemberReports<F>,
+    is_wanted: impl Fn(&MemberReport<F>) -> bool,
 ) -> Vec<u64> {
     let wanted = reports.iter().filter(|(_, report)| is_wanted(report));
     wanted.map(|(id, _)| *id).collect()
 }
 
-pub(super) fn has_steps(report: &Value) -> bool {
-    report["status"] == "planned"
+pub(super) fn has_steps<F>(report: &MemberReport<F>) -> bool {
+    !report.steps.is_empty()
 }
 
 pub(super) fn remote_step(
@@ -32,7 +32,7 @@ pub(super) fn remote_step(
     what: &str,
 ) -> Option<ClusterStep> {
     (!ids.is_empty()).then(|| ClusterStep::Remote {
-        purpose: format!("{what} on {}", machines.hosts(&ids)),
+        purpose: format!("{what} on {}", machines.hosts_of(&ids)),
         machines: Box::new(machines.clone()),
         ids,
         arguments: arguments.to_owned(),
@@ -40,58 +40,52 @@ pub(super) fn remote_step(
 }
 
 /// A legacy node keeps the port of its API, which the file need not name.
-pub(super) fn take_ports(machines: &mut RemoteMachines, reports: &MemberReports) {
-    for (id, line) in &mut machines.file.members {
-        let port = reports[id]["found"]["port"]
-            .as_u64()
-            .and_then(|it| it.try_into().ok());
-        line.http = line
-            .http
-            .take()
-            .or(port.map(|port| with_port(&line.peer, port)));
+pub(super) fn take_ports(file: &mut ClusterFile, port_of_line: impl Fn(u64) -> Option<u16>) {
+    for (id, line) in &mut file.members {
+        if line.http.is_none() {
+            line.http = port_of_line(*id).map(|port| with_port(&line.peer, port));
+        }
     }
 }
 
 /// A plan that shows what each member has found, and has no steps yet.
-pub(super) fn plan_of(machines: &RemoteMachines, reports: &MemberReports, verb: &str) -> Plan {
+pub(super) fn plan_of<F>(
+    machines: &RemoteMachines,
+    reports: &MemberReports<F>,
+    verb: &str,
+) -> Plan {
     let mut plan = Plan {
         found: FactSheet::new(format!("Asked {} members.", reports.len())),
         after_failure: format!("Remove the cause, and run aspenctl {verb} again in the same way."),
         ..Plan::default()
     };
+    let whole = BTreeMap::from_iter(reports.iter().map(|(id, report)| (id, &report.whole)));
     let mut warned: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for (id, report) in reports {
-        let message = report["message"].as_str().unwrap_or_default();
-        let lines = report["lines"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str);
-        let text: String = lines.map(|line| format!("\n  {line}")).collect();
-        plan.found.add_text(
-            &format!("\n{}: {message}{text}", machines.host(*id)),
-            json!({"members": reports}),
-        );
-        for warning in report["warnings"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-        {
+        let lines: String = report
+            .lines
+            .iter()
+            .map(|line| format!("\n  {line}"))
+            .collect();
+        let text = format!("\n{}: {}{lines}", machines.hosts[id], report.message);
+        plan.found.add_text(&text, json!({"members": whole}));
+        for warning in &report.warnings {
             warned.entry(warning).or_default().push(*id);
         }
     }
     plan.warnings = warned
         .iter()
-        .map(|(warning, ids)| format!("{}: {warning}", machines.hosts(ids)))
+        .map(|(warning, ids)| format!("{}: {warning}", machines.hosts_of(ids)))
         .collect();
     plan
 }
 
+/// The headline once [`ClusterStep::CompareData`] has passed.
+pub(super) const SAME_DATA: &str = "Done. The cluster serves, and its members hold the same data.";
+
 /// The summary of a cluster that serves.
-pub(super) fn summary(file: &ClusterFile) -> FactSheet {
-    let mut sheet =
-        FactSheet::new("Done. The cluster serves, and its members hold the same data.".to_owned());
+pub(super) fn summary(headline: &str, file: &ClusterFile) -> FactSheet {
+    let mut sheet = FactSheet::new(headline.to_owned());
     let Ok(members) = ClusterAccess::to_all(file).members_now() else {
         return sheet;
     };

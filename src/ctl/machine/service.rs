@@ -15,6 +15,7 @@ pub(super) const PACKAGED_CONFIG: &str = include_str!("../../../packaging/config
 pub(super) const LOCAL_UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 pub(super) const TEMPLATE: &str = "aspen-node@.service";
+const CREDENTIAL_STORE: &str = "/etc/credstore";
 const DEFAULT_UNIT: &str = "aspen-node.service";
 /// The program that the packaged units run.
 pub(super) const NODE_PROGRAM: &str = "/usr/bin/aspen-node";
@@ -35,6 +36,30 @@ impl PackagedService {
         let instance = unit.strip_prefix("aspen-node@")?.strip_suffix(".service")?;
         let instance = Some(instance.to_owned());
         Some(Self { instance })
+    }
+
+    /// The service that reads this configuration file, or else the default one.
+    pub(super) fn with_config(file: Option<&Path>) -> Self {
+        let name = file.and_then(Path::file_stem);
+        let service = Self {
+            instance: name.map(|name| name.to_string_lossy().into_owned()),
+        };
+        if file == Some(&service.config_file()) && file != Some(Path::new(DEFAULT_FILE)) {
+            return service;
+        }
+        Self::default()
+    }
+
+    /// The services that have a copy of a cluster file.
+    pub(super) fn with_cluster_file() -> Vec<Self> {
+        let mut names = durable::list(Path::new(CREDENTIAL_STORE)).unwrap_or_default();
+        names.sort();
+        let units = names
+            .iter()
+            .filter_map(|name| name.to_str()?.strip_suffix(".cluster.toml"));
+        units
+            .filter_map(|unit| Self::named(&full_unit_name(unit)))
+            .collect()
     }
 
     pub(super) fn unit(&self) -> String {
@@ -74,12 +99,23 @@ impl PackagedService {
     pub(super) fn credential(&self, key: &str) -> PathBuf {
         let unit = self.unit();
         let name = format!("{}.{key}", unit.trim_end_matches(".service"));
-        Path::new("/etc/credstore").join(name)
+        Path::new(CREDENTIAL_STORE).join(name)
     }
 
     /// Its copy of the cluster file, which only root may read.
     pub(super) fn cluster_file(&self) -> PathBuf {
         self.credential("cluster.toml")
+    }
+
+    /// What a `join` that has not ended was going to do.
+    pub(super) fn unfinished_join_file(&self) -> PathBuf {
+        self.credential("join.json")
+    }
+
+    /// The certificate that is generated for its API, and the key.
+    pub(super) fn certificate_files(&self) -> (PathBuf, PathBuf) {
+        let dir = self.cluster_dir();
+        (dir.join("node.crt"), dir.join("node.key"))
     }
 
     /// The directory of its certificate and of the CA's. All may enter it.

@@ -43,18 +43,12 @@ pub(crate) fn write_file(
     mode: u32,
     owner: Option<FileOwner>,
 ) -> Result<()> {
-    let dir = parent(path);
-    if !is_dir(dir) {
-        create_dir(dir)?;
-        let dir_mode = if mode == FILE_MODE {
-            PRIVATE_DIR_MODE
-        } else {
-            PUBLIC_DIR_MODE
-        };
-        let opened = directory_handle::open_to_read(dir);
-        let changed = opened.and_then(|it| it.set_permissions(Permissions::from_mode(dir_mode)));
-        context(changed, "set the mode of", dir)?;
-    }
+    let dir_mode = if mode == FILE_MODE {
+        PRIVATE_DIR_MODE
+    } else {
+        PUBLIC_DIR_MODE
+    };
+    create_dir_with_mode(parent(path), dir_mode)?;
     let temporary = names::temporary(path);
     remove(&temporary)?;
     let mut file = create_new(&temporary)?;
@@ -72,6 +66,25 @@ pub(crate) fn write_file(
     written?;
     rename_over(&temporary, path)?;
     fsync_parent(path)
+}
+
+/// Makes the directory `dir` for `owner` unless it exists, and its parents so that `owner` can pass them.
+pub(crate) fn create_dir_for(dir: &Path, owner: FileOwner) -> Result<()> {
+    create_dir_with_mode(parent(dir), PUBLIC_DIR_MODE)?;
+    create_dir(dir)?;
+    set_dir_owner(dir, owner)
+}
+
+/// Does nothing if `dir` exists. Everyone may pass the parents that it makes.
+fn create_dir_with_mode(dir: &Path, mode: u32) -> Result<()> {
+    if is_dir(dir) {
+        return Ok(());
+    }
+    create_dir_with_mode(parent(dir), PUBLIC_DIR_MODE)?;
+    create_dir(dir)?;
+    let opened = directory_handle::open_to_read(dir);
+    let changed = opened.and_then(|it| it.set_permissions(Permissions::from_mode(mode)));
+    context(changed, "set the mode of", dir)
 }
 
 /// Gives a regular file to `owner`. Durable after the next [`set_dir_owner`] on its directory.

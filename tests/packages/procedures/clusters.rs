@@ -11,7 +11,7 @@ use crate::packages::artifacts::{self, Kind};
 use crate::packages::quick_starts::{let_root_log_in, put_package};
 
 pub(super) const VIA: &str = "--via 'ssh {host}' --yes";
-const TOKEN: &str = "/etc/credstore/aspen-node.http.token";
+pub(super) const TOKEN: &str = "/etc/credstore/aspen-node.http.token";
 
 /// Runs `test` on so many machines, from 10.0.0.1 on, that have the package. The first logs in on all.
 pub(super) fn on_machines(count: u8, test: impl FnOnce(&[Machine]) + Send) {
@@ -90,7 +90,7 @@ pub(super) fn voters(ids: [u64; 3]) -> Vec<String> {
 }
 
 /// Runs `procedure` while the first machine writes, and adds the confirmed writes to the rows of `nodes`.
-fn under_writes(
+pub(super) fn under_writes(
     machines: &[Machine],
     nodes: &mut [LegacyNode<'_>],
     name: &str,
@@ -258,7 +258,7 @@ fn kill_at_each_step(machine: &Machine) {
     run(machine, "aspenctl rollback --yes");
 }
 
-fn assert_same_legacy_data(machines: &[Machine], nodes: &[LegacyNode<'_>]) {
+pub(super) fn assert_same_legacy_data(machines: &[Machine], nodes: &[LegacyNode<'_>]) {
     let checksum = |at: usize| machines[at].ok(&format!("cat {}/*.db | cksum", nodes[at].dir));
     for (at, node) in nodes.iter().enumerate() {
         node.assert_rolled_back();
@@ -324,7 +324,7 @@ fn a_cluster_with_a_voter_that_was_never_reached_goes_back_over_a_breaking_conne
             node.rows.insert("later".to_owned(), "kept".to_owned());
             node.assert_upgraded();
         }
-        broken("rollback", "stop", "step 3");
+        broken("rollback", "prepare", "step 3");
         broken("rollback", "finish", "rename raft-log.db");
         run(first, &format!("aspenctl rollback {VIA}"));
         for node in &nodes {
@@ -371,7 +371,7 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
         assert!(
             refused(&machines[3], "aspenctl join /root/other.toml --yes", 78).contains("member 1")
         );
-        for step in 1..=8 {
+        for step in 1..=10 {
             let killed = format!(
                 "ASPEN_TEST_CRASH_AT='step {step}' aspenctl join /root/grown.toml --learner --yes || exit $?"
             );

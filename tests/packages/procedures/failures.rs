@@ -243,10 +243,15 @@ fn a_cluster_comes_back_unless_a_quorum_has_changed_its_release() {
         nodes[0].write("by two");
         run(first, &format!("aspenctl {upgrade} {VIA}"));
 
-        // One member has made the files for the legacy release by then.
-        assert!(
-            fail("rollback", "10.0.0.1,10.0.0.2,10.0.0.3", "receive", 1).contains("was undone")
-        );
+        // The others have stopped by then, and wait for this member.
+        assert!(fail("rollback", "10.0.0.2", "prepare", 4).contains("was undone"));
+        assert_eq!(members(first), voters([1, 2, 3]));
+        // This member cannot store the files for the legacy release, which the others may have by then.
+        machines[1].ok("touch /var/lib/aspen/data/node-2/rollback-unfinished");
+        let printed =
+            common::rig::text(&first.run(&format!("aspenctl rollback {VIA} 2>&1")).stdout);
+        assert!(printed.contains("was undone"), "{printed}");
+        machines[1].ok("rm /var/lib/aspen/data/node-2/rollback-unfinished");
         assert_eq!(members(first), voters([1, 2, 3]));
         nodes[0].write("after the undo");
         assert!(fail("rollback", "10.0.0.2,10.0.0.3", "finish", 7).contains("was undone"));

@@ -2,16 +2,28 @@
 //!
 //! The keys are ECDSA, since browsers accept no Ed25519.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::SystemTime;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
-use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use time::{Duration, OffsetDateTime};
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 
+use super::{machine_addresses, resolve};
 use crate::config::cluster_file::ApiAuthority;
+use crate::ctl::machine::read_text;
 
 /// Every application would need the new one, so it outlasts the cluster.
 const CA_LIFETIME: Duration = Duration::days(100 * 365);
@@ -19,6 +31,90 @@ const CA_LIFETIME: Duration = Duration::days(100 * 365);
 const LIFETIME: Duration = Duration::days(2 * 365);
 /// The clock of a client may be behind.
 const BACKDATED_BY: Duration = Duration::days(1);
+/// The subject of every generated certificate, and how the name of its CA begins.
+const MEMBER_NAME: &str = "Aspen member";
+const CA_NAME: &str = "Aspen CA";
+
+/// A certificate that `aspenctl` has made.
+pub(in crate::ctl::machine) struct GeneratedCertificate {
+    pub(crate) names: BTreeSet<String>,
+    pub(crate) not_before: SystemTime,
+    pub(crate) not_after: SystemTime,
+}
+
+impl GeneratedCertificate {
+    /// Whether a third of its lifetime is left at most, or a wrong clock has dated it ahead.
+    pub(crate) fn is_due(&self, now: SystemTime) -> bool {
+        now < self.not_before || now + LIFETIME / 3 > self.not_after
+    }
+}
+
+/// What a certificate's file holds.
+pub(in crate::ctl::machine) enum FoundCertificate {
+    /// Also if the file holds no certificate.
+    Missing,
+    Generated(GeneratedCertificate),
+    OfOperator,
+}
+
+pub(in crate::ctl::machine) fn examine(path: &Path) -> FoundCertificate {
+    let text = read_text(path).unwrap_or_default();
+    let Ok(der) = CertificateDer::from_pem_slice(&crate::typed::encoding::pem(text.as_bytes()))
+    else {
+        return FoundCertificate::Missing;
+    };
+    let Ok(parsed) = Certificate::from_der(&der) else {
+        return FoundCertificate::OfOperator;
+    };
+    let content = parsed.tbs_certificate();
+    if content.subject().to_string() != format!("CN={MEMBER_NAME}")
+        || !content
+            .issuer()
+            .to_string()
+            .starts_with(&format!("CN={CA_NAME} "))
+    {
+        return FoundCertificate::OfOperator;
+    }
+    let listed = content.get_extension::<SubjectAltName>().ok().flatten();
+    let names = listed
+        .into_iter()
+        .flat_map(|(_, names)| names.0)
+        .filter_map(|name| match name {
+            GeneralName::DnsName(name) => Some(name.to_string()),
+            GeneralName::IpAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
+                let ip = v4.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
+                ip.ok().map(|ip| ip.to_string())
+            }
+            _ => None,
+        });
+    FoundCertificate::Generated(GeneratedCertificate {
+        names: names.collect(),
+        not_before: content.validity().not_before.to_system_time(),
+        not_after: content.validity().not_after.to_system_time(),
+    })
+}
+
+/// The names by which clients may reach this machine, which the cluster knows as `hosts`.
+pub(in crate::ctl::machine) fn names_for<'a>(
+    hosts: impl IntoIterator<Item = &'a str>,
+    extra_names: &[String],
+) -> BTreeSet<String> {
+    let mut names = Vec::from(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    names.extend_from_slice(extra_names);
+    let mut addresses = machine_addresses();
+    for host in hosts {
+        names.push(host.to_owned());
+        addresses.extend(resolve(&format!("{host}:0")));
+    }
+    names.extend(addresses.iter().map(ToString::to_string));
+    let in_usual_form = |name: &String| match name.parse::<IpAddr>() {
+        Ok(ip) => ip.to_string(),
+        // No client matches a name that has the final dot.
+        Err(_) => name.trim_end_matches('.').to_ascii_lowercase(),
+    };
+    names.iter().map(in_usual_form).collect()
+}
 
 /// A member's certificate with its CA, and its private key, as PEM.
 pub(in crate::ctl::machine) struct IssuedCertificate {
@@ -44,7 +140,7 @@ fn authority_params(key: &KeyPair) -> CertificateParams {
         .take(8)
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    let mut params = valid_for(CA_LIFETIME, &format!("Aspen CA {mark}"));
+    let mut params = valid_for(CA_LIFETIME, &format!("{CA_NAME} {mark}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
@@ -79,24 +175,36 @@ pub(in crate::ctl::machine) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcge
     Ok(key)
 }
 
-/// `names` are host names and IP addresses.
+/// `names` are host names and IP addresses. The key in `key_file` stays if it is one of ours, so that a
+/// renewal replaces a single file, which cannot fail halfway.
 pub(in crate::ctl::machine) fn issue(
     ca: &ApiAuthority,
-    names: Vec<String>,
+    names: BTreeSet<String>,
+    key_file: &Path,
 ) -> Result<IssuedCertificate, rcgen::Error> {
     let ca_key = key_of(ca)?;
     let issuer = Issuer::new(authority_params(&ca_key), ca_key);
-    let mut params = valid_for(LIFETIME, "Aspen member");
-    params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
+    let mut params = valid_for(LIFETIME, MEMBER_NAME);
+    // It would follow from the key, and Firefox refuses two certificates with the same number.
+    params.serial_number = Some((rand::random::<u64>() >> 1).into());
+    params.subject_alt_names = CertificateParams::new(Vec::from_iter(names))?.subject_alt_names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let key = match read_key(key_file) {
+        Some(key) => key,
+        None => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?,
+    };
     let certificate = params.signed_by(&key, &issuer)?;
     Ok(IssuedCertificate {
         chain: pem("CERTIFICATE", certificate.der()) + &authority_pem(ca),
         key: pem("PRIVATE KEY", &key.serialize_der()),
     })
+}
+
+fn read_key(path: &Path) -> Option<KeyPair> {
+    let der = PrivatePkcs8KeyDer::from_pem_slice(read_text(path)?.as_bytes()).ok()?;
+    KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).ok()
 }
 
 pub(in crate::ctl::machine) fn authority_pem(ca: &ApiAuthority) -> String {

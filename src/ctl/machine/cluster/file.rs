@@ -1,6 +1,6 @@
 //! `aspenctl cluster-file`, and the reading of such a file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -8,8 +8,9 @@ use clap::Args;
 use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
-use super::{certificates, host_of, port_of, with_port};
+use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
+use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::config::{DEFAULT_FILE, LoadedConfig, visible_path};
 use crate::ctl::connection::client::Client;
@@ -19,11 +20,11 @@ use crate::ctl::files::output_file;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::output;
+use crate::fs::names::with_suffix;
 use crate::fs::{durable, shell_quote};
 use crate::typed::{address, standard_stream, words};
 
 const PEER_PORT: u16 = 7000;
-const HTTP_PORT: u16 = 8080;
 /// A file of the most members is far shorter. A device or a database that is named by mistake is not.
 const MAX_BYTES: u64 = 1 << 20;
 
@@ -104,17 +105,32 @@ pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError
     Ok(file)
 }
 
-/// The address of a member's API. Members that share a host get one port after another.
-pub(in crate::ctl::machine) fn http_of(file: &ClusterFile, id: u64) -> String {
-    let line = &file.members[&id];
-    let earlier = file
-        .members
-        .range(..id)
-        .filter(|(_, it)| host_of(&it.peer) == host_of(&line.peer));
-    let port = (HTTP_PORT..).nth(earlier.count()).unwrap_or(HTTP_PORT);
-    line.http
-        .clone()
-        .unwrap_or_else(|| with_port(&line.peer, port))
+/// A member's copy of its cluster file, if it has one. Its values may be out of date.
+pub(in crate::ctl::machine) fn copy_of(service: &PackagedService) -> Option<ClusterFile> {
+    read(&service.cluster_file()).ok()
+}
+
+/// The fingerprints of all values that a member has had before its present ones.
+pub(in crate::ctl::machine) fn history_of(
+    service: &PackagedService,
+    settings: &Sections,
+) -> BTreeSet<String> {
+    let copy = copy_of(service);
+    if let Some(copy) = copy.as_ref().filter(|copy| !copy.history.is_empty()) {
+        return copy.history.clone();
+    }
+    // Release 0.5.0 records no history, but it keeps each copy that it replaces.
+    let replaced = with_suffix(&service.cluster_file(), ".replaced");
+    let later = (2_u32..).map(|n| with_suffix(&replaced, &format!("-{n}")));
+    let paths = std::iter::once(replaced.clone()).chain(later);
+    let former = paths
+        .take_while(|path| durable::exists(path))
+        .filter_map(|path| read(&path).ok());
+    let mut found = history::fingerprints(&history::values_in_force(settings, copy.as_ref()));
+    for file in copy.into_iter().chain(former) {
+        found.extend(history::fingerprints(&history::values_of(&file)));
+    }
+    found
 }
 
 pub(crate) fn run(options: &ClusterFileOptions, json: bool) -> Result<bool, CtlError> {
@@ -192,18 +208,14 @@ fn new(options: &ClusterFileOptions) -> Result<ClusterFile, CtlError> {
             return Err(CtlError::Usage(format!("the id {id} is named twice")));
         }
     }
-    let mut file = ClusterFile {
-        secret: random_secret(),
-        admin_token: Some(random_secret()),
-        token: None,
-        ca: None,
-        members,
-    };
+    let mut file = ClusterFile::new(random_secret(), members);
+    file.admin_token = Some(random_secret());
     file.require_distinct_addresses().map_err(CtlError::Usage)?;
     if !options.insecure {
         file.token = Some(random_secret());
         file.ca = Some(certificates::new_authority()?);
     }
+    history::record(&mut file);
     Ok(file)
 }
 
@@ -212,15 +224,21 @@ pub(in crate::ctl::machine) fn random_secret() -> Secret {
     Secret::new(&bytes.map(|byte| format!("{byte:02x}")).concat())
 }
 
-/// The secrets and the members may have changed since the member was set up, so only the CA is taken
-/// from its copy of the file.
 fn of_running_member() -> Result<ClusterFile, CtlError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Refusal::NotRoot.into());
     }
-    let settings =
-        LoadedConfig::of_local_node(std::env::vars_os(), Path::new(DEFAULT_FILE))?.settings;
-    let survey = Survey::of(&Client::of_node(&settings)?)?;
+    let loaded = LoadedConfig::of_local_node(std::env::vars_os(), Path::new(DEFAULT_FILE))?;
+    let service = PackagedService::with_config(loaded.file.as_deref());
+    of_member(&service, &loaded.settings)
+}
+
+/// The file of the cluster as it is now. The member's copy gives only what no node knows.
+pub(in crate::ctl::machine) fn of_member(
+    service: &PackagedService,
+    settings: &Sections,
+) -> Result<ClusterFile, CtlError> {
+    let survey = Survey::of(&Client::of_node(settings)?)?;
     let mut members = BTreeMap::new();
     for member in &survey.require_members()?.members {
         let line = MemberLine {
@@ -229,21 +247,29 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
         };
         members.insert(member.id, line);
     }
-    let mut ca = None;
-    if settings.http.tls().is_some() {
-        let copy = read(&PackagedService::default().cluster_file()).ok();
-        ca = Some(copy.and_then(|it| it.ca).ok_or(Refusal::NoClusterFile(
+    let secret = settings.cluster.secret.clone();
+    let secret = secret.ok_or(Refusal::NoClusterFile("it has no cluster.secret"))?;
+    let http = &settings.http;
+    let mut file = ClusterFile {
+        admin_token: http.admin_token.clone(),
+        token: http.token.clone(),
+        second_token: http.second_token.clone(),
+        second_admin_token: http.second_admin_token.clone(),
+        cluster_id: survey
+            .nodes
+            .values()
+            .find_map(|node| node.status.serving_cluster().cloned()),
+        history: history_of(service, settings),
+        ..ClusterFile::new(secret, members)
+    };
+    if http.tls().is_some() {
+        let copy = copy_of(service).filter(|copy| copy.ca.is_some());
+        let copy = copy.ok_or(Refusal::NoClusterFile(
             "its API has certificates of your own",
-        ))?);
+        ))?;
+        file.ca = copy.ca;
+        file.names = copy.names;
     }
-    Ok(ClusterFile {
-        secret: settings
-            .cluster
-            .secret
-            .ok_or(Refusal::NoClusterFile("it has no cluster.secret"))?,
-        admin_token: settings.http.admin_token,
-        token: settings.http.token,
-        ca,
-        members,
-    })
+    history::record(&mut file);
+    Ok(file)
 }

@@ -1,20 +1,24 @@
-//! Decides how a machine becomes a member: from the clusters that answer, and from its own data.
+//! Decides how a machine becomes a member: from the cluster that answers, and from its own data. It reads
+//! and changes nothing.
 //!
 //! | a cluster answers | own data | the machine |
 //! |---|---|---|
-//! | none | none | is a founder |
-//! | none, or its own | some | keeps its data and its id |
+//! | none | none | is a founder, unless the file is of a cluster that has run |
+//! | none, or its own | some | keeps its data and its id, and gets the deliberate changes in the file |
 //! | with a leader | none | joins; it replaces a member at its address only with `--replace` |
-//! | with a leader | of another cluster, or barred, damaged or stopped | joins empty, with `--replace` |
+//! | with a leader | of another cluster or a removed member, or barred, corrupt or stopped | joins empty, with `--replace` |
 //! | without a leader | none, or not its own | is refused |
-//!
-//! After a restore, two clusters answer. A restore skips ahead in the Raft log, so the one with the
-//! higher index is the newer, and counts.
 
-use serde::Serialize;
+use std::collections::BTreeSet;
 
-use super::facts::JoinFacts;
-use crate::ctl::machine::cluster::access::ClusterAccess;
+use serde::{Deserialize, Serialize};
+
+use super::facts::{JoinFacts, JoinRequest, NodeState, UnfinishedJoin};
+use super::probe::Problem;
+use super::survey::RunningCluster;
+use crate::config::cluster_file::ClusterFile;
+use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
+use crate::ctl::machine::cluster::history::{self, Change, Subject};
 use crate::ctl::machine::refusal::Refusal;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::wire::api::answers::Member;
@@ -23,20 +27,27 @@ use crate::format::wire::api::requests::Role;
 /// How the machine becomes a member.
 pub(super) struct JoinDecision {
     pub(super) id: u64,
-    /// The cluster that is to add it, or to store its address. `None` if none answers.
-    pub(super) access: Option<ClusterAccess>,
-    /// `None` keeps the role that the cluster knows.
-    pub(super) role: Option<Role>,
     pub(super) action: JoinAction,
+    /// What the member gets, and keeps as its copy.
+    pub(super) file: ClusterFile,
+    /// Its copy until `changes` are applied.
+    pub(super) interim_file: ClusterFile,
+    pub(super) changes: Vec<Change>,
+    /// The other differences between the operator's file and the cluster.
+    pub(super) differences: Vec<String>,
+    /// The members that the operator's file lacks.
+    pub(super) unlisted: Vec<u64>,
+    /// The lines of the cluster that is to add it, or to store its address. `None` if there is none to ask.
+    pub(super) cluster_lines: Option<BTreeSet<u64>>,
+    /// Set if it is to be added.
+    pub(super) joins: Option<UnfinishedJoin>,
     pub(super) sets_data_aside: bool,
-    /// The id of the cluster that it joins; else empty.
-    pub(super) cluster_id: String,
     /// Its former identity.
     pub(super) removes: Option<u64>,
     pub(super) warnings: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum JoinAction {
     /// It keeps its data and its id.
@@ -47,67 +58,303 @@ pub(super) enum JoinAction {
     Join,
 }
 
-impl JoinFacts<'_> {
-    pub(super) fn decide(&self, may_replace: bool) -> Result<JoinDecision, Refusal> {
-        let mut decision = JoinDecision {
-            id: self.line,
-            access: None,
-            role: None,
-            action: JoinAction::Found,
-            sets_data_aside: false,
-            cluster_id: String::new(),
-            removes: None,
-            warnings: Vec::new(),
-        };
-        let cluster = self.newest.as_ref();
-        let is_own = self.own.exists
-            && cluster.is_some_and(|it| self.own.cluster_id.as_ref() == Some(&it.id));
-        let is_wanted = self.has_fitting_id && (!may_replace || self.own.works);
-        if self.own.exists && (is_own || cluster.is_none()) && is_wanted {
-            if may_replace {
-                decision.warnings.push(
-                    "This member works, so its data is not replaced. To replace it, stop it first."
-                        .to_owned(),
-                );
-            }
-            return Ok(self.keep(decision));
+impl JoinDecision {
+    pub(super) fn changes_secret(&self) -> bool {
+        let mut changes = self.changes.iter();
+        changes.any(|change| change.subject == Subject::Secret && change.from.is_some())
+    }
+}
+
+impl JoinFacts {
+    pub(super) fn decide(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
+        let cluster = self.cluster.as_ref();
+        if let Some(cluster) = cluster
+            && let Some(unfinished) = self.resumable(cluster, request)
+        {
+            return self.join(cluster, unfinished.clone());
         }
-        if self.own.exists && !self.has_fitting_id && (cluster.is_none() || !may_replace) {
+        let has_fitting_id = self.configured_id == self.line || self.is_joining;
+        if self.own.exists && (self.is_own() || cluster.is_none()) && has_fitting_id {
+            let members = cluster.and_then(|cluster| cluster.members.as_ref());
+            let is_removed = members.is_some_and(|members| {
+                members.iter().all(|member| member.id != self.configured_id)
+            });
+            if is_removed && !request.may_replace {
+                return Err(Refusal::Removed(self.configured_id));
+            }
+            if !is_removed && (!request.may_replace || self.own.node == NodeState::Works) {
+                return self.keep(request);
+            }
+        }
+        if self.own.exists && !has_fitting_id && (cluster.is_none() || !request.may_replace) {
             return Err(Refusal::OtherNode {
                 found: self.configured_id,
                 line: self.line,
             });
         }
         let Some(cluster) = cluster else {
-            if self.own.exists || self.is_joining || may_replace {
-                return Err(Refusal::NoLeader);
-            }
-            if self.file.members.len() > MAX_VOTERS {
-                return Err(Refusal::TooManyFounders);
-            }
-            return Ok(decision);
+            return self.found(request);
         };
-        let members = cluster.members.as_ref().ok_or(Refusal::NoLeader)?;
-        if self.own.exists && !may_replace {
+        if cluster.members.is_none() {
+            return Err(self.why_no_cluster());
+        }
+        if self.own.exists && !request.may_replace {
             return Err(Refusal::OtherData);
         }
-        let peer = &self.file.members[&self.line].peer;
-        let known = members
-            .iter()
-            .find(|it| it.address == *peer && it.last_heard_ms.is_some());
-        if let Some(known) = known.filter(|_| !may_replace && !self.own.has_files) {
-            return Err(Refusal::DataLost(known.id));
+        self.join(cluster, self.choose_identity(cluster, request)?)
+    }
+
+    fn is_own(&self) -> bool {
+        let cluster_id = self.cluster.as_ref().map(|cluster| &cluster.id);
+        self.own.exists && cluster_id.is_some() && self.own.cluster_id.as_ref() == cluster_id
+    }
+
+    fn peer(&self) -> &str {
+        &self.file.members[&self.line].peer
+    }
+
+    fn decision(&self, id: u64, action: JoinAction, file: &ClusterFile) -> JoinDecision {
+        let file = self.history.copy_after(file);
+        JoinDecision {
+            id,
+            action,
+            interim_file: file.clone(),
+            file,
+            changes: Vec::new(),
+            differences: self.corrections.lines(),
+            unlisted: self.corrections.unlisted.keys().copied().collect(),
+            cluster_lines: None,
+            joins: None,
+            sets_data_aside: false,
+            removes: None,
+            warnings: Vec::new(),
         }
-        let others = cluster
-            .lines
+    }
+
+    /// The first problem of the other lines that `accepts` takes for a reason to refuse.
+    fn refusal_by(&self, accepts: impl Fn(&Problem) -> bool) -> Option<Refusal> {
+        let mut problems = self
+            .probes
+            .problems
             .iter()
+            .filter(|(_, problem)| accepts(problem));
+        problems.find_map(|(id, problem)| match (*id, problem.clone()) {
+            (_, Problem::Silent(_)) => None,
+            (id, Problem::Rejects(why)) => Some(Refusal::Stranger { id, why }),
+            (id, Problem::Untrusted(why)) => Some(Refusal::UntrustedMember { id, why }),
+            (id, Problem::Unusable(why)) => Some(Refusal::MemberUnreachable { id, why }),
+        })
+    }
+
+    /// A member that refuses this machine says more than those that are silent.
+    fn why_no_cluster(&self) -> Refusal {
+        self.refusal_by(|_| true).unwrap_or_else(|| {
+            let problems = self.probes.problems.iter();
+            let reasons = problems.filter_map(|(_, problem)| match problem {
+                Problem::Silent(why) => Some(why.clone()),
+                _ => None,
+            });
+            Refusal::NoLeader(reasons.collect())
+        })
+    }
+
+    fn found(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
+        let has_run = self.own.exists || self.is_joining || self.file.cluster_id.is_some();
+        if has_run || request.may_replace || self.refusal_by(|_| true).is_some() {
+            return Err(self.why_no_cluster());
+        }
+        if self.file.members.len() > MAX_VOTERS {
+            return Err(Refusal::TooManyFounders);
+        }
+        Ok(self.decision(self.line, JoinAction::Found, &self.file))
+    }
+
+    fn keep(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
+        let mut file = self.file.clone();
+        // Only `rotate` begins and ends a rotation.
+        file.second_token = None;
+        file.second_admin_token = None;
+        for (credential, pair) in &self.rotating {
+            if credential
+                .of_file(&file)
+                .is_some_and(|listed| listed.current != pair.current)
+            {
+                let finish = if *credential == Credential::Secret {
+                    ""
+                } else {
+                    " --finish"
+                };
+                return Err(Refusal::RotationUnfinished {
+                    why: format!(
+                        "the file has another {} than this node, where a rotation is under way",
+                        credential.key()
+                    ),
+                    command: format!("{}{finish} first", credential.name()),
+                });
+            }
+            credential.set_in_file(&mut file, pair.clone());
+        }
+        let changes = self.history_with_stored_addresses().changes_in(&file)?;
+        file.cluster_id = self.own.cluster_id.clone().or(file.cluster_id);
+        let mut decision = self.decision(self.configured_id, JoinAction::Keep, &file);
+        decision.interim_file = self.history.copy_during(&file, &changes);
+        decision.changes = changes;
+        if let Some(cluster) = &self.cluster {
+            // A new secret cuts the node off until the others have it.
+            let has_leader = cluster.members.is_some() && !decision.changes_secret();
+            if has_leader || self.own.is_alone {
+                decision.cluster_lines = Some(cluster.lines.clone());
+            }
+        }
+        if request.may_replace {
+            let warning =
+                "This member works, so its data is not replaced. To replace it, stop it first.";
+            decision.warnings.push(warning.to_owned());
+        }
+        Ok(decision)
+    }
+
+    /// A configured address overrides the one that the cluster has stored. But the others use the stored
+    /// one for this node, and this command stores the file's.
+    fn history_with_stored_addresses(&self) -> history::MemberHistory {
+        let mut history = self.history.clone();
+        for member in self
+            .cluster
+            .iter()
+            .flat_map(|cluster| cluster.members.iter().flatten())
+        {
+            if member.id == self.configured_id && member.address != self.peer() {
+                history
+                    .in_force
+                    .insert(Subject::Peer(self.line), member.address.clone());
+            }
+        }
+        history
+    }
+
+    /// The interrupted `join`, unless the cluster or this machine has gone on without it.
+    fn resumable(&self, cluster: &RunningCluster, request: JoinRequest) -> Option<&UnfinishedJoin> {
+        let unfinished = self
+            .unfinished
+            .as_ref()
+            .filter(|it| it.cluster_id == cluster.id)?;
+        let members = cluster.members.as_ref()?;
+        let is_valid = match members.iter().find(|member| member.id == unfinished.id) {
+            Some(member) => {
+                let is_given_up = request.may_replace && self.own.node == NodeState::Down;
+                member.address == self.peer() && self.own.has_files && !is_given_up
+            }
+            None => {
+                let is_in_the_way = !unfinished.replaces && self.predecessor(cluster).is_some();
+                !cluster.former.contains(&unfinished.id) && !is_in_the_way
+            }
+        };
+        is_valid.then_some(unfinished)
+    }
+
+    /// The member whose place this machine takes: the one at its address, or the one of its line if that
+    /// does not answer elsewhere.
+    fn predecessor<'a>(&self, cluster: &'a RunningCluster) -> Option<&'a Member> {
+        let member = cluster.member_of_line(&self.file, self.line)?;
+        (member.address == self.peer() || member.reachable == Some(false)).then_some(member)
+    }
+
+    /// A cluster bars a node that comes back empty under an id which it has known.
+    fn choose_identity(
+        &self,
+        cluster: &RunningCluster,
+        request: JoinRequest,
+    ) -> Result<UnfinishedJoin, Refusal> {
+        let mut used = cluster.former.clone();
+        used.extend(cluster.members.iter().flatten().map(|member| member.id));
+        let elsewhere = cluster
+            .configured
+            .iter()
+            .filter(|(_, address)| address != self.peer());
+        used.extend(elsewhere.map(|(id, _)| *id));
+        if self.is_own() {
+            used.insert(self.configured_id);
+        }
+        let highest = used
+            .iter()
+            .chain(self.file.members.keys())
             .copied()
-            .filter(|line| *line != self.line);
-        decision.access = Some(ClusterAccess::to_lines(self.file, others.collect()));
-        decision.action = JoinAction::Join;
-        decision.cluster_id.clone_from(&cluster.id);
-        self.choose_identity(&mut decision, members, may_replace, is_own);
-        if self.own.exists && !is_own {
+            .max()
+            .unwrap_or(0);
+        // Release 0.5.0 leaves only the new id of a replacement that was interrupted.
+        let is_half_done = self.is_joining && !self.own.exists && self.configured_id > highest;
+        let replaces = request.may_replace || is_half_done;
+        let predecessor = self.predecessor(cluster);
+        let id = match predecessor {
+            _ if is_half_done => self.configured_id,
+            Some(member) if !replaces && member.last_heard_ms.is_some() && !self.own.has_files => {
+                return Err(Refusal::DataLost(member.id));
+            }
+            // It is a founder that comes late.
+            Some(member) if !replaces => member.id,
+            None if !replaces && cluster.former.contains(&self.line) => {
+                return Err(Refusal::Removed(self.line));
+            }
+            None if !self.is_own() && !used.contains(&self.line) => self.line,
+            _ => highest + 1,
+        };
+        // A node that was on its way to being a voter is a learner for the cluster.
+        let earlier = self
+            .unfinished
+            .as_ref()
+            .filter(|it| it.cluster_id == cluster.id);
+        let role = match (earlier, predecessor) {
+            _ if request.is_learner => Role::Learner,
+            (Some(earlier), Some(member)) if earlier.id == member.id && !member.voter => {
+                earlier.role
+            }
+            (_, Some(member)) if !member.voter => Role::Learner,
+            _ => Role::Voter,
+        };
+        let cluster_id = cluster.id.clone();
+        Ok(UnfinishedJoin {
+            cluster_id,
+            id,
+            role,
+            replaces,
+        })
+    }
+
+    fn join(
+        &self,
+        cluster: &RunningCluster,
+        identity: UnfinishedJoin,
+    ) -> Result<JoinDecision, Refusal> {
+        let mut others = cluster.lines.clone();
+        others.remove(&self.line);
+        if others.is_empty() {
+            return Err(self.why_no_cluster());
+        }
+        // One member may have a certificate of the operator's, which the file's CA does not cover.
+        if let Some(refusal) = self.refusal_by(|problem| !matches!(problem, Problem::Untrusted(_)))
+        {
+            return Err(refusal);
+        }
+        let mut differences = Vec::new();
+        let file = self.file_of_cluster(cluster, &mut differences);
+        let mut decision = self.decision(identity.id, JoinAction::Join, &file);
+        decision.differences.extend(differences);
+        decision.cluster_lines = Some(others);
+        let is_added = cluster
+            .members
+            .iter()
+            .flatten()
+            .any(|member| member.id == identity.id);
+        if identity.replaces && !is_added {
+            decision.sets_data_aside = true;
+            decision.removes = self.predecessor(cluster).map(|member| member.id);
+        }
+        debug_assert!(
+            !cluster.former.contains(&identity.id),
+            "an id is used again"
+        );
+        decision.joins = Some(identity);
+        if self.own.exists && !self.is_own() {
             let applied = self
                 .own
                 .applied
@@ -121,65 +368,33 @@ impl JoinFacts<'_> {
         Ok(decision)
     }
 
-    fn keep(&self, mut decision: JoinDecision) -> JoinDecision {
-        decision.id = self.configured_id;
-        decision.action = JoinAction::Keep;
-        let Some(cluster) = &self.newest else {
-            return decision;
-        };
-        let known = cluster
-            .members
-            .iter()
-            .flatten()
-            .any(|it| it.id == decision.id);
-        // The node itself is the only one that answers if it has been alone so far.
-        if cluster.members.is_some() || cluster.lines == [self.line] && self.own.is_alone {
-            decision.access = Some(ClusterAccess::to_lines(self.file, cluster.lines.clone()));
-        }
-        if cluster.members.is_some() && !known {
-            decision.role = Some(Role::Voter);
-        }
-        decision
-    }
-
-    /// A cluster bars a node that comes back empty under an id which it has known.
-    fn choose_identity(
+    /// The file for a new member. The members have accepted its credentials, and their addresses count.
+    fn file_of_cluster(
         &self,
-        decision: &mut JoinDecision,
-        members: &[Member],
-        may_replace: bool,
-        is_own: bool,
-    ) {
-        let peer = &self.file.members[&self.line].peer;
-        let at_address = members.iter().find(|it| it.address == *peer);
-        let has_moved = |it: &&Member| it.id == self.line && it.reachable == Some(false);
-        let former = at_address.or(members.iter().find(has_moved));
-        let is_member = |id: u64| members.iter().any(|it| it.id == id);
-        let highest = members
-            .iter()
-            .map(|it| it.id)
-            .chain(self.file.members.keys().copied())
-            .max()
-            .unwrap_or(0);
-        let is_learner = former.is_some_and(|it| !it.voter);
-        decision.role = Some(if is_learner {
-            Role::Learner
-        } else {
-            Role::Voter
-        });
-        decision.sets_data_aside = may_replace;
-
-        let is_half_done = self.is_joining && !self.own.exists && self.configured_id > highest;
-        if is_half_done {
-            decision.id = self.configured_id;
-            decision.sets_data_aside = true;
-            decision.removes = former.map(|it| it.id);
-        } else if let Some(former) = former.filter(|_| !may_replace) {
-            // It may be a founder that comes late.
-            decision.id = former.id;
-        } else if former.is_some() || is_own || is_member(self.line) {
-            decision.id = highest.max(self.configured_id) + 1;
-            decision.removes = former.map(|it| it.id);
+        cluster: &RunningCluster,
+        differences: &mut Vec<String>,
+    ) -> ClusterFile {
+        let mut file = self.file.clone();
+        file.cluster_id = Some(cluster.id.clone());
+        for credential in Credential::ALL {
+            if let Some(pair) = credential.of_file(&file)
+                && !self.probes.rotating.contains(&credential)
+            {
+                credential.set_in_file(&mut file, CredentialPair::new(&pair.current, None));
+            }
         }
+        for (id, line) in file.members.iter_mut().filter(|(id, _)| **id != self.line) {
+            if let Some(member) = cluster.member_of_line(&self.file, *id)
+                && member.address != line.peer
+            {
+                differences.push(format!(
+                    "node {id} is at {}, and not at {}",
+                    member.address, line.peer
+                ));
+                line.peer.clone_from(&member.address);
+                line.http.clone_from(&member.http);
+            }
+        }
+        file
     }
 }

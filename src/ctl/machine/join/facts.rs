@@ -1,25 +1,56 @@
-//! Reads what `join` depends on: the machine's own data, and the clusters that answer.
+//! Reads what `join` depends on: the machine's own data and history, and the cluster that answers.
 
+use serde::{Deserialize, Serialize};
+
+use super::probe::{self, ProbeResults};
+use super::survey::{ClusterSurvey, Corrections, RunningCluster};
 use crate::config::cluster_file::ClusterFile;
-use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::config::sections::Sections;
+use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
+use crate::ctl::machine::cluster::file;
+use crate::ctl::machine::cluster::history::{self, MemberHistory};
 use crate::ctl::machine::own_service::OwnService;
-use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::read_text;
 use crate::ctl::machine::steps::aside;
-use crate::format::wire::api::answers::{Member, Status};
+use crate::format::wire::api::answers::Status;
+use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
 use crate::migration::summary::DataSummary;
 
+/// What the operator has asked for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct JoinRequest {
+    pub(super) may_replace: bool,
+    pub(super) is_learner: bool,
+}
+
 /// What the decision depends on.
-pub(super) struct JoinFacts<'a> {
-    pub(super) file: &'a ClusterFile,
+pub(super) struct JoinFacts {
+    /// With the corrections.
+    pub(super) file: ClusterFile,
+    pub(super) corrections: Corrections,
     pub(super) line: u64,
     /// The id in the service's configuration, and whether that has `cluster.join`.
     pub(super) configured_id: u64,
     pub(super) is_joining: bool,
-    pub(super) has_fitting_id: bool,
     pub(super) own: OwnData,
-    pub(super) newest: Option<AnsweringCluster>,
+    pub(super) history: MemberHistory,
+    /// The credentials of the service that have a second value.
+    pub(super) rotating: Vec<(Credential, CredentialPair)>,
+    pub(super) unfinished: Option<UnfinishedJoin>,
+    pub(super) cluster: Option<RunningCluster>,
+    /// Empty for a member that can only keep its data.
+    pub(super) probes: ProbeResults,
+}
+
+/// What a `join` has decided, from its first step to its last. The cluster may forget both the former
+/// member's role and that it is being replaced. This is a stored format: see docs/design/formats.md.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct UnfinishedJoin {
+    pub(super) cluster_id: String,
+    pub(super) id: u64,
+    pub(super) role: Role,
+    pub(super) replaces: bool,
 }
 
 /// The data on this machine.
@@ -31,79 +62,73 @@ pub(super) struct OwnData {
     pub(super) has_files: bool,
     pub(super) cluster_id: Option<String>,
     pub(super) applied: Option<u64>,
-    /// Whether its node runs, and is neither barred nor damaged.
-    pub(super) works: bool,
+    pub(super) node: NodeState,
     /// Whether its node runs, and is the only member of its cluster.
     pub(super) is_alone: bool,
 }
 
-pub(super) struct AnsweringCluster {
-    pub(super) id: String,
-    /// The lines of the file whose nodes belong to it.
-    pub(super) lines: Vec<u64>,
-    /// `None` without a leader.
-    pub(super) members: Option<Vec<Member>>,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum NodeState {
+    /// It is stopped, barred or corrupt.
+    #[default]
+    Down,
+    WithoutLeader,
+    Works,
 }
 
-impl<'a> JoinFacts<'a> {
+impl JoinFacts {
     pub(super) fn read(
-        file: &'a ClusterFile,
+        mut file: ClusterFile,
         line: u64,
         service: &OwnService,
-    ) -> Result<Self, CtlError> {
-        let own_status = service.status();
-        let own = OwnData::read(service, own_status.as_ref());
-        let others = file.members.keys().copied().filter(|id| *id != line);
+        request: JoinRequest,
+    ) -> Self {
+        let own = OwnData::read(service, service.status().as_ref());
         let settings = service.loaded.as_ref().map(|it| &it.settings);
         let configured_id = settings.map_or(line, |it| it.node.id);
         let is_joining = settings.is_some_and(|it| it.cluster.join);
         // A node that was started alone by mistake is node 1 of a cluster that does not count.
-        let has_fitting_id = configured_id == line || is_joining;
-        let own_status = own_status.filter(|_| has_fitting_id);
-        let mut statuses = Vec::from_iter(own_status.map(|status| (line, status)));
-        for (id, answer) in ClusterAccess::to_lines(file, others.collect()).statuses()? {
-            match answer {
-                Ok(status) => statuses.push((id, status)),
-                Err(CtlError::NoAnswer(_) | CtlError::Refused { status: 503, .. }) => {}
-                // A member with data founds nothing, and may be the first to get new tokens or TLS.
-                Err(_) if own.exists => {}
-                Err(error) => {
-                    return Err(Refusal::Stranger {
-                        id,
-                        why: error.to_string(),
-                    }
-                    .into());
-                }
-            }
+        let counts = service.is_up && (configured_id == line || is_joining);
+        let survey = ClusterSurvey::read(&mut file, Some(line), settings.filter(|_| counts));
+        let unfinished = read_text(&service.service.unfinished_join_file());
+        let unfinished: Option<UnfinishedJoin> =
+            unfinished.and_then(|text| serde_json::from_str(&text).ok());
+        let mut probes = ProbeResults::default();
+        if !own.exists || request.may_replace || unfinished.is_some() {
+            probes = probe::run(&file, line, &survey);
         }
-        statuses.retain(|(_, status)| status.serving_cluster().is_some());
-        let newest = statuses
-            .iter()
-            .max_by_key(|(_, status)| status.last_log_index);
-        let newest = newest
-            .and_then(|(_, status)| status.cluster_id.clone())
-            .map(|id| {
-                let of_it = statuses
-                    .iter()
-                    .filter(|(_, it)| it.cluster_id.as_ref() == Some(&id));
-                let lines: Vec<_> = of_it.map(|(line, _)| *line).collect();
-                let members = ClusterAccess::to_lines(file, lines.clone()).members_soon();
-                AnsweringCluster {
-                    id,
-                    lines,
-                    members: members.map(|it| it.members),
-                }
-            });
-        Ok(Self {
+        Self {
             file,
+            corrections: survey.corrections,
             line,
             configured_id,
             is_joining,
-            has_fitting_id,
             own,
-            newest,
-        })
+            history: settings
+                .map(|settings| read_history(service, settings))
+                .unwrap_or_default(),
+            rotating: settings.map(rotating_credentials).unwrap_or_default(),
+            unfinished,
+            cluster: survey.cluster,
+            probes,
+        }
     }
+}
+
+fn read_history(service: &OwnService, settings: &Sections) -> MemberHistory {
+    let copy = file::copy_of(&service.service);
+    MemberHistory {
+        in_force: history::values_in_force(settings, copy.as_ref()),
+        fingerprints: file::history_of(&service.service, settings),
+        is_complete: !settings.cluster.join || copy.is_none(),
+    }
+}
+
+fn rotating_credentials(settings: &Sections) -> Vec<(Credential, CredentialPair)> {
+    let pairs = Credential::ALL
+        .into_iter()
+        .filter_map(|credential| Some((credential, credential.of_settings(settings)?)));
+    pairs.filter(|(_, pair)| pair.second.is_some()).collect()
 }
 
 impl OwnData {
@@ -111,15 +136,20 @@ impl OwnData {
         let dir = service.data_dir();
         let has_files = durable::has_node_data(dir.path());
         if let Some(status) = status {
+            let node = if status.barred.is_some() || status.integrity.damage.is_some() {
+                NodeState::Down
+            } else if status.leader.is_none() {
+                NodeState::WithoutLeader
+            } else {
+                NodeState::Works
+            };
             return Self {
                 exists: status.last_applied.is_some_and(|index| index > 0)
                     || status.barred.is_some(),
                 has_files,
                 cluster_id: status.cluster_id.clone(),
                 applied: status.last_applied,
-                works: status.barred.is_none()
-                    && status.integrity.damage.is_none()
-                    && status.leader.is_some(),
+                node,
                 is_alone: status.members.len() == 1,
             };
         }

@@ -1,12 +1,18 @@
 //! `aspenctl join`: makes this machine a member of the cluster in a file.
 //!
-//! `facts` asks the members, `decision` chooses the id and the way to join, `config` works out the
-//! settings, and `plan` has the steps. `via` does it on all members.
+//! The running cluster is the source of truth, and the file may be out of date. `survey` asks the members,
+//! and corrects the file's lines by them. `probe` tries the file's credentials on them. `facts` adds this
+//! machine, `decision` chooses the id and the way to join, `config` works out the settings, and `plan` has
+//! the steps. `via` does it on all members.
 
 mod config;
 mod decision;
 mod facts;
+#[cfg(test)]
+mod model;
 mod plan;
+mod probe;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod via;
@@ -16,22 +22,21 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::decision::JoinDecision;
-use self::facts::JoinFacts;
-use super::cluster::via::{RemoteMachines, parse_template};
+use self::decision::{JoinAction, JoinDecision};
+use self::facts::{JoinFacts, JoinRequest};
+use super::cluster::via::parse_template;
 use super::cluster::{file, host_of, is_local, port_of};
 use super::facts::nodes::MachineFacts;
+use super::lock::take_machine;
 use super::own_service::OwnService;
-use super::plan::{FactSheet, take_machine};
+use super::plan::FactSheet;
 use super::refusal::Refusal;
-use super::reports;
 use super::service::{self, PackagedService};
 use super::summary;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::requests::Role;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]
@@ -57,20 +62,14 @@ pub(crate) struct JoinOptions {
 
 pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
-    if let Some(template) = options.via.clone() {
-        let mut machines = RemoteMachines {
+    if let Some(template) = &options.via {
+        return via::run_on_all(
             template,
-            file: file::read(&options.file)?,
-        };
-        let arguments = if options.replace {
-            "join - --replace"
-        } else {
-            "join -"
-        };
-        let reports = machines.dry_run(arguments)?;
-        reports::take_ports(&mut machines, &reports);
-        let plan = via::plan(&machines, &reports, arguments);
-        return plan.carry_out(consent, json, || reports::summary(&machines.file));
+            file::read(&options.file)?,
+            options.replace,
+            consent,
+            json,
+        );
     }
     let _lock = take_machine(consent)?;
     service::owner()?;
@@ -79,14 +78,14 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let machine = MachineFacts::read(None)?;
     let own = choose_service(&file, line, &machine)?;
     take_known_ports(&mut file, &own);
-    let facts = JoinFacts::read(&file, line, &own)?;
-    let mut decision = facts.decide(options.replace)?;
-    if options.learner {
-        decision.role = Some(Role::Learner);
-    }
-    let config = config::read(&file, line, &own, &decision)?;
-    let plan = plan::plan(&own, &file.members[&line].peer, &decision, config);
-    plan.carry_out(consent, json, || summary(&file, &own, &decision))
+    let request = JoinRequest {
+        may_replace: options.replace,
+        is_learner: options.learner,
+    };
+    let decision = JoinFacts::read(file, line, &own, request).decide(request)?;
+    let config = config::read(line, &own, &decision)?;
+    let plan = plan::plan(&own, line, &decision, config);
+    plan.carry_out(consent, json, || summary(&own, &decision))
 }
 
 fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, Refusal> {
@@ -145,19 +144,22 @@ fn take_known_ports(file: &mut ClusterFile, own: &OwnService) {
     }
 }
 
-fn summary(file: &ClusterFile, own: &OwnService, decision: &JoinDecision) -> FactSheet {
+fn summary(own: &OwnService, decision: &JoinDecision) -> FactSheet {
     let unit = own.service.unit();
     let id = decision.id;
-    let mut sheet = FactSheet::new(match decision.access {
-        Some(_) => format!("Done. {unit} is node {id} of the cluster."),
-        None => format!(
-            "Done. {unit} runs as node {id}. The cluster serves once most of its members do."
-        ),
+    let mut sheet = FactSheet::new(if decision.cluster_lines.is_some() {
+        format!("Done. {unit} is node {id} of the cluster.")
+    } else if decision.action == JoinAction::Keep && decision.changes_secret() {
+        format!(
+            "Done. {unit} runs as node {id}. It reaches only the members that have the new secret."
+        )
+    } else {
+        format!("Done. {unit} runs as node {id}. The cluster serves once most of its members do.")
     });
     if decision.sets_data_aside {
         summary::add_result(&mut sheet, &own.data_dir());
     }
-    if file.ca.is_some() {
+    if decision.file.ca.is_some() {
         let ca = own
             .service
             .cluster_dir()

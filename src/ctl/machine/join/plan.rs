@@ -1,46 +1,123 @@
 //! The plan of `join`. It reads and changes nothing.
 //!
-//! The new settings are written before the cluster removes anyone: they hold the new id, so a later run
-//! finds it.
+//! The cluster removes a former member only once its successor runs, so no failure on the machine costs
+//! the cluster a member. The new id and role are noted first, for a run that has to be repeated.
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
-use crate::config::sections::Sections;
+use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
-use crate::ctl::machine::steps::{ClusterStep, DataStep, ExpectedNode, UnitStep};
+use crate::ctl::machine::steps::{
+    ClusterStep, DataStep, ExpectedCredentials, ExpectedNode, FileStep, UnitStep,
+};
 
-/// `peer` is the address at which the other members reach this one.
+/// What `--via` needs of a member's plan.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct MemberFacts {
+    pub(super) action: JoinAction,
+    pub(super) port: u16,
+    pub(super) changes_secret: bool,
+    pub(super) has_own_certificate: bool,
+    /// The members that the file lacks, if it has changes that they need too.
+    pub(super) left_out: Vec<u64>,
+}
+
+/// `line` is the machine's line in the cluster file.
 pub(super) fn plan(
     own: &OwnService,
-    peer: &str,
+    line: u64,
     decision: &JoinDecision,
-    config: MemberConfig,
+    mut config: MemberConfig,
 ) -> Plan {
     let unit = own.service.unit();
+    let peer = &decision.file.members[&line].peer;
     let mut plan = describe(own, peer, decision, &config);
-    // A member that serves with these settings only loads its new certificate.
+    let unfinished_file = own.service.unfinished_join_file();
+    if let Some(joins) = &decision.joins {
+        let purpose = format!("Note that this machine becomes node {}", joins.id);
+        plan.add(FileStep::write_private(
+            unfinished_file.clone(),
+            json!(joins).to_string(),
+            &purpose,
+        ));
+    }
+    start_node(&mut plan, own, decision, &mut config);
+    if decision.sets_data_aside {
+        // The cluster would bar the former data from here on.
+        own.undo_steps_so_far(&mut plan);
+    }
+    if let Some(lines) = &decision.cluster_lines {
+        let mut access = ClusterAccess::to_lines(&decision.file, lines.iter().copied());
+        if decision.action == JoinAction::Keep {
+            access = access.with_local(line, &config.settings);
+        }
+        if let Some(id) = decision.removes {
+            plan.add(ClusterStep::RemoveMember {
+                access: access.clone(),
+                id,
+            });
+        }
+        plan.add(ClusterStep::AddMember {
+            access,
+            unit,
+            settings: Box::new(config.settings),
+            peer: peer.clone(),
+            role: decision.joins.as_ref().map(|joins| joins.role),
+        });
+    }
+    if decision.action == JoinAction::Keep {
+        own.undo_steps_so_far(&mut plan);
+    }
+    if decision.interim_file != decision.file {
+        let purpose = "Note in the member's cluster file that the changes are applied";
+        plan.add(FileStep::write_private(
+            own.service.cluster_file(),
+            decision.file.to_text(),
+            purpose,
+        ));
+    }
+    if decision.joins.is_some() {
+        let purpose = "Note that the node has joined".to_owned();
+        plan.add(FileStep::Remove {
+            path: unfinished_file,
+            purpose,
+        });
+    }
+    plan
+}
+
+/// Adds all that happens on this machine, until the node runs with its new settings.
+fn start_node(
+    plan: &mut Plan,
+    own: &OwnService,
+    decision: &JoinDecision,
+    config: &mut MemberConfig,
+) {
+    let unit = own.service.unit();
+    let dir = own.data_dir();
+    // A member that serves with these settings only loads its new credentials.
     let is_restarted =
         !own.is_up || own.is_guarded || decision.sets_data_aside || config.needs_restart;
     if is_restarted {
         plan.add_all(own.stop_steps());
     }
-    plan.add_all(config.steps);
-    if let Some(access) = decision.access.clone()
+    plan.add_all(std::mem::take(&mut config.steps));
+    if decision.action != JoinAction::Keep {
+        plan.add(DataStep::Create(dir.clone()));
+    }
+    if let Some(joins) = &decision.joins
         && decision.sets_data_aside
     {
-        let id = decision.removes;
-        plan.add(ClusterStep::RemoveMember { access, id });
-        // The cluster would bar the former data from here on.
-        own.undo_steps_so_far(&mut plan);
-        plan.add(DataStep::set_aside(own.data_dir()));
+        plan.add(DataStep::set_aside(dir.clone()));
         plan.add(DataStep::AssignCluster {
-            dir: own.data_dir(),
-            node_id: decision.id,
-            cluster_id: decision.cluster_id.clone(),
+            dir,
+            node_id: joins.id,
+            cluster_id: joins.cluster_id.clone(),
         });
     }
     if is_restarted {
@@ -54,19 +131,11 @@ pub(super) fn plan(
         settings: config.settings.clone(),
         data: None,
     })));
-    if let Some(access) = decision.access.clone() {
-        plan.add(ClusterStep::AddMember {
-            access,
-            unit,
-            settings: Box::new(config.settings),
-            peer: peer.to_owned(),
-            role: decision.role,
-        });
-    }
-    if !decision.sets_data_aside {
-        own.undo_steps_so_far(&mut plan);
-    }
-    plan
+    plan.add(UnitStep::AwaitCredentials(Box::new(ExpectedCredentials {
+        unit,
+        settings: config.settings.clone(),
+        former: own.loaded.as_ref().map(|loaded| loaded.settings.clone()),
+    })));
 }
 
 /// A plan without steps.
@@ -85,20 +154,42 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
         (JoinAction::Join, None) => format!("The cluster has a leader. {unit} joins it."),
     });
     let id = decision.id;
-    let port = config.settings.http.listen.port();
-    let fields =
-        json!({"unit": unit, "node_id": id, "peer": peer, "action": decision.action, "port": port});
+    let text = format!("id {id}, reached by peers at {peer}");
     found.add(
         "node",
-        &format!("id {id}, reached by peers at {peer}"),
-        fields,
+        &text,
+        json!({"unit": unit, "node_id": id, "peer": peer}),
     );
+    found.add_fields(json!(MemberFacts {
+        action: decision.action,
+        port: config.settings.http.listen.port(),
+        changes_secret: decision.changes_secret(),
+        has_own_certificate: config.has_own_certificate,
+        left_out: if decision.changes.is_empty() {
+            Vec::new()
+        } else {
+            decision.unlisted.clone()
+        },
+    }));
     figures::add_clients(&mut found, &config.settings);
+    let mut differences = decision.differences.clone();
+    differences.extend(decision.changes.iter().map(ToString::to_string));
+    if config.has_own_certificate {
+        differences.push("the API has a certificate of your own, which stays".to_owned());
+    }
+    for difference in &differences {
+        found.add("differs", difference, json!({"differences": differences}));
+    }
 
     let mut warnings = decision.warnings.clone();
     warnings.extend(config.warning.map(str::to_owned));
-    if let Some(present) = &own.loaded {
-        warnings.extend(replaced_secrets(&present.settings, &config.settings));
+    let mut changes = decision.changes.iter();
+    if changes.any(|change| change.subject.is_credential() && change.from.is_some()) {
+        warnings.push(
+            "What the file replaces stops working on this node at once, and every member needs the same file. \
+             aspenctl rotate replaces a token or the secret without a failed request."
+                .to_owned(),
+        );
     }
     Plan {
         found,
@@ -109,31 +200,4 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
             .to_owned(),
         ..Plan::default()
     }
-}
-
-/// An old file would bring back a token that the operator has withdrawn.
-fn replaced_secrets(present: &Sections, new: &Sections) -> Vec<String> {
-    let secrets = [
-        ("http.token", &present.http.token, &new.http.token),
-        (
-            "http.admin_token",
-            &present.http.admin_token,
-            &new.http.admin_token,
-        ),
-        (
-            "cluster.secret",
-            &present.cluster.secret,
-            &new.cluster.secret,
-        ),
-    ];
-    let mut warnings = Vec::new();
-    for (key, present, new) in secrets {
-        if present.is_some() && present != new {
-            warnings.push(format!(
-                "the file has another {key} than this node, and replaces it. If the node's is the \
-                 newer one, make a new file with aspenctl cluster-file."
-            ));
-        }
-    }
-    warnings
 }

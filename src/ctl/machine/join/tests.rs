@@ -5,7 +5,12 @@ use serde_json::json;
 
 use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
-use super::facts::{AnsweringCluster, JoinFacts, OwnData};
+use super::facts::{JoinFacts, JoinRequest, NodeState, OwnData};
+use super::probe::{ProbeResults, Problem};
+use super::survey::{Corrections, RunningCluster};
+use crate::config::cluster_file::ClusterFile;
+use crate::config::settings::Secret;
+use crate::ctl::machine::cluster::history::{self, MemberHistory, Subject};
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::samples::{self, assert_steps};
@@ -27,6 +32,8 @@ enum Others {
     Silent,
     WithoutLeader,
     Members(&'static [u64]),
+    /// These members, after the last one was removed.
+    Without(&'static [u64], u64),
 }
 
 fn member(id: u64) -> Member {
@@ -35,41 +42,61 @@ fn member(id: u64) -> Member {
         .unwrap()
 }
 
-fn decide(disk: Disk, others: Others, may_replace: bool) -> Result<JoinDecision, Refusal> {
-    let file = samples::note("cluster-upgraded-3").cluster_file().unwrap();
-    let with_data = |cluster: &str, works| OwnData {
+/// A file that release 0.5.0 has written.
+fn file() -> ClusterFile {
+    samples::note("cluster-upgraded-3").cluster_file().unwrap()
+}
+
+fn facts(disk: Disk, others: Others) -> JoinFacts {
+    let with_data = |cluster: &str, node| OwnData {
         exists: true,
         has_files: true,
         cluster_id: Some(cluster.to_owned()),
-        works,
+        node,
         ..OwnData::default()
     };
-    let answering = |members| AnsweringCluster {
+    let answering = |ids: Option<&[u64]>, former: &[u64]| RunningCluster {
         id: "ours".to_owned(),
-        lines: vec![1, 2],
-        members,
+        lines: [1, 2].into(),
+        members: ids.map(|ids| ids.iter().copied().map(member).collect()),
+        former: former.iter().copied().collect(),
+        ..RunningCluster::default()
     };
-    let facts = JoinFacts {
-        file: &file,
+    let in_force = history::values_of(&file());
+    JoinFacts {
+        file: file(),
+        corrections: Corrections::default(),
         line: 3,
         configured_id: 3,
         is_joining: false,
-        has_fitting_id: true,
         own: match disk {
             Disk::Empty => OwnData::default(),
-            Disk::Working => with_data("ours", true),
-            Disk::Stopped => with_data("ours", false),
-            Disk::OfOtherCluster => with_data("other", true),
+            Disk::Working => with_data("ours", NodeState::Works),
+            Disk::Stopped => with_data("ours", NodeState::Down),
+            Disk::OfOtherCluster => with_data("other", NodeState::Works),
         },
-        newest: match others {
+        history: MemberHistory {
+            fingerprints: history::fingerprints(&in_force),
+            in_force,
+            is_complete: true,
+        },
+        rotating: Vec::new(),
+        unfinished: None,
+        cluster: match others {
             Others::Silent => None,
-            Others::WithoutLeader => Some(answering(None)),
-            Others::Members(ids) => {
-                Some(answering(Some(ids.iter().copied().map(member).collect())))
-            }
+            Others::WithoutLeader => Some(answering(None, &[])),
+            Others::Members(ids) => Some(answering(Some(ids), &[])),
+            Others::Without(ids, removed) => Some(answering(Some(ids), &[removed])),
         },
-    };
-    facts.decide(may_replace)
+        probes: ProbeResults::default(),
+    }
+}
+
+fn decide(disk: Disk, others: Others, may_replace: bool) -> Result<JoinDecision, Refusal> {
+    facts(disk, others).decide(JoinRequest {
+        may_replace,
+        is_learner: false,
+    })
 }
 
 const ALL: Others = Others::Members(&[1, 2, 3]);
@@ -91,6 +118,18 @@ fn a_machine_founds_keeps_or_joins_by_its_data_and_by_who_answers() {
         (Disk::Empty, ALL, true, (Join, 4, Some(3))),
         (Disk::Stopped, ALL, true, (Join, 4, Some(3))),
         (
+            Disk::Empty,
+            Others::Without(&[1, 2, 3], 4),
+            true,
+            (Join, 5, Some(3)),
+        ),
+        (
+            Disk::Working,
+            Others::Without(&[1, 2], 3),
+            true,
+            (Join, 4, None),
+        ),
+        (
             Disk::OfOtherCluster,
             Others::Members(&[1]),
             true,
@@ -110,6 +149,18 @@ fn no_data_is_given_up_unasked_or_without_a_leader() {
         (Disk::OfOtherCluster, ALL, false, "With --replace"),
         (
             Disk::Stopped,
+            Others::Without(&[1, 2], 3),
+            false,
+            "stays removed",
+        ),
+        (
+            Disk::Empty,
+            Others::Without(&[1, 2], 3),
+            false,
+            "stays removed",
+        ),
+        (
+            Disk::Stopped,
             Others::Silent,
             true,
             "no cluster with a leader",
@@ -126,22 +177,113 @@ fn no_data_is_given_up_unasked_or_without_a_leader() {
     }
 }
 
+#[test]
+fn no_cluster_is_founded_if_there_is_a_sign_of_one() {
+    for (problem, part) in [
+        (Problem::Rejects("401".to_owned()), "aspenctl cluster-file"),
+        (Problem::Untrusted("expired".to_owned()), "expired"),
+        (Problem::Unusable("db1:8080".to_owned()), "db1:8080"),
+    ] {
+        let mut facts = facts(Disk::Empty, Others::Silent);
+        facts.probes.problems = vec![(1, Problem::Silent("down".to_owned())), (2, problem)];
+        let refusal = facts
+            .decide(JoinRequest::default())
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            refusal.contains(part) && !refusal.contains("no cluster"),
+            "{refusal}"
+        );
+    }
+    let mut facts = facts(Disk::Empty, Others::Silent);
+    facts.file.cluster_id = Some("ours".to_owned());
+    assert!(matches!(
+        facts.decide(JoinRequest::default()),
+        Err(Refusal::NoLeader(_))
+    ));
+}
+
+/// What a founder that release 0.5.0 has set up, or a later member, makes of a file after `edit`.
+fn verdict(is_founder: bool, edit: impl FnOnce(&mut JoinFacts)) -> String {
+    let mut facts = facts(Disk::Working, ALL);
+    facts.history.is_complete = is_founder;
+    edit(&mut facts);
+    match facts.decide(JoinRequest::default()) {
+        Ok(decision) => Vec::from_iter(decision.changes.iter().map(ToString::to_string)).join("; "),
+        Err(refusal) => refusal.to_string(),
+    }
+}
+
+#[test]
+fn a_change_is_applied_only_if_it_is_known_to_be_deliberate() {
+    let new = || Secret::new("a-value-that-nobody-has-had-so-far");
+    let new_token = |facts: &mut JoinFacts| facts.file.token = Some(new());
+    let new_port = |facts: &mut JoinFacts| {
+        facts.file.members.get_mut(&1).unwrap().http = Some("10.0.0.1:81".to_owned())
+    };
+    let new_file = |facts: &mut JoinFacts| {
+        new_token(facts);
+        facts.file.secret = new();
+        facts.file.admin_token = Some(new());
+        facts.file.ca.as_mut().unwrap().certificate.push(0);
+    };
+    let in_current_file = |facts: &mut JoinFacts| {
+        history::record(&mut facts.file);
+        new_token(facts);
+    };
+    let rotated = |facts: &mut JoinFacts| {
+        drop(
+            facts
+                .history
+                .in_force
+                .insert(Subject::Token, "newer".to_owned()),
+        )
+    };
+    for (found, part) in [
+        (
+            verdict(false, in_current_file),
+            "another http.token, which replaces",
+        ),
+        (verdict(true, new_token), "may be out of date"),
+        (verdict(true, rotated), "it has a former http.token"),
+        (verdict(true, new_port), "API address of member 1 changes"),
+        (verdict(false, new_port), "may be out of date"),
+        (verdict(true, new_file), "another CA, which replaces"),
+        (verdict(false, new_file), "may be out of date"),
+        (
+            verdict(true, |facts| facts.file.token = None),
+            "never removes",
+        ),
+    ] {
+        assert!(found.contains(part), "{part}: {found}");
+    }
+    assert_eq!(verdict(false, |_| ()), "");
+}
+
 fn plan(disk: Disk, may_replace: bool, needs_restart: bool) -> Plan {
     let config = MemberConfig {
         settings: samples::config("").settings,
         needs_restart,
         warning: None,
+        has_own_certificate: false,
         steps: vec![FileStep::write("/config".into(), String::new(), "Write")],
     };
     let decision = decide(disk, ALL, may_replace).unwrap();
-    super::plan::plan(&samples::own_service(), "10.0.0.3:7000", &decision, config)
+    super::plan::plan(&samples::own_service(), 3, &decision, config)
 }
 
 #[test]
-fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_new_id() {
+fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_its_successor_runs() {
     assert_steps(
         &plan(Disk::Working, false, false),
-        &["Write", "Reload", "Check its", "Have the cluster store"],
+        &[
+            "Write",
+            "Reload",
+            "Check its directory",
+            "Check its tokens",
+            "Have the cluster store",
+        ],
     );
     assert_steps(
         &plan(Disk::Working, false, true),
@@ -152,36 +294,38 @@ fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_it_has_its_
             "Allow",
             "Enable",
             "Start",
-            "Check its",
+            "Check its directory",
+            "Check its tokens",
             "Have the cluster store",
         ],
     );
     assert_steps(
         &plan(Disk::Stopped, true, false),
         &[
+            "Note that this machine becomes node 4",
             "Keep",
             "Stop",
             "Write",
-            "Have the other members remove node 3",
+            "Create",
             "Set the data aside",
             "Let the node join only",
             "Allow",
             "Enable",
             "Start",
-            "Check its",
+            "Check its directory",
+            "Check its tokens",
+            "Have the other members remove node 3",
             "Have the cluster add",
+            "Note that the node has joined",
         ],
     );
 }
 
 #[test]
-fn a_failure_is_undone_until_the_data_is_set_aside() {
+fn a_failure_is_undone_until_the_cluster_removes_the_former_member() {
     samples::assert_undone_up_to(
         &plan(Disk::Working, false, true),
         Some("Have the cluster store"),
     );
-    samples::assert_undone_up_to(
-        &plan(Disk::Stopped, true, false),
-        Some("Have the other members remove"),
-    );
+    samples::assert_undone_up_to(&plan(Disk::Stopped, true, false), Some("Check its tokens"));
 }

@@ -13,8 +13,9 @@ use clap::builder::TypedValueParser as _;
 
 use self::facts::DamageFacts;
 use super::facts::nodes::MachineFacts;
+use super::lock::take_machine;
 use super::own_service::OwnService;
-use super::plan::{FactSheet, take_machine};
+use super::plan::FactSheet;
 use super::service::full_unit_name;
 use super::{summary, systemd};
 use crate::config::visible_path;

@@ -48,6 +48,9 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     let peer = peer_address(&facts.settings, facts.data.as_ref());
     let mut plan = describe(own, facts, &peer)?;
     plan.add_all(own.stop_steps());
+    if facts.data.is_none() {
+        plan.add(DataStep::Create(dir.clone()));
+    }
     plan.add(DataStep::set_aside(dir.clone()));
     plan.add(DataStep::Restore {
         from: facts.backup.clone(),
@@ -123,7 +126,7 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
     Ok(Plan {
         found,
         warnings,
- units: vec![unit],
+        units: vec![unit],
         after_failure: "The former data is set aside, not deleted. Remove the cause, and run the command again.".to_owned(),
         ..Plan::default()
     })

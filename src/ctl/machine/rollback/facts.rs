@@ -1,10 +1,12 @@
 //! Reads all that the plan of a rollback depends on.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::legacy_unit;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::{chooses_redb, text_with_sqlite};
+use crate::ctl::machine::cluster::access::PATIENCE;
 use crate::ctl::machine::drop_ins::for_instance;
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
@@ -36,6 +38,8 @@ pub(super) struct RollbackFacts {
     pub(super) files_that_choose_redb: Vec<PathBuf>,
     pub(super) data: DataState,
     pub(super) is_service_up: bool,
+    /// How long the other members may be silent.
+    pub(super) patience: Duration,
 }
 
 /// What the data directory holds.
@@ -86,6 +90,7 @@ impl RollbackFacts {
             files_that_choose_redb: Vec::new(),
             data: DataState::InUseByLegacyNode,
             is_service_up: service.is_some_and(|node| node.unit.is_up()),
+            patience: PATIENCE,
         }
     }
 

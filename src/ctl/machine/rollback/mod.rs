@@ -1,7 +1,8 @@
 //! `aspenctl rollback`: `facts` reads the machine, `legacy_unit` tries that unit, and `plan` decides the
-//! steps. `via` has all members of a cluster go back.
+//! steps. `via` has all members of a cluster go back, and `leader` asks how they fare then.
 
 mod facts;
+mod leader;
 mod legacy_unit;
 mod plan;
 #[cfg(test)]
@@ -14,14 +15,15 @@ use clap::Args;
 use serde_json::json;
 
 use self::facts::RollbackFacts;
-use self::via::RollbackStage;
+use self::via::RollbackPart;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::via::parse_template;
 use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::lock;
 use crate::ctl::machine::note::UpgradeNote;
-use crate::ctl::machine::plan::{FactSheet, Plan, take_machine};
+use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::steps::{DataStep, Step};
@@ -48,7 +50,10 @@ pub(crate) struct RollbackOptions {
     id: Option<u64>,
     /// The part that --via has this member do
     #[arg(long, hide = true)]
-    stage: Option<RollbackStage>,
+    part: Option<RollbackPart>,
+    /// --via of release 0.5.0 sends this, and is told to upgrade
+    #[arg(long, hide = true, value_parser = ["check", "stop", "convert", "send", "receive", "finish"])]
+    stage: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -57,10 +62,13 @@ pub(crate) struct RollbackOptions {
 pub(super) type PlanUndo = fn(&String) -> Result<Vec<Step>, CtlError>;
 
 pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Result<bool, CtlError> {
-    if let Some(template) = options.via.clone() {
+    if options.stage.is_some() {
+        return Err(Refusal::EarlierController.into());
+    }
+    if let Some(template) = &options.via {
         return via::run_on_all(template, options.cluster.as_deref(), &options.consent, json);
     }
-    let _lock = take_machine(&options.consent)?;
+    let _lock = lock::share_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);
     let machine = MachineFacts::read(unit.as_ref())?;
     machine.require_readable_notes()?;
@@ -69,26 +77,36 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
-            let mut legacy = machine.legacy_nodes().map(|node| &node.unit.name);
-            let legacy = legacy.find(|name| unit.as_ref().is_none_or(|unit| unit == *name));
+            let mut legacy = machine.legacy_nodes();
+            let legacy =
+                legacy.find(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
             let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
-            let plan = Plan::nothing_to_do(&format!("{legacy} is a legacy node"));
+            let mut plan = Plan::nothing_to_do(&format!("{} is a legacy node", legacy.unit.name));
+            if options.part == Some(RollbackPart::Leader) {
+                let addresses = legacy
+                    .process
+                    .iter()
+                    .flat_map(|process| &process.listens_on);
+                let has_leader = addresses.copied().find_map(leader::has_leader);
+                plan.found.add_fields(json!({"has_leader": has_leader}));
+            }
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
-        [note] => match options.stage {
-            Some(stage) => via::run_stage(stage, note, &machine, &options.consent, json),
-            None => {
-                let facts = RollbackFacts::read(note, &machine)?;
-                let mut plan = plan::plan(&facts, &machine, Some(undo))?;
-                let needs_others =
-                    |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
-                if plan.steps.iter().any(needs_others) {
-                    plan.warnings.push(NEEDS_OTHERS.to_owned());
-                }
-                let summary = || summary(&facts.note, &machine);
-                plan.carry_out(&options.consent, json, summary)
+        [note] => {
+            let _lock = lock::take_node(&note.legacy.unit, &options.consent)?;
+            if let Some(part) = options.part {
+                let plan = via::plan_of_part(part, note, &machine)?;
+                return plan.carry_out(&options.consent, json, FactSheet::default);
             }
-        },
+            let facts = RollbackFacts::read(note, &machine)?;
+            let mut plan = plan::plan(&facts, &machine, Some(undo))?;
+            let needs_others =
+                |step: &Step| matches!(step, Step::Data(DataStep::ExchangeLegacyFiles { .. }));
+            if plan.steps.iter().any(needs_others) {
+                plan.warnings.push(NEEDS_OTHERS.to_owned());
+            }
+            plan.carry_out(&options.consent, json, || summary(&facts.note, &machine))
+        }
         _ => {
             let units = candidates.iter().map(|it| it.legacy.unit.clone()).collect();
             Err(Refusal::SeveralNodes {
@@ -123,10 +141,11 @@ pub(super) fn problem(
 
 fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
     let unit = &note.legacy.unit;
-    let mut sheet = FactSheet::new(format!(
-        "Done. The legacy node {unit} serves on {}.",
-        note.legacy.listen
-    ));
+    let listen = note.legacy.listen;
+    let mut sheet = FactSheet::new(format!("Done. The legacy node {unit} serves on {listen}."));
+    if note.listed_members() > 1 && leader::has_leader(listen) == Some(false) {
+        sheet = leader::without_leader(&format!("The legacy node {unit} runs on {listen}"));
+    }
     if machine.running_legacy_node(unit).is_none() {
         summary::add_result(&mut sheet, &DataDir::new(&note.data_dir));
     }

@@ -127,7 +127,7 @@ fn put_programs_back(plan: &mut Plan, facts: &RollbackFacts) {
     }
 }
 
-pub(super) fn stop_both(plan: &mut Plan, note: &UpgradeNote, files: &FileListing) {
+fn stop_both(plan: &mut Plan, note: &UpgradeNote, files: &FileListing) {
     let legacy = &note.legacy.unit;
     let service = note.service.unit();
     plan.add(FileStep::guard(&service));
@@ -160,7 +160,7 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
             ..
         } => {
             require_legacy_members(note, cluster.as_ref(), figures)?;
-            describe_data(plan, figures)?;
+            describe_data(plan, figures, cluster.is_some())?;
         }
         _ => {}
     }
@@ -170,6 +170,7 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
             Some(file) => plan.add(DataStep::ExchangeLegacyFiles {
                 note: Box::new(note.clone()),
                 file: Box::new(file),
+                patience: facts.patience,
             }),
             None if matches!(facts.data, DataState::Swapping) => {}
             None => plan.add(DataStep::ConvertForLegacy {
@@ -215,10 +216,11 @@ fn require_legacy_members(
 }
 
 /// Adds the cost of the conversion, and the limits of the legacy release. Fails if the space is short.
-fn describe_data(plan: &mut Plan, data: &DataFigures) -> Result<(), Refusal> {
+fn describe_data(plan: &mut Plan, data: &DataFigures, is_member: bool) -> Result<(), Refusal> {
     figures::add_data(&mut plan.found, &data.summary);
     figures::add_space(&mut plan.found, &data.space)?;
-    let seconds = data.copies * figures::seconds_for_copy(&data.summary);
+    // The other members receive and verify the result, which takes about as long again.
+    let seconds = (data.copies + u64::from(is_member)) * figures::seconds_for_copy(&data.summary);
     figures::add_downtime(&mut plan.found, seconds, "");
     for limit in limits(Kind::Sqlite, data.shape) {
         plan.warnings.push(format!("{limit}."));

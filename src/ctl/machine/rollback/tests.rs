@@ -46,6 +46,7 @@ fn upgraded(note: &str) -> RollbackFacts {
         hiding_places: vec![LEGACY_PROGRAM.into()],
         is_program_overwritten: false,
         is_service_up: true,
+        patience: std::time::Duration::ZERO,
         files_that_choose_redb: Vec::new(),
         data: to_convert(&[1, 2, 3][..note.listed_members()], 100),
         note,

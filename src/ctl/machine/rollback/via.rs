@@ -1,17 +1,22 @@
-//! The rollback of a cluster with `--via`. One command has each member do one stage after another, in the order of
-//! [`plan`].
+//! The rollback of a cluster with `--via`. All members run the ordinary rollback at the same time, and pass
+//! the data among themselves.
+//!
+//! They pause before they put the new files in place, until all have them. Up to then, a failure of one
+//! member is undone without a change to the data of any.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::facts::RollbackFacts;
+use super::facts::{DataState, RollbackFacts};
+use super::leader;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::file;
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
-use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
@@ -20,26 +25,51 @@ use crate::ctl::machine::reports::{
     has_steps, members_with, plan_of, remote_step, upgrade_arguments,
 };
 use crate::ctl::machine::service::PackagedService;
-use crate::ctl::machine::steps::transfer::{self, StoppedMember};
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
 use crate::fs::names::DataDir;
 
-/// A member's part in the rollback of its cluster.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum RollbackStage {
-    /// Says what the whole rollback would do here.
+/// All members begin together, so one that is silent for longer than a stop takes has failed. The cluster
+/// is down meanwhile.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What `--via` has a member do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum RollbackPart {
+    /// The whole plan, for a dry run.
     Check,
-    /// Stops the node, discards the files of an earlier attempt, and says how far it has come.
-    Stop,
-    Convert,
-    Send,
-    Receive,
-    /// Starts the legacy node on the files that all members have.
+    /// The steps until the member has the files for the legacy release.
+    Prepare,
+    /// Removes those files again.
+    Discard,
+    /// The other steps.
     Finish,
+    /// Says whether the legacy node has a leader.
+    Leader,
+}
+
+/// How far a member has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum MemberState {
+    NeedsFiles,
+    /// They lie beside its own.
+    HasFiles,
+    /// They are in place, at least in part.
+    Swapped,
+    /// It is a legacy node.
+    #[default]
+    Runs,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MemberFacts {
+    state: MemberState,
+    has_leader: Option<bool>,
 }
 
 pub(super) fn run_on_all(
-    template: String,
+    template: &str,
     file: Option<&Path>,
     consent: &ConsentOptions,
     json: bool,
@@ -61,45 +91,62 @@ pub(super) fn run_on_all(
             None => file::read(&PackagedService::default().cluster_file())?,
         },
     };
-    let machines = RemoteMachines { template, file };
-    read_and_plan(&machines)?.carry_out(consent, json, || {
-        FactSheet::new("Done. The legacy nodes run, all with the same data.".to_owned())
-    })
+    let machines = RemoteMachines::of_file(template, &file);
+    read_and_plan(&machines)?.carry_out(consent, json, || summary(&machines))
+}
+
+fn summary(machines: &RemoteMachines) -> FactSheet {
+    let what_runs = "The legacy nodes run, all with the same data";
+    let reports = machines
+        .dry_run::<MemberFacts>("rollback --part leader")
+        .unwrap_or_default();
+    let answers = Vec::from_iter(
+        reports
+            .values()
+            .filter_map(|report| report.found.has_leader),
+    );
+    if !answers.is_empty() && !answers.contains(&true) {
+        return leader::without_leader(what_runs);
+    }
+    FactSheet::new(format!("Done. {what_runs}."))
 }
 
 pub(in crate::ctl::machine) fn read_and_plan(machines: &RemoteMachines) -> Result<Plan, CtlError> {
-    Ok(plan(
-        machines,
-        &machines.dry_run("rollback --stage check")?,
-    )?)
+    Ok(plan(machines, &machines.dry_run("rollback --part check")?)?)
 }
 
-/// No legacy node starts before all members have the same files. So a member that has them is the source
-/// for the others, also in a later run.
-fn plan(machines: &RemoteMachines, reports: &MemberReports) -> Result<Plan, Refusal> {
+fn with_state(reports: &MemberReports<MemberFacts>, states: &[MemberState]) -> Vec<u64> {
+    members_with(reports, |report| states.contains(&report.found.state))
+}
+
+fn plan(machines: &RemoteMachines, reports: &MemberReports<MemberFacts>) -> Result<Plan, Refusal> {
+    use MemberState::{HasFiles, NeedsFiles};
     let mut plan = plan_of(machines, reports, "rollback");
-    let with_state = |state: &str| members_with(reports, |it| it["found"]["state"] == state);
-    let without_files = with_state("needs_files");
-    let with_files = with_state("has_files");
-    let is_first_attempt = without_files.len() == reports.len();
+    let without_files = with_state(reports, &[NeedsFiles]);
+    let unchanged = with_state(reports, &[NeedsFiles, HasFiles]);
     if !without_files.is_empty() {
-        if with_files.is_empty() && !is_first_attempt {
+        if unchanged.len() == reports.len() {
+            plan.add_all(discard_step(machines, reports));
+        } else if unchanged == without_files {
+            // Some have gone on, and none is left that could pass their files to the others.
             return Err(Refusal::UpgradeUnfinished);
         }
-        plan.add(ClusterStep::ShareLegacyFiles {
-            machines: Box::new(machines.clone()),
-            source: with_files.first().copied(),
-            targets: without_files,
-        });
+        let what = "Stop all members, and give each the data of the most advanced one,";
+        plan.add_all(remote_step(
+            machines,
+            unchanged,
+            "rollback --part prepare",
+            what,
+        ));
     }
     let ids = members_with(reports, has_steps);
     plan.add_all(remote_step(
         machines,
         ids,
-        "rollback --stage finish",
+        "rollback --part finish",
         "Start the legacy nodes",
     ));
-    if is_first_attempt {
+    if without_files.len() == reports.len() {
         let machines = machines.clone();
         let undo = Undo::Opposite(Box::new(move || undo(&machines)));
         let outcome = "the cluster runs this release again, unless most legacy nodes have started";
@@ -108,102 +155,109 @@ fn plan(machines: &RemoteMachines, reports: &MemberReports) -> Result<Plan, Refu
     Ok(plan)
 }
 
+fn discard_step(
+    machines: &RemoteMachines,
+    reports: &MemberReports<MemberFacts>,
+) -> Option<ClusterStep> {
+    let ids = with_state(reports, &[MemberState::HasFiles]);
+    remote_step(
+        machines,
+        ids,
+        "rollback --part discard",
+        "Discard the files for the legacy release",
+    )
+}
+
 /// All members must go forward on the same kind of files. So if one lacks those for the legacy release,
 /// the others discard theirs before any node starts. None has begun to swap then.
 fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
-    let reports = machines.dry_run("rollback --stage check")?;
-    let started = members_with(&reports, |report| {
-        !has_steps(report) || report["found"]["state"] == "runs"
-    });
+    let reports = machines.dry_run("rollback --part check")?;
+    let started = with_state(&reports, &[MemberState::Runs]);
     if 2 * started.len() > reports.len() {
         let why = format!(
             "the legacy nodes on {} run already.",
-            machines.hosts(&started)
+            machines.hosts_of(&started)
         );
         return Err(CtlError::Transient(why));
     }
-    let with_state =
-        |state: &str| members_with(&reports, |report| report["found"]["state"] == state);
     let mut steps = Vec::new();
-    if !with_state("needs_files").is_empty() {
-        let what = "Discard the files for the legacy release";
-        let discard = remote_step(
-            machines,
-            with_state("has_files"),
-            "rollback --stage stop",
-            what,
-        );
-        steps.extend(discard.map(Step::from));
+    if !with_state(&reports, &[MemberState::NeedsFiles]).is_empty() {
+        steps.extend(discard_step(machines, &reports).map(Step::from));
     }
     // The cluster has its addresses already, and may no longer take the tokens in the file.
     let arguments = upgrade_arguments(false);
-    let ids = members_with(&machines.dry_run(arguments)?, has_steps);
+    let ids = members_with(
+        &machines.dry_run::<serde::de::IgnoredAny>(arguments)?,
+        has_steps,
+    );
     let start = remote_step(machines, ids, arguments, "Start this release again");
     steps.extend(start.map(Step::from));
     Ok(steps)
 }
 
-pub(super) fn run_stage(
-    stage: RollbackStage,
+/// No part has an undo: the command with `--via` decides for all members.
+pub(super) fn plan_of_part(
+    part: RollbackPart,
     note: &UpgradeNote,
     machine: &MachineFacts,
-    consent: &ConsentOptions,
-    json: bool,
-) -> Result<bool, CtlError> {
-    let dir = DataDir::new(&note.data_dir);
-    let mut plan = Plan::default();
-    match stage {
-        RollbackStage::Check => plan = check(note, machine)?,
-        RollbackStage::Stop => {
-            let note = &mut note.clone();
-            machine.note_bound_units(&note.service.unit(), note)?;
-            plan.add(FileStep::save(
-                note,
-                false,
-                "Note that the rollback has begun",
-            ));
-            let files = FileListing::read(note.directories(&[]));
-            super::plan::stop_both(&mut plan, note, &files);
-            plan.add(DataStep::DiscardLegacyFiles(dir));
-            return plan.carry_out(consent, json, || {
-                let mut sheet = FactSheet::default();
-                sheet.add_fields(json!(StoppedMember::read(note)));
-                sheet
-            });
-        }
-        RollbackStage::Convert => {
-            let file = note.cluster_file().ok_or(Refusal::NoUpgrade)?;
-            let file = Box::new(file);
-            plan.add(DataStep::ConvertForMembers { dir, file });
-        }
-        RollbackStage::Send => {
-            return transfer::send(&dir, &mut std::io::stdout().lock()).map(|()| true);
-        }
-        RollbackStage::Receive => plan.add(DataStep::ReceiveLegacyFiles(dir)),
-        RollbackStage::Finish => {
-            let mut note = note.clone();
-            if let Some(member) = &mut note.member {
-                member.has_shared_files = true;
+) -> Result<Plan, CtlError> {
+    let mut note = note.clone();
+    let state = state_of(&note, machine);
+    if let Some(member) = &mut note.member {
+        match part {
+            RollbackPart::Finish => member.has_shared_files = true,
+            RollbackPart::Discard => {
+                member.has_shared_files = false;
+                member.awaited.clear();
             }
-            // No undo: the command that runs the stages decides for all members.
-            plan = super::plan::plan(&RollbackFacts::read(&note, machine)?, machine, None)?;
+            RollbackPart::Check | RollbackPart::Prepare | RollbackPart::Leader => {}
         }
     }
-    plan.carry_out(consent, json, FactSheet::default)
+    if part == RollbackPart::Discard {
+        let mut plan = Plan::default();
+        plan.add(FileStep::save(
+            &note,
+            false,
+            "Note that this member needs the files",
+        ));
+        plan.add(DataStep::DiscardLegacyFiles(DataDir::new(&note.data_dir)));
+        return Ok(plan);
+    }
+    let mut facts = RollbackFacts::read(&note, machine)?;
+    facts.patience = PATIENCE;
+    // Its own files would suit its legacy node, but the others may have gone on without it.
+    if part == RollbackPart::Prepare
+        && matches!(facts.data, DataState::FitsLegacyNode)
+        && note.listed_members() > 1
+    {
+        facts.data = DataState::ToConvert {
+            is_live_migration: false,
+            figures: None,
+        };
+    }
+    let mut plan = super::plan::plan(&facts, machine, None)?;
+    plan.found.add_fields(json!({"state": state}));
+    if part == RollbackPart::Prepare {
+        let swap = plan
+            .steps
+            .iter()
+            .position(|step| matches!(step, Step::Data(DataStep::Swap(_))));
+        plan.steps.truncate(swap.unwrap_or(0));
+    }
+    Ok(plan)
 }
 
-fn check(note: &UpgradeNote, machine: &MachineFacts) -> Result<Plan, CtlError> {
+fn state_of(note: &UpgradeNote, machine: &MachineFacts) -> MemberState {
     let dir = DataDir::new(&note.data_dir);
-    let has_files = legacy_files::is_swapping(&dir) || note.has_shared_files();
-    let mut state = if has_files {
-        "has_files"
-    } else {
-        "needs_files"
-    };
     if machine.running_legacy_node(&note.legacy.unit).is_some() {
-        state = "runs";
+        MemberState::Runs
+    } else if legacy_files::has_begun_to_swap(&dir) {
+        MemberState::Swapped
+    } else if legacy_files::is_swapping(&dir) {
+        MemberState::HasFiles
+    } else if note.has_shared_files() {
+        MemberState::Swapped
+    } else {
+        MemberState::NeedsFiles
     }
-    let mut plan = super::plan::plan(&RollbackFacts::read(note, machine)?, machine, None)?;
-    plan.found.add_fields(json!({"state": state}));
-    Ok(plan)
 }

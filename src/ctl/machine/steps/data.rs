@@ -2,14 +2,15 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::aside::{SET_ASIDE, SETTING_ASIDE, files_in};
-use super::{exchange, files, legacy_files, transfer};
+use super::{exchange, files, legacy_files};
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::commands::restore;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::note::UpgradeNote;
-use crate::ctl::machine::time_stamp;
+use crate::ctl::machine::{service, time_stamp};
 use crate::ctl::progress::Steps;
 use crate::fs::durable;
 use crate::fs::durable::system_files::{self, FileOwner};
@@ -30,18 +31,13 @@ pub(in crate::ctl::machine) enum DataStep {
     },
     /// Makes files for the legacy release beside the node's own.
     ConvertForLegacy { dir: DataDir, node_id: u64 },
-    /// Like `ConvertForLegacy`, for the stopped member that has applied most.
-    ConvertForMembers {
-        dir: DataDir,
-        file: Box<ClusterFile>,
-    },
     /// Like `ConvertForLegacy`, together with the same command on the other members.
     ExchangeLegacyFiles {
         note: Box<UpgradeNote>,
         file: Box<ClusterFile>,
+        /// How long another member may be silent.
+        patience: Duration,
     },
-    /// Like `ConvertForLegacy`, with another member's files from standard input.
-    ReceiveLegacyFiles(DataDir),
     /// Sets the node's own files aside, and puts those for the legacy release in their place.
     Swap(DataDir),
     /// Removes the files for the legacy release, unless the swap has begun.
@@ -50,6 +46,8 @@ pub(in crate::ctl::machine) enum DataStep {
     SetAside { dir: DataDir, name: String },
     /// Moves them back, into a directory that has none.
     PutBack { dir: DataDir, from: PathBuf },
+    /// Makes the directory for the service's user, unless it has a node's files. A new disk has none.
+    Create(DataDir),
     /// Lets an empty node join only this cluster.
     AssignCluster {
         dir: DataDir,
@@ -83,18 +81,19 @@ impl DataStep {
                 dir: dir.clone(),
                 name: format!("{SET_ASIDE}-restored-{}", time_stamp()),
             }),
-            // A start carries on from whatever it has done.
-            Self::Rebuild(_) => None,
+            Self::AssignCluster { dir, .. } => Some(Self::SetAside {
+                dir: dir.clone(),
+                name: format!("{SET_ASIDE}-empty-{}", time_stamp()),
+            }),
+            // A start carries on from whatever these have done.
+            Self::Rebuild(_) | Self::Create(_) => None,
             // These lead to another release or another cluster. No plan reverses them.
             Self::Give { .. }
             | Self::ConvertForLegacy { .. }
-            | Self::ConvertForMembers { .. }
             | Self::ExchangeLegacyFiles { .. }
-            | Self::ReceiveLegacyFiles(_)
             | Self::Swap(_)
             | Self::DiscardLegacyFiles(_)
-            | Self::PutBack { .. }
-            | Self::AssignCluster { .. } => {
+            | Self::PutBack { .. } => {
                 debug_assert!(false, "{self} cannot be reversed");
                 None
             }
@@ -112,9 +111,12 @@ impl DataStep {
             Self::ConvertForLegacy { dir, node_id } => {
                 legacy_files::convert_for_legacy(dir, *node_id)
             }
-            Self::ConvertForMembers { dir, file } => legacy_files::convert_for_members(dir, file),
-            Self::ExchangeLegacyFiles { note, file } => exchange::run(note, file),
-            Self::ReceiveLegacyFiles(dir) => transfer::receive(dir, &mut std::io::stdin().lock()),
+            Self::ExchangeLegacyFiles {
+                note,
+                file,
+                patience,
+            } => exchange::run(note, file, *patience),
+            Self::Create(dir) => create(dir),
             Self::Swap(dir) => legacy_files::swap(dir),
             Self::DiscardLegacyFiles(dir) => legacy_files::discard(dir),
             Self::SetAside { dir, name } => set_aside(dir, name),
@@ -139,21 +141,19 @@ impl fmt::Display for DataStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Give { user, .. } => write!(f, "Give the data to the user {user}"),
-            Self::ConvertForLegacy { .. } | Self::ConvertForMembers { .. } => {
+            Self::ConvertForLegacy { .. } => {
                 f.write_str("Copy all keys into files for the legacy release, and verify them")
             }
             Self::ExchangeLegacyFiles { .. } => f.write_str(
                 "Wait until all members have stopped, and take the data of the most advanced one",
             ),
-            Self::ReceiveLegacyFiles(_) => {
-                f.write_str("Receive the files for the legacy release, and verify them")
-            }
+            Self::Create(dir) => write!(f, "Create {} if it is missing", dir.path().display()),
             Self::Swap(_) => f.write_str(
                 "Set the present data files aside, and put the legacy files in their place",
             ),
             Self::DiscardLegacyFiles(_) => f.write_str("Remove the files of an earlier attempt"),
-Self::SetAside { dir, .. } => write!(f, "Set the data aside in {}", dir.path().display()),
-Self::PutBack { dir, .. } => write!(f, "Put the former data back in {}", dir.path().display()),
+            Self::SetAside { dir, .. } => write!(f, "Set the data aside in {}", dir.path().display()),
+            Self::PutBack { dir, .. } => write!(f, "Put the former data back in {}", dir.path().display()),
             Self::AssignCluster { cluster_id, .. } => {
                 write!(f, "Let the node join only the cluster {cluster_id}")
             }
@@ -217,11 +217,18 @@ fn put_back(dir: &DataDir, from: &Path) -> Result<(), CtlError> {
     Ok(system_files::remove_dir(&work)?)
 }
 
-fn assign_cluster(dir: &DataDir, node_id: u64, cluster_id: &str) -> Result<(), CtlError> {
-    // systemd makes the directory of a service that has never run, and no cluster knows that one.
-    if durable::is_dir(dir.path()) {
-        let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
-        crate::raft::assign_cluster(&dir.raft_log(), node_id, cluster_id)?;
+fn create(dir: &DataDir) -> Result<(), CtlError> {
+    if !durable::has_node_data(dir.path()) {
+        system_files::create_dir_for(dir.path(), service::owner()?)?;
     }
     Ok(())
+}
+
+fn assign_cluster(dir: &DataDir, node_id: u64, cluster_id: &str) -> Result<(), CtlError> {
+    let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
+    Ok(crate::raft::assign_cluster(
+        &dir.raft_log(),
+        node_id,
+        cluster_id,
+    )?)
 }

@@ -1,4 +1,4 @@
-//! Gives all members the same files for the legacy release, if each machine runs the rollback by itself.
+//! Gives all members the same files for the legacy release.
 //!
 //! The nodes are stopped, so the commands use their peer addresses, with the TLS of the cluster's secret.
 //! Each asks the others how far they have come, and so all choose the same source. The source converts
@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read as _, Write};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs as _};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Scope, sleep};
@@ -22,16 +22,18 @@ use serde::{Deserialize, Serialize};
 use super::transfer::{self, StoppedMember};
 use super::{FileStep, legacy_files};
 use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::Protection;
+use crate::config::settings::{Protection, Secret};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::patiently;
+use crate::ctl::machine::cluster::access::NOTICE_DELAY;
+use crate::ctl::machine::cluster::credentials::{self, Credential};
 use crate::ctl::machine::cluster::listen_address;
 use crate::ctl::machine::note::{MemberNote, UpgradeNote};
+use crate::ctl::machine::read_text;
+use crate::ctl::output;
 use crate::fs::names::DataDir;
 use crate::os::threads::{self, SetOnDrop};
 use crate::raft::PeerTls;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// For each read and write. The receiver of a large file syncs it before it reads on.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// For a request and its reply. A node that still runs sends neither.
@@ -39,7 +41,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_MESSAGE_BYTES: u64 = 1024;
 /// How long a member tries to report. The source is gone if it got the report of a run that was killed.
 const REPORT_PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ExchangeRequest {
@@ -58,7 +60,17 @@ struct ExchangeReply {
     is_source: bool,
 }
 
+/// What one attempt to get further has found.
+enum Attempt {
+    Done,
+    /// The other members are at work, which takes as long as their data needs.
+    Waiting,
+    /// These members do not answer.
+    Silent(Vec<u64>),
+}
+
 struct Exchange<'a> {
+    patience: Duration,
     id: u64,
     dir: DataDir,
     file: &'a ClusterFile,
@@ -69,15 +81,24 @@ struct Exchange<'a> {
     note: Mutex<UpgradeNote>,
 }
 
-/// Ends when this member has the files, and no other member needs it.
-pub(super) fn run(note: &UpgradeNote, file: &ClusterFile) -> Result<(), CtlError> {
+/// Ends when this member has the files, and no other member needs it. Fails once a member that it waits for
+/// has been silent for `patience`.
+pub(super) fn run(
+    note: &UpgradeNote,
+    file: &ClusterFile,
+    patience: Duration,
+) -> Result<(), CtlError> {
     let id = note.node_id;
+    // The secret in the note may have been revoked.
+    let stored =
+        |key| read_text(&note.service.credential(key)).map(|text| Secret::new(text.trim()));
     let protection = Protection::Secret {
-        own: file.secret.clone(),
-        second: None,
+        own: stored(Credential::Secret.key()).unwrap_or_else(|| file.secret.clone()),
+        second: stored(Credential::Secret.second_key()),
     };
     let (tls, _) = PeerTls::load(id, &protection).map_err(CtlError::Certificate)?;
     let exchange = Exchange {
+        patience,
         id,
         dir: DataDir::new(&note.data_dir),
         file,
@@ -119,17 +140,65 @@ impl Exchange<'_> {
 
     fn take_part(&self) -> Result<(), CtlError> {
         if !legacy_files::is_swapping(&self.dir) {
-            patiently(|| self.get_files())?;
+            self.repeat(|| self.get_files())?;
         }
         if self.is_source.load(Ordering::SeqCst) {
-            return patiently(|| self.require_all_reports());
+            return self.repeat(|| Ok(self.await_reports()));
         }
         self.report_to_source();
         Ok(())
     }
 
-    fn get_files(&self) -> Result<(), CtlError> {
-        let source = self.choose_source()?;
+    fn repeat(&self, attempt: impl Fn() -> Result<Attempt, CtlError>) -> Result<(), CtlError> {
+        let mut heard_at = Instant::now();
+        let mut has_told = false;
+        loop {
+            match attempt()? {
+                Attempt::Done => return Ok(()),
+                Attempt::Waiting => heard_at = Instant::now(),
+                Attempt::Silent(ids) => {
+                    let names = ids
+                        .iter()
+                        .map(|id| format!("node {id} on {}", self.file.members[id].peer));
+                    let why = format!(
+                        "no rollback answers for {}",
+                        Vec::from_iter(names).join(", ")
+                    );
+                    if heard_at.elapsed() > self.patience {
+                        return Err(CtlError::Transient(format!(
+                            "{why}. If a legacy node runs there already, finish with aspenctl rollback --via"
+                        )));
+                    }
+                    if !has_told && heard_at.elapsed() > NOTICE_DELAY {
+                        output::stderr_line(&format!(
+                            "Waiting for the other members. Run the command there too, if you have not. So far: {why}"
+                        ));
+                        has_told = true;
+                    }
+                }
+            }
+            // A long wait needs no quick reaction.
+            sleep(if has_told { 20 * PAUSE } else { PAUSE });
+        }
+    }
+
+    fn get_files(&self) -> Result<Attempt, CtlError> {
+        let mut stopped = BTreeMap::from([(self.id, self.progress)]);
+        let mut silent = Vec::new();
+        for id in self.others() {
+            match self.ask(id, ExchangeRequest::Progress) {
+                Ok((reply, _)) if reply.has_files => return self.take_files_of(id),
+                Ok((reply, _)) => drop(stopped.insert(id, reply.progress)),
+                Err(_) => silent.push(id),
+            }
+        }
+        if !silent.is_empty() {
+            return Ok(Attempt::Silent(silent));
+        }
+        self.take_files_of(transfer::most_advanced(&stopped)?)
+    }
+
+    fn take_files_of(&self, source: u64) -> Result<Attempt, CtlError> {
         let is_source = source == self.id;
         if self.is_source.load(Ordering::SeqCst) != is_source {
             self.change_note(|note| {
@@ -141,43 +210,29 @@ impl Exchange<'_> {
             self.is_source.store(is_source, Ordering::SeqCst);
         }
         if is_source {
-            return legacy_files::convert_for_members(&self.dir, self.file);
+            legacy_files::convert_for_members(&self.dir, self.file)?;
+            return Ok(Attempt::Done);
         }
         match self.ask(source, ExchangeRequest::Files) {
-            Ok((reply, mut stream)) if reply.has_files => transfer::receive(&self.dir, &mut stream),
-            _ => Err(CtlError::Transient(format!(
-                "node {source} is making the files for all members"
-            ))),
-        }
-    }
-
-    /// A member that has the files, or else the one that has applied most.
-    fn choose_source(&self) -> Result<u64, CtlError> {
-        let mut stopped = BTreeMap::from([(self.id, self.progress)]);
-        let mut silent = Vec::new();
-        for id in self.others() {
-            match self.ask(id, ExchangeRequest::Progress) {
-                Ok((reply, _)) if reply.has_files => return Ok(id),
-                Ok((reply, _)) => drop(stopped.insert(id, reply.progress)),
-                Err(_) => silent.push(format!("node {id} on {}", self.file.members[&id].peer)),
+            Ok((reply, mut stream)) if reply.has_files => {
+                transfer::receive(&self.dir, &mut stream).map(|()| Attempt::Done)
             }
+            Ok(_) => Ok(Attempt::Waiting),
+            Err(_) => Ok(Attempt::Silent(vec![source])),
         }
-        if !silent.is_empty() {
-            let why = format!("no rollback answers for {}", silent.join(", "));
-            return Err(CtlError::Transient(why));
-        }
-        transfer::most_advanced(&stopped)
     }
 
-    fn require_all_reports(&self) -> Result<(), CtlError> {
+    fn await_reports(&self) -> Attempt {
         let awaited = self.note.lock().awaited_members();
         if awaited.is_empty() {
-            return Ok(());
+            return Attempt::Done;
         }
-        Err(CtlError::Transient(format!(
-            "the members {awaited:?} have not fetched the files. If their legacy nodes run already, \
-             finish with aspenctl rollback --via"
-        )))
+        let is_silent = |id: &u64| self.ask(*id, ExchangeRequest::Progress).is_err();
+        let silent = Vec::from_iter(awaited.into_iter().filter(is_silent));
+        if silent.is_empty() {
+            return Attempt::Waiting;
+        }
+        Attempt::Silent(silent)
     }
 
     fn report_to_source(&self) {
@@ -191,9 +246,7 @@ impl Exchange<'_> {
 
     /// Returns the reply, and what follows it.
     fn ask(&self, id: u64, request: ExchangeRequest) -> io::Result<(ExchangeReply, impl BufRead)> {
-        let mut addresses = self.file.members[&id].peer.to_socket_addrs()?;
-        let socket = addresses.find_map(|it| TcpStream::connect_timeout(&it, CONNECT_TIMEOUT).ok());
-        let socket = socket.ok_or(io::ErrorKind::ConnectionRefused)?;
+        let socket = credentials::connect(&self.file.members[&id].peer)?;
         set_timeout(&socket, MESSAGE_TIMEOUT)?;
         let mut stream = BufReader::new(self.tls.connect_blocking(socket, id)?);
         write_message(stream.get_mut(), &request)?;
@@ -245,6 +298,8 @@ impl Exchange<'_> {
 }
 
 fn set_timeout(socket: &TcpStream, timeout: Duration) -> io::Result<()> {
+    // The cluster is down meanwhile, so no short message may wait for an acknowledgement.
+    socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))
 }

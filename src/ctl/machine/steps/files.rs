@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::config::rewrite::{self, NewSetting};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::with_sqlite;
+use crate::ctl::machine::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::machine::drop_ins;
 use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
 use crate::ctl::machine::read_text;
@@ -52,6 +53,16 @@ impl FileStep {
         Self::write_with_mode(path, text, 0o644, purpose)
     }
 
+    /// Writes a file that only root may read.
+    pub(crate) fn write_private(path: PathBuf, text: String, purpose: &str) -> Self {
+        Self::write_with_mode(path, text, durable::FILE_MODE, purpose)
+    }
+
+    pub(crate) fn remove(path: PathBuf) -> Self {
+        let purpose = format!("Remove {}", path.display());
+        Self::Remove { path, purpose }
+    }
+
     pub(crate) fn write_with_mode(path: PathBuf, text: String, mode: u32, purpose: &str) -> Self {
         let purpose = purpose.to_owned();
         Self::Write {
@@ -77,7 +88,7 @@ impl FileStep {
         };
         // Its paths are UTF-8, as an upgrade checks, so it can be serialized.
         let text = serde_json::to_string_pretty(&changed).unwrap_or_default();
-        Self::write_with_mode(note.file(), text, durable::FILE_MODE, purpose)
+        Self::write_private(note.file(), text, purpose)
     }
 
     pub(crate) fn guard(unit: &str) -> Self {
@@ -142,8 +153,7 @@ impl FileStep {
     /// The step that makes `path` as it is now.
     fn to_present_state(path: PathBuf) -> Result<Self, CtlError> {
         if !durable::exists(&path) {
-            let purpose = format!("Remove {}", path.display());
-            return Ok(Self::Remove { path, purpose });
+            return Ok(Self::remove(path));
         }
         InstalledFile::read(&path).map(Self::PutBack)
     }
@@ -192,6 +202,24 @@ impl fmt::Debug for InstalledFile {
 }
 
 impl InstalledFile {
+    /// A file that all may read.
+    pub(crate) fn public(path: PathBuf, text: String) -> Self {
+        Self {
+            path,
+            content: text.into(),
+            mode: 0o644,
+            owner: None,
+        }
+    }
+
+    /// A file that only root may read.
+    pub(crate) fn private(path: PathBuf, text: String) -> Self {
+        Self {
+            mode: durable::FILE_MODE,
+            ..Self::public(path, text)
+        }
+    }
+
     /// The file to which `path` leads.
     fn read(path: &Path) -> Result<Self, CtlError> {
         let read_error = CtlError::file("read", path);
@@ -221,8 +249,14 @@ fn install(file: &InstalledFile) -> Result<(), CtlError> {
         if former.as_bytes().trim_ascii() == file.content.trim_ascii() {
             return Ok(());
         }
-        let aside = durable::unused_name(with_suffix(&file.path, ".replaced"));
-        system_files::write_file(&aside, former.as_bytes(), durable::FILE_MODE, None)?;
+        // A generated certificate can be made again, and may be renewed every day.
+        if !matches!(
+            certificates::examine(&file.path),
+            FoundCertificate::Generated(_)
+        ) {
+            let aside = durable::unused_name(with_suffix(&file.path, ".replaced"));
+            system_files::write_file(&aside, former.as_bytes(), durable::FILE_MODE, None)?;
+        }
     }
     write(file)
 }
@@ -241,11 +275,14 @@ fn remove(path: &Path) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// A file that is gone needs no other name.
+/// A file that is gone needs no other name. The rollback of another member on this host may move it at the
+/// same moment.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), CtlError> {
     if durable::exists(from) {
-        durable::rename_new(from, to)?;
-        durable::fsync_parent(to)?;
+        match durable::rename_new(from, to) {
+            Err(error) if durable::exists(from) || !durable::exists(to) => return Err(error.into()),
+            _ => durable::fsync_parent(to)?,
+        }
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ pub(in crate::ctl::machine) fn is_swapping(dir: &DataDir) -> bool {
     has_begun_to_swap(dir) || durable::exists(&staging_dir(dir).sqlite())
 }
 
-fn has_begun_to_swap(dir: &DataDir) -> bool {
+pub(in crate::ctl::machine) fn has_begun_to_swap(dir: &DataDir) -> bool {
     let names = durable::list(&dir.path().join(WORK)).unwrap_or_default();
     names.iter().any(|name| name != NEW)
 }

@@ -3,13 +3,12 @@
 use std::fmt;
 
 use super::running::require_running;
-use super::transfer;
 use crate::config::sections::Sections;
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::{ClusterAccess, patiently};
-use crate::ctl::machine::cluster::via::{self, RemoteMachines};
+use crate::ctl::machine::cluster::via::RemoteMachines;
 use crate::format::wire::api::requests::Role;
 
 /// A request to the cluster, or to the machines of its members.
@@ -17,10 +16,10 @@ use crate::format::wire::api::requests::Role;
 pub(in crate::ctl::machine) enum ClusterStep {
     /// Has the cluster store the peer address of each line.
     StoreAddresses(ClusterAccess),
-    /// Waits until the cluster has a leader, and has it remove the member `id`, if there is one.
+    /// Waits until the cluster has a leader, and has it remove the member `id`.
     RemoveMember {
         access: ClusterAccess,
-        id: Option<u64>,
+        id: u64,
     },
     /// Has the cluster add the node of `unit`, or store its address, and waits until it takes part.
     /// Without a `role`, it must be a member already.
@@ -39,22 +38,13 @@ pub(in crate::ctl::machine) enum ClusterStep {
         arguments: String,
         purpose: String,
     },
-    /// See [`transfer::share`].
-    ShareLegacyFiles {
-        machines: Box<RemoteMachines>,
-        source: Option<u64>,
-        targets: Vec<u64>,
-    },
 }
 
 impl ClusterStep {
     pub(super) fn run(&self) -> Result<(), CtlError> {
         match self {
             Self::StoreAddresses(access) => access.store_addresses(),
-            Self::RemoveMember { access, id } => match id {
-                Some(id) => access.remove(*id),
-                None => access.members().map(drop),
-            },
+            Self::RemoveMember { access, id } => access.remove(*id),
             Self::AddMember {
                 access,
                 unit,
@@ -62,18 +52,13 @@ impl ClusterStep {
                 peer,
                 role,
             } => add_member(access, unit, settings, peer, *role),
-            Self::CompareData(access) => via::compare_data(access),
+            Self::CompareData(access) => access.compare_data(),
             Self::Remote {
                 machines,
                 ids,
                 arguments,
                 ..
-            } => machines.run(ids, arguments).map(drop),
-            Self::ShareLegacyFiles {
-                machines,
-                source,
-                targets,
-            } => transfer::share(machines, *source, targets),
+            } => machines.run(ids, arguments),
         }
     }
 }
@@ -84,11 +69,8 @@ impl fmt::Display for ClusterStep {
             Self::StoreAddresses(_) => {
                 f.write_str("Have the cluster store the members' peer addresses")
             }
-            Self::RemoveMember { id: Some(id), .. } => {
+            Self::RemoveMember { id, .. } => {
                 write!(f, "Have the other members remove node {id}")
-            }
-            Self::RemoveMember { id: None, .. } => {
-                f.write_str("Make sure that the cluster has a leader")
             }
             Self::AddMember {
                 role: None, peer, ..
@@ -100,9 +82,6 @@ impl fmt::Display for ClusterStep {
             ),
             Self::CompareData(_) => f.write_str("Compare the data of all members"),
             Self::Remote { purpose, .. } => f.write_str(purpose),
-            Self::ShareLegacyFiles { .. } => {
-                f.write_str("Stop all members, and give each the data of the most advanced one")
-            }
         }
     }
 }

@@ -1,19 +1,20 @@
 //! The steps of all commands, by what they change. Each kind has a file, with what its steps do, how
-//! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `transfer`
-//! carries it between members, and `exchange` does that without `--via`. `checks` holds a started node
-//! against the plan. `aside` and `running` have what several kinds share.
+//! they are reversed, and how a plan shows them. `legacy_files` makes the data of a rollback, `exchange`
+//! passes it between members, and `transfer` is the format for that. `checks` holds a started node against
+//! the plan, and `reload` gives a running one new credentials. `aside` and `running` have what several kinds share.
 //!
 //! A step is durable when it ends, and may be repeated.
 
 pub(super) mod aside;
 mod checks;
 pub(super) mod data;
-mod exchange;
+pub(super) mod exchange;
 pub(super) mod files;
 pub(super) mod legacy_files;
 mod members;
+mod reload;
 mod running;
-pub(super) mod transfer;
+mod transfer;
 pub(super) mod units;
 
 use std::fmt;
@@ -22,6 +23,7 @@ pub(super) use self::checks::{ExpectedData, ExpectedNode};
 pub(super) use self::data::DataStep;
 pub(super) use self::files::FileStep;
 pub(super) use self::members::ClusterStep;
+pub(super) use self::reload::ExpectedCredentials;
 pub(super) use self::units::UnitStep;
 use crate::ctl::error::CtlError;
 

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{aside, files, legacy_files};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::via::RemoteMachines;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -21,14 +20,14 @@ use crate::statefile::reader::{FileRole, Source};
 
 /// How far a stopped member has come.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(in crate::ctl::machine) struct StoppedMember {
+pub(super) struct StoppedMember {
     /// Whether its state machine has all that it has applied.
     is_closed: bool,
     applied: Option<u64>,
 }
 
 impl StoppedMember {
-    pub(in crate::ctl::machine) fn read(note: &UpgradeNote) -> Self {
+    pub(super) fn read(note: &UpgradeNote) -> Self {
         let dir = DataDir::new(&note.data_dir);
         let has_lost_writes = note.must_rejoin();
         if has_lost_writes && aside::is_setting_aside(&dir) || !durable::has_node_data(dir.path()) {
@@ -67,7 +66,7 @@ pub(super) fn most_advanced(members: &BTreeMap<u64, StoppedMember>) -> Result<u6
 }
 
 /// Writes the files, whether they are in place yet or not.
-pub(in crate::ctl::machine) fn send(dir: &DataDir, out: &mut impl Write) -> Result<(), CtlError> {
+pub(super) fn send(dir: &DataDir, out: &mut impl Write) -> Result<(), CtlError> {
     for name in [names::LEGACY_SQLITE_LOG, names::STATE_MACHINE_SQLITE] {
         let mut path = legacy_files::staging_dir(dir).path().join(name);
         if !durable::exists(&path) {
@@ -110,33 +109,4 @@ fn receive_file(path: &Path, input: &mut impl Read) -> Result<(), CtlError> {
     });
     received.map_err(CtlError::file("receive", path))?;
     Ok(durable::fsync(&file, path)?)
-}
-
-/// Stops the `targets`, and gives them the files of `source`, or of the one that has applied most.
-pub(super) fn share(
-    machines: &RemoteMachines,
-    source: Option<u64>,
-    targets: &[u64],
-) -> Result<(), CtlError> {
-    let stopped = machines.run(targets, "rollback --stage stop")?;
-    let source = match source {
-        Some(source) => source,
-        None => {
-            let mut members = BTreeMap::new();
-            for (id, report) in &stopped {
-                let member = StoppedMember::deserialize(&report["result"]);
-                members.insert(*id, member.unwrap_or_default());
-            }
-            let best = most_advanced(&members)?;
-            machines.run(&[best], "rollback --stage convert")?;
-            best
-        }
-    };
-    for target in targets.iter().filter(|id| **id != source) {
-        machines.pipe(
-            (source, "rollback --stage send"),
-            (*target, "rollback --stage receive"),
-        )?;
-    }
-    Ok(())
 }

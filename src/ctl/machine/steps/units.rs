@@ -8,6 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::checks::{self, ExpectedNode};
+use super::reload::{ExpectedCredentials, reload};
 use super::running::{POLL_INTERVAL, failure_of, stop};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::service::LOCAL_UNITS;
@@ -38,6 +39,8 @@ pub(in crate::ctl::machine) enum UnitStep {
     Reload(String),
     /// Waits until a node of this release serves, and checks it.
     AwaitNode(Box<ExpectedNode>),
+    /// Waits until a node has these credentials, and no others.
+    AwaitCredentials(Box<ExpectedCredentials>),
     /// Waits until a legacy node serves from SQLite. Stops it if it does not use that data.
     AwaitLegacy {
         unit: String,
@@ -79,7 +82,8 @@ impl UnitStep {
                 Ok(())
             }
             Self::Restart(unit) => run_job("restart", unit),
-            Self::Reload(unit) => systemctl(&["reload", "--", unit]).map(drop),
+            Self::Reload(unit) => reload(unit),
+            Self::AwaitCredentials(expected) => expected.wait_and_check(),
             Self::AwaitNode(node) => node.wait_and_check(),
             Self::AwaitLegacy { unit, dir, listen } => checks::await_legacy(unit, dir, *listen),
         }
@@ -103,7 +107,10 @@ impl UnitStep {
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
             // The unit is in that state already.
             Self::Enable { .. } | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
-            Self::StartAgain(_) | Self::AwaitNode(_) | Self::AwaitLegacy { .. } => Vec::new(),
+            Self::StartAgain(_)
+            | Self::AwaitNode(_)
+            | Self::AwaitCredentials(_)
+            | Self::AwaitLegacy { .. } => Vec::new(),
         })
     }
 
@@ -135,8 +142,11 @@ impl fmt::Display for UnitStep {
             Self::StartAgain(units) => write!(f, "Start {} again", units.join(", ")),
             Self::Restart(unit) => write!(f, "Restart {unit}"),
             Self::Reload(unit) => write!(f, "Reload {unit}"),
-            Self::AwaitNode(node) if node.data.is_some() => f.write_str("Wait until it serves from SQLite, and check its directory, address and keys"),
-Self::AwaitNode(_) => f.write_str("Check its directory and its address"),
+            Self::AwaitNode(node) if node.data.is_some() => {
+                f.write_str("Wait until it serves from SQLite, and check its directory, address and keys")
+            }
+            Self::AwaitNode(_) => f.write_str("Check its directory and its address"),
+            Self::AwaitCredentials(_) => f.write_str("Check its tokens, its secret and its certificate"),
             Self::AwaitLegacy { .. } => {
                 f.write_str("Wait until the legacy node serves from SQLite, and check its directory and address")
             }

@@ -77,7 +77,7 @@ impl ServiceConfig {
         if let Some(cluster) = note.cluster_file()
             && is_first_config
         {
-            let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service)?;
+            let setup = MemberSetup::of(&cluster, note.node_id, note.listen, &note.service, None)?;
             changes.extend_from_slice(&setup.settings);
             launch.variables.extend(setup.variables.clone());
             if note.must_rejoin() {

@@ -115,13 +115,9 @@ pub(super) fn describe(sheet: &mut FactSheet, note: &MemberNote, data: Option<&D
 pub(super) fn leave_steps(note: &UpgradeNote, file: &ClusterFile) -> [Step; 2] {
     let id = note.node_id;
     let others = file.members.keys().copied().filter(|it| *it != id);
-    let access = ClusterAccess::to_lines(file, others.collect());
+    let access = ClusterAccess::to_lines(file, others);
     [
-        ClusterStep::RemoveMember {
-            access,
-            id: Some(id),
-        }
-        .into(),
+        ClusterStep::RemoveMember { access, id }.into(),
         DataStep::set_aside(DataDir::new(&note.data_dir)).into(),
     ]
 }

@@ -35,16 +35,17 @@ use self::facts::UpgradeFacts;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
 use super::cluster::file;
-use super::cluster::via::{RemoteMachines, parse_template};
+use super::cluster::via::parse_template;
 use super::facts::nodes::MachineFacts;
+use super::lock::take_machine;
 use super::note::UpgradeNote;
-use super::plan::{FactSheet, take_machine};
+use super::plan::FactSheet;
 use super::refusal::Refusal;
-use super::reports;
 use super::service::full_unit_name;
 use super::steps::Step;
 use super::summary;
 use super::systemd::UnitFacts;
+use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -87,13 +88,8 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     }
     let consent = &options.consent;
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
-    if let (Some(template), Some(file)) = (options.via.clone(), cluster.clone()) {
-        let mut machines = RemoteMachines { template, file };
-        let arguments = reports::upgrade_arguments(options.live);
-        let reports = machines.dry_run(arguments)?;
-        reports::take_ports(&mut machines, &reports);
-        let plan = via::plan(&machines, &reports, arguments)?;
-        return plan.carry_out(consent, json, || reports::summary(&machines.file));
+    if let (Some(template), Some(file)) = (&options.via, cluster.clone()) {
+        return via::run_on_all(template, file, options.live, consent, json);
     }
     let _lock = take_machine(consent)?;
     let mut unit = options.unit.as_deref().map(full_unit_name);
@@ -130,8 +126,15 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
             node
         }
         [Upgradable::Unfinished(note)] => {
-            let noted_secret = note.cluster_file().map(|file| file.secret);
-            if cluster.is_some_and(|file| Some(file.secret) != noted_secret) {
+            // The member's copy has the secret of the last rotation.
+            let own_files = [note.cluster_file(), file::copy_of(&note.service)];
+            let is_own = |file: &ClusterFile| {
+                own_files
+                    .iter()
+                    .flatten()
+                    .any(|own| own.secret == file.secret)
+            };
+            if cluster.is_some_and(|file| !is_own(&file)) {
                 return Err(Refusal::OtherClusterFile.into());
             }
             NodeToUpgrade::earlier(note)

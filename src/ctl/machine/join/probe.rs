@@ -1,0 +1,141 @@
+//! Tries a cluster file on the running members, for a machine that has no history to judge the file by.
+//!
+//! A new member must get exactly the credentials that the others have. Otherwise it would take a token that
+//! they have revoked, or could not talk to them.
+
+use std::collections::BTreeSet;
+
+use super::survey::ClusterSurvey;
+use crate::config::cluster_file::ClusterFile;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::access::{ClusterAccess, in_parallel, why_no_leader};
+use crate::ctl::machine::cluster::credentials::{
+    self, Credential, CredentialPair, accepts_secret, accepts_token,
+};
+use crate::ctl::machine::cluster::http_of;
+use crate::format::wire::api::answers::Status;
+
+/// What stands between this machine and the node of a line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Problem {
+    /// Nothing answers, or the node has no leader.
+    Silent(String),
+    /// It runs, but one of its ports is closed.
+    Unusable(String),
+    /// Its certificate is not accepted, or it does not speak the file's protocol.
+    Untrusted(String),
+    /// It has other credentials than the file.
+    Rejects(String),
+}
+
+/// What the other lines have said.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ProbeResults {
+    pub(super) problems: Vec<(u64, Problem)>,
+    /// The tokens of which a member has a second one.
+    pub(super) rotating: BTreeSet<Credential>,
+}
+
+pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> ProbeResults {
+    let lines = Vec::from_iter(
+        survey
+            .answers
+            .keys()
+            .copied()
+            .filter(|line| *line != own_line),
+    );
+    let found = in_parallel(&lines, |line| match &survey.answers[&line] {
+        Ok(status)
+            if survey
+                .cluster
+                .as_ref()
+                .is_some_and(|it| it.lines.contains(&line)) =>
+        {
+            try_member(file, line, status)
+        }
+        Ok(status) => Ok(Some(Problem::Silent(why_no_leader(status)))),
+        Err(error) => Ok(Some(problem_of_error(file, line, error))),
+    });
+    let mut results = ProbeResults::default();
+    for (line, problem) in lines.into_iter().zip(found) {
+        let problem = problem.unwrap_or_else(|error| Some(Problem::Unusable(error.node_message())));
+        results
+            .problems
+            .extend(problem.map(|problem| (line, problem)));
+        if let Ok(status) = &survey.answers[&line] {
+            let has_second = |credential: &Credential| {
+                has_setting(status, credential.second_key()) == Some(true)
+            };
+            results
+                .rotating
+                .extend(Credential::ALL.into_iter().filter(has_second));
+        }
+    }
+    results
+}
+
+/// `None` for a node of release 0.5.0, which does not say.
+fn has_setting(status: &Status, key: &str) -> Option<bool> {
+    Some(status.token_settings.as_ref()?.iter().any(|set| set == key))
+}
+
+fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem {
+    let why = error.node_message();
+    let peer = &file.members[&line].peer;
+    match error {
+        CtlError::Refused { status: 503, .. } => Problem::Silent(why),
+        // The general advice for this status is about --token-file.
+        CtlError::Refused {
+            endpoint,
+            status,
+            code,
+            message,
+        } => Problem::Rejects(format!("{endpoint} answered {status} {code}: {message}")),
+        CtlError::NoAnswer(_) => {
+            // A node opens its API first. So ask again: it may have started since.
+            let is_silent = || {
+                let answers = ClusterAccess::to_lines(file, [line]).statuses();
+                matches!(answers.get(&line), Some(Err(CtlError::NoAnswer(_))))
+            };
+            if credentials::connect(peer).is_ok() && is_silent() {
+                let http = http_of(file, line);
+                return Problem::Unusable(format!(
+                    "its peer port {peer} answers, but its API does not ({why}). Open {http} to this machine"
+                ));
+            }
+            Problem::Silent(why)
+        }
+        _ => Problem::Untrusted(why),
+    }
+}
+
+fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<Problem>, CtlError> {
+    let rejects = |why| Ok(Some(Problem::Rejects(why)));
+    let access = ClusterAccess::to_all(file);
+    let in_file = credentials::by_key(file);
+    for credential in [Credential::AdminToken, Credential::Token] {
+        for key in [credential.key(), credential.second_key()] {
+            let is_second = key == credential.second_key();
+            match (in_file.get(key), has_setting(status, key)) {
+                (None, Some(true)) => {
+                    return rejects(format!("it has an {key}, which the file lacks"));
+                }
+                (Some(_), Some(false)) if !is_second => return rejects(format!("it has no {key}")),
+                (None, _) | (Some(_), Some(false)) => {}
+                (token @ Some(_), _) => {
+                    if !accepts_token(&access.client_with([line], token)?)? {
+                        return rejects(format!("it answers 401 to the file's {key}"));
+                    }
+                }
+            }
+        }
+    }
+    let secrets = CredentialPair::new(&file.secret, None);
+    if !accepts_secret(&file.members[&line].peer, status.node_id, secrets)? {
+        return rejects("it has another cluster.secret".to_owned());
+    }
+    Ok(status
+        .leader
+        .is_none()
+        .then(|| Problem::Silent(why_no_leader(status))))
+}

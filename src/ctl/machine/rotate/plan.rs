@@ -1,0 +1,123 @@
+//! The rounds of a rotation. It reads and changes nothing.
+//!
+//! In each round, all members get the same values, and the next round begins only when all have them. So
+//! members are at most one round apart, also after an interruption. Two rounds in a row always share the
+//! value that clients and peers present, so nothing valid is refused in between.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::settings::Secret;
+use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
+use crate::ctl::machine::cluster::history::fingerprint;
+use crate::ctl::machine::refusal::Refusal;
+
+/// Which values a member has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::ctl::machine) struct Fingerprints {
+    current: String,
+    second: Option<String>,
+}
+
+impl Fingerprints {
+    pub(crate) fn of(credential: Credential, pair: &CredentialPair) -> Self {
+        let of_value = |value: &Secret| fingerprint(credential.subject(), value.reveal());
+        Self {
+            current: of_value(&pair.current),
+            second: pair.second.as_ref().map(of_value),
+        }
+    }
+
+    fn has(&self, value: &String) -> bool {
+        self.current == *value || self.second.as_ref() == Some(value)
+    }
+}
+
+/// The values that all members get next.
+pub(in crate::ctl::machine) struct Round {
+    pub(crate) pair: CredentialPair,
+    pub(crate) purpose: &'static str,
+}
+
+/// `own` are the values on this machine, and `members` those of all. `fresh` has never been used.
+pub(in crate::ctl::machine) fn rounds(
+    credential: Credential,
+    is_finish: bool,
+    own: &CredentialPair,
+    members: &BTreeMap<u64, Fingerprints>,
+    fresh: &Secret,
+) -> Result<Vec<Round>, Refusal> {
+    let round = |current, second, purpose| Round {
+        pair: CredentialPair::new(current, second),
+        purpose,
+    };
+    let known = Fingerprints::of(credential, own);
+    let find = |is_wanted: &dyn Fn(&Fingerprints) -> bool| {
+        members
+            .iter()
+            .find(|(_, member)| is_wanted(member))
+            .map(|(id, _)| *id)
+    };
+    let key = credential.key();
+    if let Some(id) = find(&|member| !member.has(&known.current) && !known.has(&member.current)) {
+        let why = format!(
+            "node {id} has another one than this node. Write a current cluster file on the member that is \
+             right, with aspenctl cluster-file FILE, and apply it on the other, with aspenctl join FILE"
+        );
+        return Err(Refusal::NotRotatable(key, why));
+    }
+    let unfinished = |why, finish| Refusal::RotationUnfinished {
+        why,
+        command: format!("{}{finish} first", credential.name()),
+    };
+    if credential == Credential::Secret {
+        let mut rounds = Vec::new();
+        // Which of two secrets is the newer one is not known. So both are replaced.
+        if find(&|member| member.second.is_some()).is_some() {
+            rounds.push(round(
+                &own.current,
+                own.second.as_ref(),
+                "Settle the rotation that was interrupted",
+            ));
+        }
+        rounds.push(round(
+            &own.current,
+            Some(fresh),
+            "Accept the new secret too",
+        ));
+        rounds.push(round(fresh, Some(&own.current), "Use the new secret"));
+        rounds.push(round(fresh, None, "Revoke the old secret"));
+        return Ok(rounds);
+    }
+    if !is_finish {
+        if let Some(id) = find(&|member| member.current != known.current) {
+            return Err(unfinished(
+                format!("the last rotation has ended on only one of this node and node {id}"),
+                " --finish",
+            ));
+        }
+        let new = own.second.as_ref().unwrap_or(fresh);
+        return Ok(vec![round(
+            &own.current,
+            Some(new),
+            "Accept the new token too",
+        )]);
+    }
+    let new = known.second.as_ref().unwrap_or(&known.current);
+    let has_other = |member: &Fingerprints| {
+        member.current != *new && member.second.as_ref() != Some(new)
+            || member.second.as_ref().is_some_and(|second| second != new)
+    };
+    if let Some(id) = find(&has_other) {
+        return Err(unfinished(
+            format!("this node and node {id} do not have the same new {key}"),
+            "",
+        ));
+    }
+    Ok(vec![round(
+        own.second.as_ref().unwrap_or(&own.current),
+        None,
+        "Revoke the old token",
+    )])
+}
