@@ -1,0 +1,376 @@
+//! A seeded model test of `join` and `rotate`. An operator takes random actions, is interrupted in them, and
+//! uses any file that has ever been written. After each action, the cluster must be as the operator has asked.
+#![allow(clippy::unwrap_used)]
+
+mod world;
+
+use std::collections::BTreeMap;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _};
+
+use self::world::{Machine, World, line_at};
+use super::facts::JoinRequest;
+use crate::config::cluster_file::ClusterFile;
+use crate::config::settings::Secret;
+use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
+use crate::ctl::machine::cluster::history::{self, Subject};
+use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::rotate::plan::{Fingerprints, rounds};
+
+const SEQUENCES: u64 = 60;
+const ACTIONS: usize = 25;
+const REPLACE: JoinRequest = JoinRequest {
+    may_replace: true,
+    is_learner: false,
+};
+
+struct Operator {
+    rng: StdRng,
+    world: World,
+    /// Every cluster file that has been written.
+    files: Vec<ClusterFile>,
+    /// The machines that are to be members, and whether each is to vote.
+    wanted: BTreeMap<usize, bool>,
+    /// The credentials that are to work. All others are revoked.
+    valid: world::Credentials,
+    names: u64,
+}
+
+impl Operator {
+    fn with_new_cluster(seed: u64) -> Self {
+        let mut operator = Self {
+            rng: StdRng::seed_from_u64(seed),
+            world: World {
+                cluster_id: "first".to_owned(),
+                ..World::default()
+            },
+            files: Vec::new(),
+            wanted: BTreeMap::new(),
+            valid: BTreeMap::new(),
+            names: 0,
+        };
+        let mut file = ClusterFile::new(Secret::new(""), BTreeMap::new());
+        for credential in Credential::ALL {
+            let pair = CredentialPair::new(&operator.new_secret(), None);
+            credential.set_in_file(&mut file, pair.clone());
+            operator.valid.insert(credential, pair);
+        }
+        for id in 1..=3 {
+            let machine = operator.new_machine();
+            file.members
+                .insert(id, line_at(&operator.world.machines[machine].host));
+            operator.wanted.insert(machine, true);
+        }
+        history::record(&mut file);
+        operator.join_via(&file).unwrap();
+        for (machine, (id, line)) in file.members.iter().enumerate() {
+            operator.world.add_member(*id, &line.peer, true);
+            operator.world.machines[machine].data = Some(("first".to_owned(), *id));
+        }
+        operator.files.push(file);
+        operator
+    }
+
+    fn new_name(&mut self) -> String {
+        self.names += 1;
+        format!("name-{}", self.names)
+    }
+
+    fn new_secret(&mut self) -> Secret {
+        Secret::new(&format!(
+            "0123456789-abcdefghijklmnopqrstuv-{}",
+            self.new_name()
+        ))
+    }
+
+    fn new_machine(&mut self) -> usize {
+        let host = self.new_name();
+        self.world.machines.push(Machine {
+            host,
+            ..Machine::default()
+        });
+        self.world.machines.len() - 1
+    }
+
+    fn any_member(&mut self) -> usize {
+        *Vec::from_iter(self.wanted.keys().copied())
+            .choose(&mut self.rng)
+            .unwrap()
+    }
+
+    fn current_file(&mut self) -> ClusterFile {
+        let member = self.any_member();
+        self.files.push(self.world.export(member));
+        self.world.export(member)
+    }
+
+    /// Also a copy on a machine, which need not be a member any more.
+    fn any_file(&mut self) -> ClusterFile {
+        let copies = self
+            .world
+            .machines
+            .iter()
+            .filter_map(|machine| machine.copy.as_ref());
+        let all = Vec::from_iter(self.files.iter().chain(copies));
+        (*all.choose(&mut self.rng).unwrap()).clone()
+    }
+
+    /// Repeats the command until it is not interrupted. The id that it has noted must stay.
+    fn join(
+        &mut self,
+        machine: usize,
+        file: &ClusterFile,
+        request: JoinRequest,
+    ) -> Result<(), Refusal> {
+        let mut noted_id = None;
+        let mut planned = self.world.plan_join(machine, file, request)?;
+        while self.rng.random_bool(0.5) {
+            let count = self.rng.random_range(0..planned.plan.steps.len());
+            self.world.run(&planned, count, self.rng.random());
+            noted_id = noted_id.or(self.world.machines[machine]
+                .unfinished
+                .as_ref()
+                .map(|it| it.id));
+            planned = self.world.plan_join(machine, file, request).unwrap();
+        }
+        self.world.run(&planned, usize::MAX, false);
+        assert!(noted_id.is_none() || noted_id == self.world.machines[machine].id);
+        Ok(())
+    }
+
+    fn join_via(&mut self, file: &ClusterFile) -> Result<(), Refusal> {
+        let mut file = file.clone();
+        if let Some(cluster) = self.world.survey(&file, None) {
+            cluster.correct(&mut file, None);
+        }
+        let mut machines = Vec::new();
+        for line in file.members.values() {
+            let machine = self.world.machine_at(&line.peer).ok_or(Refusal::NoNode)?;
+            self.world
+                .plan_join(machine, &file, JoinRequest::default())?;
+            machines.push(machine);
+        }
+        for machine in machines {
+            self.join(machine, &file, JoinRequest::default()).unwrap();
+        }
+        Ok(())
+    }
+
+    fn add(&mut self) {
+        let mut file = self.current_file();
+        let machine = self.new_machine();
+        let request = JoinRequest {
+            may_replace: false,
+            is_learner: self.rng.random_bool(0.3),
+        };
+        // The operator does not know which ids have been used.
+        for id in 1.. {
+            if file.members.contains_key(&id) {
+                continue;
+            }
+            file.members
+                .insert(id, line_at(&self.world.machines[machine].host));
+            match self.join(machine, &file, request) {
+                Err(Refusal::Removed(_)) => drop(file.members.remove(&id)),
+                result => {
+                    result.unwrap();
+                    break;
+                }
+            }
+        }
+        self.files.push(file);
+        self.wanted.insert(machine, !request.is_learner);
+    }
+
+    fn remove(&mut self) {
+        let machine = self.any_member();
+        self.world
+            .remove_member(self.world.member_on(machine).unwrap());
+        self.wanted.remove(&machine);
+        if self.rng.random() {
+            self.world.machines[machine].running = None;
+        }
+    }
+
+    /// The member has lost its data, or all its files.
+    fn replace(&mut self) {
+        let current = self.current_file();
+        let earlier = self.any_file();
+        let at = self.any_member();
+        let machine = &mut self.world.machines[at];
+        (machine.running, machine.data, machine.has_files) = (None, None, false);
+        if self.rng.random() {
+            *machine = Machine {
+                host: machine.host.clone(),
+                ..Machine::default()
+            };
+        }
+        if self.join(at, &earlier, REPLACE).is_err() {
+            self.join(at, &current, REPLACE).unwrap();
+        }
+    }
+
+    fn move_member(&mut self) {
+        let mut file = self.current_file();
+        let machine = self.any_member();
+        let host = self.new_name();
+        file.members
+            .insert(self.world.member_on(machine).unwrap(), line_at(&host));
+        self.world.machines[machine].host = host;
+        self.join_via(&file).unwrap();
+        self.files.push(file);
+    }
+
+    /// The operator changes a credential in the file.
+    fn edit(&mut self, credential: Credential) {
+        let mut file = self.current_file();
+        let pair = CredentialPair::new(&self.new_secret(), None);
+        credential.set_in_file(&mut file, pair.clone());
+        match self.join_via(&file) {
+            Ok(()) => drop(self.valid.insert(credential, pair)),
+            Err(refusal) => return assert!(self.valid[&credential].second.is_some(), "{refusal}"),
+        }
+        self.files.push(file);
+    }
+
+    fn restore(&mut self) {
+        let file = self.current_file();
+        let first = self.any_member();
+        let id = self.world.member_on(first).unwrap();
+        self.world.cluster_id = self.new_name();
+        self.world.former.clear();
+        self.world.members.retain(|member, _| *member == id);
+        self.world.members.get_mut(&id).unwrap().voter = true;
+        self.world.machines[first].data = Some((self.world.cluster_id.clone(), id));
+        for machine in Vec::from_iter(self.wanted.keys().copied()) {
+            self.wanted.insert(machine, true);
+            self.join(machine, &file, REPLACE).unwrap();
+        }
+    }
+
+    /// Begins or finishes the rotation of a token, or rotates the secret. Each attempt is made on another
+    /// member.
+    fn rotate(&mut self, credential: Credential) {
+        let is_finish = self.valid[&credential].second.is_some();
+        let before = self.valid[&credential].clone();
+        while !self.try_to_rotate(credential, is_finish) {}
+        let member = self.any_member();
+        let after = self.world.machines[member].stored[&credential].clone();
+        match (credential, is_finish) {
+            (Credential::Secret, _) => {
+                assert!(after.current != before.current && after.second.is_none())
+            }
+            (_, true) => assert_eq!(after, CredentialPair::new(&before.second.unwrap(), None)),
+            (_, false) => assert!(after.current == before.current && after.second.is_some()),
+        }
+        self.valid.insert(credential, after);
+    }
+
+    /// Returns whether it was not interrupted.
+    fn try_to_rotate(&mut self, credential: Credential, is_finish: bool) -> bool {
+        let mut members = Vec::from_iter(self.wanted.keys().copied());
+        let stored = |machine: usize| &self.world.machines[machine].stored[&credential];
+        let states = members
+            .iter()
+            .map(|at| (*at as u64, Fingerprints::of(credential, stored(*at))))
+            .collect();
+        let own = stored(*members.choose(&mut self.rng).unwrap()).clone();
+        for round in rounds(credential, is_finish, &own, &states, &self.new_secret()).unwrap() {
+            members.shuffle(&mut self.rng);
+            for at in &members {
+                let machine = &mut self.world.machines[*at];
+                let copy = machine.copy.as_mut().unwrap();
+                credential.set_in_file(copy, round.pair.clone());
+                history::record(copy);
+                machine.stored.insert(credential, round.pair.clone());
+                if self.rng.random_bool(0.07) {
+                    return false;
+                }
+                machine.running = Some(machine.stored.clone());
+                self.assert_nothing_valid_is_refused(credential);
+            }
+        }
+        true
+    }
+
+    fn assert_nothing_valid_is_refused(&self, credential: Credential) {
+        let running = |at: &usize| &self.world.machines[*at].running.as_ref().unwrap()[&credential];
+        let pairs = Vec::from_iter(self.wanted.keys().map(running));
+        let valid = &self.valid[&credential];
+        let presented = match credential {
+            Credential::Secret => Vec::from_iter(pairs.iter().map(|pair| &pair.current)),
+            _ => vec![valid.second.as_ref().unwrap_or(&valid.current)],
+        };
+        for value in presented {
+            assert!(
+                pairs
+                    .iter()
+                    .all(|pair| pair.values().any(|own| own == value)),
+                "{credential:?} is refused"
+            );
+        }
+    }
+
+    /// This also renews certificates. It may be refused.
+    fn join_with_any_file(&mut self) {
+        let file = self.any_file();
+        let machine = self.rng.random_range(0..self.world.machines.len());
+        let _ = if self.rng.random() {
+            self.join_via(&file)
+        } else {
+            self.join(machine, &file, JoinRequest::default())
+        };
+    }
+
+    fn act(&mut self) {
+        let credential = *Credential::ALL.choose(&mut self.rng).unwrap();
+        let action = self.rng.random_range(0..14);
+        println!("action {action}, {credential:?}");
+        match action {
+            0 | 1 if self.wanted.len() < 5 => self.add(),
+            2 if self.wanted.len() > 3 => self.remove(),
+            3 | 4 => self.replace(),
+            5 => self.move_member(),
+            6 | 7 => self.rotate(credential),
+            8 => self.edit(credential),
+            9 => self.restore(),
+            _ => self.join_with_any_file(),
+        }
+    }
+
+    fn assert_as_asked(&self) {
+        let world = &self.world;
+        assert_eq!(world.members.len(), self.wanted.len());
+        for (at, is_voter) in &self.wanted {
+            let machine = &world.machines[*at];
+            let member = &world.members[&world.member_on(*at).unwrap()];
+            assert_eq!(
+                (&member.address, member.voter),
+                (&line_at(&machine.host).peer, *is_voter)
+            );
+            assert!(machine.stored == self.valid && machine.running.as_ref() == Some(&self.valid));
+            for other in world.members.values().filter(|other| other.id != member.id) {
+                let configured = machine.addresses.get(&Subject::Peer(other.id));
+                assert!(
+                    configured.is_none_or(|address| *address == other.address),
+                    "{configured:?} overrides {other:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn whatever_the_operator_does_the_cluster_is_as_asked() {
+    let first = (common::seed::seed() % (1 << 32)) * SEQUENCES;
+    for seed in first..first + SEQUENCES {
+        println!("sequence {seed}");
+        let mut operator = Operator::with_new_cluster(seed);
+        for _ in 0..ACTIONS {
+            operator.act();
+            operator.assert_as_asked();
+        }
+    }
+}
