@@ -271,7 +271,7 @@ groups:
           severity: warning
         annotations:
           summary: "A certificate of Aspen on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "The one for {{ $labels.listener }}. If a cluster file has made it, run aspenctl join /etc/credstore/aspen-node.cluster.toml. Else put a newer one in place and run systemctl reload aspen-node."
+          description: "The one for {{ $labels.listener }}. If aspenctl has generated it, run aspenctl renew, and see why aspen-renew.timer has not. Else put a newer one in place and run systemctl reload aspen-node."
 
       - alert: AspenBackupOld
         expr: >

@@ -88,6 +88,7 @@ fi
 %preun
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
   systemctl --no-reload disable --now aspen-backup.timer || :
+  systemctl stop aspen-renew.timer || :
   /usr/libexec/aspen/is-legacy aspen-node.service || systemctl --no-reload disable aspen-node.service || :
   for unit in $(systemctl list-units --all --plain --no-legend aspen-node.service 'aspen-node@*.service' | cut -d' ' -f1); do
     /usr/libexec/aspen/is-legacy "$unit" || systemctl stop "$unit" || :
@@ -153,6 +154,8 @@ fi
 /usr/lib/systemd/system/aspen-backup.timer
 /usr/lib/systemd/system/aspen-node.service
 /usr/lib/systemd/system/aspen-node@.service
+/usr/lib/systemd/system/aspen-renew.service
+/usr/lib/systemd/system/aspen-renew.timer
 /usr/lib/systemd/system-preset/50-aspen.preset
 /usr/lib/sysusers.d/aspen.conf
 /usr/lib/tmpfiles.d/aspen.conf

@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 46] = [
+const COMMON: [&str; 48] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -40,6 +40,8 @@ const COMMON: [&str; 46] = [
     "/usr/lib/systemd/system/aspen-backup.timer",
     "/usr/lib/systemd/system/aspen-node.service",
     "/usr/lib/systemd/system/aspen-node@.service",
+    "/usr/lib/systemd/system/aspen-renew.service",
+    "/usr/lib/systemd/system/aspen-renew.timer",
     "/usr/lib/systemd/system-preset/50-aspen.preset",
     "/usr/lib/sysusers.d/aspen.conf",
     "/usr/lib/tmpfiles.d/aspen.conf",
