@@ -115,6 +115,11 @@ impl Machine {
         ok(rig(&["boot", &self.name]).args(&self.arguments));
     }
 
+    /// Gives it another address, such as `fd00::1/64`, until it boots again.
+    pub fn add_address(&self, address: &str) {
+        ok(&mut rig(&["address", &self.name, address]));
+    }
+
     /// Shuts down in order and boots again.
     pub fn reboot(&self) {
         ok(&mut rig(&["off", &self.name]));

@@ -167,6 +167,13 @@ plug() {
   ip link set host0 up
 }
 
+# address NAME ADDRESS/PREFIX: gives the machine another address, which it can use at once.
+address() {
+  local options=()
+  case $2 in *:*) options=(nodad) ;; esac
+  nsenter -t "$(cat "$rig/$1/leader")" -n ip address add "$2" dev host0 "${options[@]}"
+}
+
 # exec NAME COMMAND...: runs it in the machine, with nothing of our environment.
 run() {
   local leader
@@ -218,8 +225,8 @@ guard() {
 
 verb=${1:-}
 case $verb in
-  need | root | bridge | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
+  need | root | bridge | address | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
   exec) shift; run "$@" ;;
   cut) shift; power_cut "$@" ;;
-  *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
+  *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | address NAME IP/PREFIX | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
 esac

@@ -2,9 +2,11 @@
 
 mod cluster_interruptions;
 mod clusters;
+mod credentials;
 mod failures;
 mod interruptions;
 mod legacy_node;
+mod operations;
 mod packages;
 mod refusals;
 mod released;

@@ -32,7 +32,7 @@ fn put_recorded_files(machine: &Machine, name: &str) {
 fn renew_certificate(machine: &Machine, id: u16) {
     machine.ok(&format!(
         "cd /etc/aspen-api; sed -n 's/^ca_key = \"\\(.*\\)\"/\\1/p' {CLUSTER_FILE} | base64 -d >/root/ca.key
-         openssl req -x509 -key node.key -CA ca.crt -CAkey /root/ca.key -subj /CN=node -out node.crt \\
+         openssl req -x509 -key node.key -CA ca.crt -CAkey /root/ca.key -subj '/CN=Aspen member' -out node.crt \\
            -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:10.0.0.{id},IP:127.0.0.1
          cat ca.crt >>node.crt"
     ));
@@ -116,6 +116,12 @@ fn cluster_carries_on(state: &str, commands: &[&str]) {
                 other => other.to_owned(),
             };
             run(first, &format!("aspenctl {arguments} {VIA}"));
+            if *command == "join" {
+                run(
+                    first,
+                    "systemctl is-active aspen-renew.timer; aspenctl renew | grep renewed",
+                );
+            }
             if *command == "rollback" {
                 nodes.iter().for_each(LegacyNode::assert_rolled_back);
             } else {
@@ -129,7 +135,7 @@ fn cluster_carries_on(state: &str, commands: &[&str]) {
 
 #[test]
 fn a_cluster_that_was_upgraded() {
-    cluster_carries_on("upgraded", &["join", "rollback"]);
+    cluster_carries_on("upgraded", &["rotate secret", "join", "rollback"]);
 }
 
 #[test]

@@ -1,0 +1,214 @@
+//! Tokens, secrets and certificates change while the nodes serve.
+
+use common::rig::Machine;
+
+use super::clusters::{TOKEN, VIA, members, on_machines, run, voters};
+use super::interruptions::steps_of;
+use super::legacy_node::refused;
+use crate::packages::host::Host;
+
+const CURL: &str = "curl -s -o /dev/null -w '%{http_code}\\n' --cacert /etc/aspen-api/ca.crt";
+const CERTIFICATE: &str = "/etc/aspen-api/node.crt";
+const PROCESS: &str = "systemctl show -P MainPID aspen-node";
+
+/// What each of three members answers to `token`.
+fn answers(machine: &Machine, token: &str) -> String {
+    let ask = format!("{CURL} -H 'Authorization: Bearer {token}' https://10.0.0.$n:8080/api/kv");
+    machine.ok(&format!("for n in 1 2 3; do {ask}; done | xargs"))
+}
+
+/// Runs `procedure` while a client without retries writes to each member. No request may fail.
+fn without_a_failed_request(machine: &Machine, token: &str, procedure: impl FnOnce()) {
+    let write = format!(
+        "{CURL} -H 'Authorization: Bearer {token}' --json '{{\"value\":\"v\"}}' -X PUT https://10.0.0.$n:8080/api/kv/k"
+    );
+    machine.write(
+        "/root/client",
+        format!(
+            "until test -e /root/enough; do for n in 1 2 3; do {write}; done; done >/root/answers"
+        ),
+    );
+    machine.ok("rm -f /root/enough /root/answers; systemd-run -q --unit client sh /root/client");
+    machine.wait_until("test -s /root/answers");
+    procedure();
+    machine.ok("touch /root/enough");
+    machine.wait_until("! systemctl is-active client");
+    assert_eq!(machine.ok("sort -u /root/answers"), "200");
+}
+
+#[test]
+fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
+    on_machines(3, |machines| {
+        let first = &machines[0];
+        run(
+            first,
+            "aspenctl cluster-file cluster.toml 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3",
+        );
+        run(first, &format!("aspenctl join cluster.toml {VIA}"));
+        let processes = || Vec::from_iter(machines.iter().map(|machine| machine.ok(PROCESS)));
+        let former_processes = processes();
+        let old = first.ok(&format!("cat {TOKEN}"));
+        without_a_failed_request(first, &old, || {
+            assert!(
+                run(first, &format!("aspenctl rotate token {VIA}"))
+                    .contains("aspen-node.http.second_token")
+            );
+            for round in 1..=3 {
+                let killed = format!(
+                    "ASPEN_TEST_CRASH_AT='step {round}' aspenctl rotate secret {VIA} || exit $?"
+                );
+                refused(first, &format!("{{ {killed}; }}"), 137);
+            }
+            run(first, &format!("aspenctl rotate secret {VIA}"));
+        });
+        let new = machines[2].ok("cat /etc/credstore/aspen-node.http.second_token");
+        without_a_failed_request(first, &new, || {
+            run(
+                first,
+                &format!("aspenctl rotate token {VIA}; aspenctl rotate token --finish {VIA}"),
+            );
+        });
+        assert_eq!(answers(first, &old), "401 401 401");
+        assert_eq!(processes(), former_processes);
+        // Neither a reload nor a restart brings an old value back.
+        machines[1].ok("systemctl reload aspen-node");
+        machines[2].reboot();
+        assert_eq!(members(first), voters([1, 2, 3]));
+        assert_eq!(answers(first, &old), "401 401 401");
+        assert_eq!(answers(first, &new), "200 200 200");
+        for machine in machines {
+            let without_history = "grep -v '^#: history'";
+            run(
+                machine,
+                &format!(
+                    "aspenctl cluster-file now.toml; test \"$({without_history} now.toml)\" = \"$({without_history} /etc/credstore/aspen-node.cluster.toml)\""
+                ),
+            );
+        }
+
+        // A deliberate change in a current file is applied, and the file before it is refused.
+        first.ok(
+            r#"cd /root; sed -E 's/^(token|admin_token|secret) = "/&x/' now.toml >edited.toml"#,
+        );
+        assert!(
+            run(first, &format!("aspenctl join edited.toml {VIA}"))
+                .contains("another cluster.secret")
+        );
+        assert_eq!(answers(first, &new), "401 401 401");
+        assert_eq!(answers(first, &format!("x{new}")), "200 200 200");
+        for file in ["now.toml", "cluster.toml"] {
+            let printed = refused(first, &format!("aspenctl join /root/{file} {VIA}"), 78);
+            assert!(
+                printed.contains("aspenctl cluster-file current.toml"),
+                "{printed}"
+            );
+        }
+        machines[1].ok("systemctl restart aspen-node");
+        assert_eq!(members(first), voters([1, 2, 3]));
+    });
+}
+
+#[test]
+fn a_rotation_that_is_killed_before_any_step_ends_when_it_is_run_again() {
+    let Some(host) = Host::running() else { return };
+    assert!(refused(&host, "aspenctl rotate token --yes", 78).contains("has none"));
+    run(
+        &host,
+        "aspenctl cluster-file one.toml 1=127.0.0.1; aspenctl join one.toml --yes",
+    );
+    for step in 1..=steps_of(&host, "rotate admin-token").len() {
+        let old = host.ok("cat /etc/credstore/aspen-node.http.admin_token");
+        for command in [
+            "rotate admin-token",
+            "rotate admin-token --finish",
+            "rotate secret",
+        ] {
+            let killed =
+                format!("ASPEN_TEST_CRASH_AT='step {step}' aspenctl {command} --yes || exit $?");
+            refused(&host, &format!("{{ {killed}; }}"), 137);
+            host.ok(&format!("aspenctl status; aspenctl {command} --yes 2>&1"));
+        }
+        assert_eq!(
+            host.ok(&format!(
+                "{CURL} -H 'Authorization: Bearer {old}' https://localhost:8080/status"
+            )),
+            "401"
+        );
+    }
+    host.ok("! ls /etc/credstore/*second*; systemctl restart aspen-node; aspenctl status");
+    host.ok("echo ASPEN_HTTP__TOKEN=the-token-in-a-variable >/etc/default/aspen-node");
+    assert!(refused(&host, "aspenctl rotate token --yes", 78).contains("ASPEN_HTTP__TOKEN"));
+}
+
+/// Signs the node's certificate again with the cluster's CA, so that it expires in so many `days`.
+fn let_expire_in(machine: &Machine, days: u32) {
+    machine.ok(&format!(
+        r#"cd /root; sed -n 's/^ca_key = "\(.*\)"/\1/p' cluster.toml | base64 -d | openssl pkey -inform der -out ca.key
+           openssl req -x509 -key /etc/aspen-api/node.key -CA /etc/aspen-api/ca.crt -CAkey ca.key -days {days} -out short.crt \
+             -subj '/CN=Aspen member' -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db1
+           cat short.crt /etc/aspen-api/ca.crt >{CERTIFICATE}; systemctl reload aspen-node"#
+    ));
+    machine.wait_until("aspenctl status");
+}
+
+#[test]
+fn certificates_cover_the_machine_and_renew_themselves_unless_they_are_the_operators() {
+    on_machines(2, |machines| {
+        let [first, second] = machines else {
+            unreachable!()
+        };
+        // Each machine knows itself as Debian has it, and the other by IPv6 only.
+        for (machine, own, other) in [(first, 1, 2), (second, 2, 1)] {
+            machine.ok(&format!("printf '127.0.1.1 db{own} db{own}.\\nfd00::{other} db{other} db{other}.\\n' >>/etc/hosts"));
+            machine.add_address(&format!("fd00::{own}/64"));
+        }
+        first.ok("sed -i 's/^10.0.0.\\(.\\)/&,db\\1,db\\1./' /root/.ssh/known_hosts");
+        run(first, "aspenctl cluster-file cluster.toml 1=db1 2=db2.");
+        first.ok(r#"sed -i 's/names = .*/names = ["lb.example.org"]/' /root/cluster.toml"#);
+        run(
+            first,
+            &format!("aspenctl join cluster.toml {VIA}; aspenctl status"),
+        );
+        let assert_covers = |hosts: &[&str]| {
+            for host in hosts {
+                let ask = format!("{CURL} --connect-to ::10.0.0.1: 'https://{host}:8080/livez'");
+                assert_eq!(second.ok(&ask), "200", "{host}");
+            }
+        };
+        assert_covers(&["db1", "10.0.0.1", "[fd00::1]", "lb.example.org"]);
+
+        let certificate = || first.ok(&format!("cat {CERTIFICATE}"));
+        let renew = || {
+            first.ok("systemctl is-active aspen-renew.timer; systemctl start aspen-renew || { journalctl -u aspen-renew >&2; false; }")
+        };
+        let process = first.ok(PROCESS);
+        let former = certificate();
+        renew();
+        assert_eq!(certificate(), former);
+        let_expire_in(first, 30);
+        renew();
+        first.wait_until("openssl s_client -connect 127.0.0.1:8080 </dev/null 2>&1 | openssl x509 -checkend 50000000");
+        first.add_address("10.0.1.1/32");
+        renew();
+        first.wait_until("aspenctl status");
+        assert_covers(&["db1", "10.0.0.1", "10.0.1.1", "[fd00::1]", "lb.example.org"]);
+        assert_eq!(first.ok(PROCESS), process);
+
+        first.ok(&format!(
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 3 -subj /CN=mine \
+             -addext basicConstraints=CA:false -keyout /root/own.key -out {CERTIFICATE} 2>&1
+             cat /root/own.key >/etc/aspen-api/node.key; systemctl reload aspen-node"
+        ));
+        first.wait_until("aspenctl members");
+        let own = certificate();
+        renew();
+        assert!(
+            run(
+                first,
+                &format!("aspenctl renew; aspenctl join cluster.toml {VIA}")
+            )
+            .contains("of your own, which stays")
+        );
+        assert_eq!(certificate(), own);
+    });
+}
