@@ -1,5 +1,7 @@
 //! What a node reports about itself.
 
+use std::collections::BTreeMap;
+
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 
@@ -103,6 +105,32 @@ impl Node {
         self.0.context.peers.address(member.id, &member.address)
     }
 
+    /// The peer addresses in `cluster.initial_members`.
+    pub(crate) fn configured_peers(&self) -> BTreeMap<u64, String> {
+        self.0.context.peers.configured_addresses().clone()
+    }
+
+    /// The other nodes that this one has met while they were members.
+    pub(crate) fn known_members(&self) -> Vec<u64> {
+        let known = &self.0.context.peers.local().known;
+        known.identities.read().to_record().into_keys().collect()
+    }
+
+    /// The keys of the tokens that are set, apart from those of clients.
+    pub(crate) fn token_settings(&self) -> Option<Vec<String>> {
+        let roles = self.0.service.settings.own_settings()?.api.roles;
+        let mut keys = Vec::new();
+        for name in ["token", "admin_token"] {
+            if let Some(role) = roles.get(&format!("http.{name}")) {
+                keys.push(format!("http.{name}"));
+                if role.has_second_token {
+                    keys.push(format!("http.second_{name}"));
+                }
+            }
+        }
+        Some(keys)
+    }
+
     /// The last entry that member `id` is known to have. Only the leader knows it.
     pub(crate) fn last_replicated(&self, id: u64) -> Option<LogId> {
         let metrics = self.0.context.raft.metrics();
@@ -145,9 +173,9 @@ impl Node {
         let voters: Vec<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
         let election_timeout = node.options.election_timeout;
-        let lost_majority =
-            leadership_transfer::time_without_majority(&metrics, election_timeout).is_some();
         let local = node.context.peers.local();
+        let lost_majority =
+            leadership_transfer::time_without_majority(&metrics, local, election_timeout).is_some();
         let (gate, health) = (&node.context.gate, node.context.gate.health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
