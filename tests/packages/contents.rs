@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 48] = [
+const COMMON: [&str; 50] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -57,18 +57,20 @@ const COMMON: [&str; 48] = [
     "/usr/share/bash-completion/completions/aspen-node",
     "/usr/share/bash-completion/completions/aspenctl",
     "/usr/share/doc/aspen/README.md",
-    "/usr/share/doc/aspen/docs/api.md",
-    "/usr/share/doc/aspen/docs/benchmarks.md",
-    "/usr/share/doc/aspen/docs/compatibility.md",
-    "/usr/share/doc/aspen/docs/design.md",
-    "/usr/share/doc/aspen/docs/glossary.md",
-    "/usr/share/doc/aspen/docs/installing.md",
-    "/usr/share/doc/aspen/docs/journal.md",
-    "/usr/share/doc/aspen/docs/metrics.md",
-    "/usr/share/doc/aspen/docs/operations.md",
+    "/usr/share/doc/aspen/docs/README.md",
+    "/usr/share/doc/aspen/docs/develop/http-api.md",
+    "/usr/share/doc/aspen/docs/get-started/install.md",
+    "/usr/share/doc/aspen/docs/internals/design.md",
+    "/usr/share/doc/aspen/docs/operate/troubleshooting.md",
     "/usr/share/doc/aspen/docs/pictures/architecture.svg",
     "/usr/share/doc/aspen/docs/pictures/migration.svg",
     "/usr/share/doc/aspen/docs/pictures/status-page.png",
+    "/usr/share/doc/aspen/docs/reference/benchmarks.md",
+    "/usr/share/doc/aspen/docs/reference/compatibility.md",
+    "/usr/share/doc/aspen/docs/reference/glossary.md",
+    "/usr/share/doc/aspen/docs/reference/journal.md",
+    "/usr/share/doc/aspen/docs/reference/metrics.md",
+    "/usr/share/doc/aspen/examples/python/app.py",
     "/usr/share/doc/aspen/packaging/examples/Caddyfile",
     "/usr/share/doc/aspen/packaging/examples/haproxy.cfg",
     "/usr/share/doc/aspen/packaging/examples/nginx.conf",

@@ -1,7 +1,7 @@
 //! The same programs give byte-identical packages, for any user, directory and time. Regression
 //! test: the packages contained host names and the build time.
 //!
-//! These tests do not compile twice. docs/installing.md explains how to compare whole builds.
+//! These tests do not compile twice. docs/internals/packages.md explains how to compare whole builds.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use common::rig::text;
 /// them the real clock.
 const MAKE: &str = r#"
     mkdir -p "$DIR/tools"
-    cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,docs,packaging,systemd} "$DIR"
+    cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,docs,examples,packaging,systemd} "$DIR"
     for tool in cargo rustc; do
       printf '#!/bin/sh\nunset LD_PRELOAD\nexec "%s/%s" "$@"\n' "${CARGO%/*}" $tool >"$DIR/tools/$tool"
     done
