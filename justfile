@@ -32,7 +32,7 @@ internals:
 deny:
     cargo deny check
 
-# The figures of docs/benchmarks.md: the migration
+# The figures of docs/reference/benchmarks.md: the migration
 bench *arguments:
     cargo bench --bench migration -- {{arguments}}
 

@@ -59,7 +59,7 @@ pub use self::{
     os::exit::Exit,
 };
 
-// The rest serves Aspen's own programs; docs/design.md has its map. What a release has made public
+// The rest serves Aspen's own programs; docs/internals/design.md has its map. What a release has made public
 // stays public. `just internals` shows its documentation.
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod config;

@@ -1,5 +1,5 @@
 # Alert rules for Aspen nodes, for `rule_files:` of Prometheus. They expect the nodes to be scraped
-# as job "aspen" (docs/monitoring.md shows how). Checked by `promtool check rules`, and by
+# as job "aspen" (docs/operate/monitoring.md shows how). Checked by `promtool check rules`, and by
 # `promtool test rules aspen.rules.test.yml` beside this file.
 #
 # "critical" is for what keeps requests from being served or data from being safe, and cannot wait
@@ -116,7 +116,7 @@ groups:
           severity: critical
         annotations:
           summary: "The cluster of Aspen on {{ $labels.instance }} holds different data on different nodes"
-          description: "/health names them. Keep the data of all; docs/troubleshooting.md, \"When members differ\", says how to find the node that is wrong and to replace it."
+          description: "/health names them. Keep the data of all; docs/operate/troubleshooting.md, \"When members differ\", says how to find the node that is wrong and to replace it."
 
       - alert: AspenStorageDamaged
         expr: aspen_storage_damaged{job="aspen"} == 1
@@ -124,7 +124,7 @@ groups:
           severity: critical
         annotations:
           summary: "The data of Aspen on {{ $labels.instance }} is damaged"
-          description: "A member repairs itself; /health says whether it can. Check the disk. docs/damage.md has the ways out for a node without a sound member."
+          description: "A member repairs itself; /health says whether it can. Check the disk. docs/operate/disaster-recovery.md has the ways out for a node without a sound member."
 
       # A repair may be over between two scrapes.
       - alert: AspenStorageWasDamaged
@@ -305,4 +305,4 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.member }} of Aspen protects less than other members, differs from them, or is not reached by all"
-          description: "aspenctl status names the difference; docs/troubleshooting.md, \"When settings differ\", says what to do."
+          description: "aspenctl status names the difference; docs/operate/troubleshooting.md, \"When settings differ\", says what to do."

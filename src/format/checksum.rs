@@ -3,7 +3,7 @@
 //! A sum does not depend on the order of the rows, so a transaction updates it from the rows that it
 //! changes alone. It is stored with the position that it is valid for. A program that does not know
 //! the record moves the position of the file and leaves the record behind, which is no damage.
-//! `docs/design/formats.md` has the encoding.
+//! `docs/internals/formats.md` has the encoding.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 

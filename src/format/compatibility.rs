@@ -1,5 +1,5 @@
 //! The version numbers that determine which releases work together; the policy is
-//! `docs/compatibility.md`.
+//! `docs/reference/compatibility.md`.
 //!
 //! Two nodes agree on a *protocol* at each connection: the highest that both speak.
 //!

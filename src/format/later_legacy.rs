@@ -7,8 +7,8 @@ use super::raft_metadata::LogId;
 
 /// Why such a file is refused.
 pub(crate) const UNSUPPORTED: &str = "an unsupported version of the legacy program wrote it, later \
-    than that of 7 December 2025. The file is not damaged, and was left as it is: legacy-data.md \
-    in the manual says how to import its keys";
+    than that of 7 December 2025. The file is not damaged, and was left as it is: \
+    migrate/legacy-reference.md in the manual says how to import its keys";
 
 /// What these versions added to a SQLite state machine.
 pub(super) const SCHEMA_OBJECTS: [&str; 4] = [

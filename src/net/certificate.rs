@@ -90,7 +90,7 @@ pub enum TlsError {
     #[error(
         "the certificate in {} is not this node's: it has to name {name} (subjectAltName = \
          DNS:{name}), and to be for both ends of a connection (extendedKeyUsage = serverAuth, \
-         clientAuth); docs/security-reference.md has the commands that make one",
+         clientAuth); docs/operate/security.md has the commands that make one",
         path.display()
     )]
     NotThisNode {

@@ -18,7 +18,7 @@ use crate::config::{
 /// --check-config), systemd's credentials, configuration file, defaults.
 ///
 /// The file, variables and flags of the legacy release are accepted too; see
-/// /usr/share/doc/aspen/docs/legacy-settings.md.
+/// /usr/share/doc/aspen/docs/migrate/legacy-reference.md.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
 pub struct NodeArguments {

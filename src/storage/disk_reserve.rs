@@ -63,7 +63,7 @@ impl NoSpace {
         format!(
             "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free \
              some space (df -h), and writes are taken again. Until the live migration is done, \
-             deleting keys frees nothing; see \"If it fails\" in live-migration.md",
+             deleting keys frees nothing; see \"If it fails\" in migrate/live-migration.md",
             dir.display()
         )
     }

@@ -1,4 +1,4 @@
-//! `aspenctl watch` and `lock` in a shell, and the recipes of `docs/coordination.md` as written.
+//! `aspenctl watch` and `lock` in a shell, and the recipes of `docs/develop/watches-locks-ttls.md` as written.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,7 +17,10 @@ use nix::unistd::Pid;
 
 /// The manual's script that contains `what`.
 fn recipe(what: &str) -> &'static str {
-    common::manual::block(include_str!("../../docs/coordination.md"), what)
+    common::manual::block(
+        include_str!("../../docs/develop/watches-locks-ttls.md"),
+        what,
+    )
 }
 
 struct Shell {

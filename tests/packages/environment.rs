@@ -5,9 +5,9 @@ use aspen::telemetry::events;
 
 const DATA: &str = "/var/lib/aspen";
 
-/// The command from docs/configuration.md that checks the settings as the service sees them.
+/// The command from docs/reference/configuration.md that checks the settings as the service sees them.
 fn check() -> &'static str {
-    let page = include_str!("../../docs/configuration.md");
+    let page = include_str!("../../docs/reference/configuration.md");
     common::manual::block(page, "systemd-run ")
 }
 

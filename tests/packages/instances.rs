@@ -2,7 +2,7 @@
 
 use crate::packages::host::{HEALTH, Host, MIGRATED};
 
-/// Configures an instance as docs/installing.md describes.
+/// Configures an instance as docs/operate/several-nodes.md describes.
 fn instance(host: &Host, name: &str, http: u16) {
     host.ok(&format!(
         "sed -e 's|^#listen = .*|listen = \"127.0.0.1:{http}\"|' \

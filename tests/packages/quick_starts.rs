@@ -9,8 +9,7 @@ use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
-const CLUSTER: &str = include_str!("../../docs/cluster.md");
-const BY_HAND: &str = include_str!("../../docs/cluster-reference.md");
+const MEMBERS: &str = include_str!("../../docs/operate/members.md");
 
 /// Puts the Debian package where it lies in the clone.
 pub(super) fn put_package(machine: &Machine) {
@@ -76,16 +75,16 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         for machine in &machines {
             run_in_clone(machine, install);
         }
-        run_in_clone(&machines[0], block(BY_HAND, "openssl rand"));
-        run_in_clone(&machines[0], block(BY_HAND, "scp -p"));
+        run_in_clone(&machines[0], block(MEMBERS, "openssl rand"));
+        run_in_clone(&machines[0], block(MEMBERS, "scp -p"));
         for (machine, id) in machines.iter().zip(IDS) {
             // The id and the listeners differ between the machines.
-            let config = block(BY_HAND, "[cluster.initial_members]")
+            let config = block(MEMBERS, "[cluster.initial_members]")
                 .replace("id = 1 ", &format!("id = {id} "))
                 .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
             machine.write("/etc/aspen/config.toml", config);
         }
-        let start = block(BY_HAND, "systemctl enable");
+        let start = block(MEMBERS, "systemctl enable");
         for at in [2, 0, 1] {
             run_in_clone(&machines[at], start);
         }
@@ -93,7 +92,7 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
             let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
             until(may_restart, |answer| answer.status == 200);
         }
-        let output = run_in_clone(&machines[0], block(CLUSTER, "aspenctl rolling-restart"));
+        let output = run_in_clone(&machines[0], block(MEMBERS, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
         // The file of a cluster that was set up by hand serves, too.
         run_in_clone(
@@ -125,7 +124,10 @@ fn the_example_runs_three_nodes_without_root_and_the_drill_leaves_the_service_al
     assert!(printed.contains("127.0.0.1:7003"), "{printed}");
 
     host.ok("aspenctl put a 1; aspenctl backup /root/backup.db; aspenctl put b 2");
-    let drill = block(include_str!("../../docs/backup.md"), "--data-dir drill");
+    let drill = block(
+        include_str!("../../docs/operate/backup.md"),
+        "--data-dir drill",
+    );
     let printed = host.ok(&format!(
         "cd /root; {}",
         drill.replace("BACKUP", "backup.db")

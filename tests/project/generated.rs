@@ -44,7 +44,9 @@ fn the_manual_lists_every_event() {
         let fields = code(event.fields.iter().copied());
         vec![event.name.to_owned(), code([event.id]), fields]
     });
-    assert_current("docs/journal.md", |page| with_rows(page, "event", rows));
+    assert_current("docs/reference/journal.md", |page| {
+        with_rows(page, "event", rows)
+    });
 }
 
 #[test]
@@ -53,7 +55,9 @@ fn the_manual_lists_every_key() {
         let what = format!("{} {}", key.doc, key.more).trim_end().to_owned();
         vec![code([key.path]), code(key.default), code(key.short), what]
     });
-    assert_current("docs/configuration.md", |page| with_rows(page, "key", rows));
+    assert_current("docs/reference/configuration.md", |page| {
+        with_rows(page, "key", rows)
+    });
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! How the files of `src` depend on each other: in one direction. The order of the modules is the
-//! source map in `docs/design.md`; this file reads it there, so that map and code cannot disagree.
+//! source map in `docs/internals/design.md`; this file reads it there, so that map and code cannot disagree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -212,7 +212,7 @@ fn a_part_of_raft_imports_only_parts_that_its_header_lists_before_it() {
 
 /// The modules in the order of the source map.
 fn order() -> Vec<String> {
-    let text = std::fs::read_to_string("docs/design.md").unwrap();
+    let text = std::fs::read_to_string("docs/internals/design.md").unwrap();
     let name = |row: &str| Some(row.strip_prefix("| `src/")?.split_once('`')?.0.to_owned());
     text.lines().filter_map(name).collect()
 }

@@ -1,4 +1,4 @@
-//! Runs every query of `docs/journal.md` on a real journal. The node has gone through all the
+//! Runs every query of `docs/reference/journal.md` on a real journal. The node has gone through all the
 //! events first, so each query must find something.
 
 use aspen::telemetry::events;
@@ -88,7 +88,7 @@ fn every_documented_journal_query_finds_the_expected_entries() {
     cause_all_events(&node);
     node.ok("journalctl --sync");
     let mut expected = EXPECTED.to_vec();
-    for section in include_str!("../../docs/journal.md").split("\n## ") {
+    for section in include_str!("../../docs/reference/journal.md").split("\n## ") {
         let mut all = String::new();
         for query in queries(section) {
             let output = node.ok(query);

@@ -1,12 +1,12 @@
-//! Two of three disks are gone: by the commands in docs/cluster.md, the third
-//! node begins a new cluster with all that it holds, and the others join it.
+//! Two of three disks are gone: by the commands in docs/operate/disaster-recovery.md, the
+//! third node begins a new cluster with all that it holds, and the others join it.
 
 use common::client::{ask, until, wait_until_ready};
 use common::retrying::clients;
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
 
-const PAGE: &str = include_str!("../../docs/cluster.md");
+const PAGE: &str = include_str!("../../docs/operate/disaster-recovery.md");
 
 #[test]
 fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
@@ -35,7 +35,7 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         let left = ask(api(3), "GET", "/admin/digest", None).json();
         cluster.systemctl("stop", 3);
 
-        let steps = common::manual::steps(PAGE, "When a majority is lost");
+        let steps = common::manual::steps(PAGE, "Creating a new cluster from a surviving node");
         let [_status, _stop, found, start] = &steps[..] else {
             panic!("too few steps");
         };
@@ -43,7 +43,7 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         cluster[3].ok(start);
         wait_until_ready(api(3));
         for id in [1, 2] {
-            // As in "Replacing a member by hand".
+            // As in "Replacing a member manually".
             cluster[id].ok(r"mkdir /root/former; mv /var/lib/aspen/* /root/former
                  sed -i '/^ *\[cluster]/a join = true' /etc/aspen/config.toml");
             cluster.systemctl("start", id);

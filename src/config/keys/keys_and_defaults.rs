@@ -148,7 +148,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Path,
         "The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.",
     )
-    .more("See [Opening the API to others](security.md#opening-the-api-to-others).")
+    .more("See [Opening the API to other machines](../operate/security.md#opening-the-api-to-other-machines).")
     .example("/etc/aspen-tls/tls.crt"),
     Key::new(
         "http.tls_key",
@@ -173,7 +173,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Token,
         "Accepted like http.token, during a token rotation.",
     )
-    .more("See [Replacing secrets](security.md#replacing-secrets-tokens-and-certificates).")
+    .more("See [Rotating the token](../operate/security.md#rotating-the-token).")
     .secret(),
     Key::new(
         "http.second_admin_token",
@@ -201,14 +201,14 @@ pub static KEYS: &[Key] = &[
         SettingKind::Bool,
         "Whether a node without data waits to be added to a cluster instead of forming one.",
     )
-    .more("`aspenctl members add` on a member [adds it](cluster.md#members). Leave this set afterwards.")
+    .more("`aspenctl members add` on a member [adds it](../operate/members.md#adding-a-node-manually). Leave this set afterwards.")
     .with_default("false"),
     Key::new(
         "cluster.secret",
         SettingKind::Secret,
         "The shared secret of the cluster, 32 to 128 characters, the same on all nodes.",
     )
-    .more("See [Between the nodes](security.md#between-the-nodes).")
+    .more("See [Traffic between the nodes](../operate/security.md#traffic-between-the-nodes).")
     .secret(),
     Key::new(
         "cluster.second_secret",
@@ -221,7 +221,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Path,
         "The certificate shown to peers, with its chain, as PEM; must be valid for node-ID.aspen.",
     )
-    .more("[Certificates](security.md#certificates) take the place of a secret.")
+    .more("[Certificates](../operate/security.md#peer-certificates) take the place of a secret.")
     .example("/etc/aspen-tls/peer.crt"),
     Key::new(
         "cluster.tls_key",
@@ -276,7 +276,7 @@ pub static KEYS: &[Key] = &[
         "How many bytes of applied entries the Raft log keeps, so a slow peer needs no snapshot.",
     )
     .more("From 1MiB to 1TiB. Four times as much stays while a member gets a snapshot, and \
-         [less on a small disk](disk-space.md#what-the-files-take).")
+         [less on a small disk](../operate/disk-space.md#how-much-space-a-node-needs).")
     .with_default("256MiB"),
     Key::new(
         "raft.election_timeout_ms",
@@ -295,21 +295,21 @@ pub static KEYS: &[Key] = &[
         SettingKind::Integer(COMPARE_SECONDS),
         "Seconds between comparisons of the members, which read all data. 0 means never.",
     )
-    .more("See [When members differ](troubleshooting.md#when-members-differ).")
+    .more("See [When members differ](../operate/troubleshooting.md#when-members-differ).")
     .with_default("86400"),
     Key::new(
         "raft.scrub_seconds",
         SettingKind::Integer(COMPARE_SECONDS),
         "Seconds between scrubs of this node's data; by default raft.compare_seconds. 0 means never.",
     )
-    .more("A comparison counts as a scrub. See [Damaged data](damage.md#checking-the-data).")
+    .more("A comparison counts as a scrub. See [Checking for corruption](../operate/disaster-recovery.md#checking-for-corruption).")
     .example("86400"),
     Key::new(
         "migration.mode",
         SettingKind::Choice(MigrationMode::NAMES),
         "When a node that has to migrate serves: offline (afterwards), or live (at once).",
     )
-    .more("See [Serving while migrating](live-migration.md).")
+    .more("See [Live migration](../migrate/live-migration.md).")
     .with_default("offline"),
     Key::new(
         "migration.share_percent",
@@ -323,7 +323,7 @@ pub static KEYS: &[Key] = &[
         SettingKind::Choice(BackupKind::NAMES),
         "How the legacy database is kept: auto (shared blocks, else a hard link, else a copy), copy, or link.",
     )
-    .more("See [Backups of a migration](migration-reference.md#backups-of-a-migration).")
+    .more("See [Migration backups](../migrate/how-it-works.md#migration-backups).")
     .with_default("auto"),
     Key::new(
         "migration.keep_backups",

@@ -1,7 +1,7 @@
 //! The table of the legacy release's settings: their names, and what becomes of each.
 //!
 //! It drives the reading of a legacy file, of the variables and of the flags. A test compares it
-//! with `docs/legacy-settings.md`.
+//! with `docs/migrate/legacy-reference.md`.
 
 use super::keys_and_defaults::ENV_PREFIX;
 use crate::fs::names::{RAFT_LOG, STATE_MACHINE_REDB, STATE_MACHINE_SQLITE};

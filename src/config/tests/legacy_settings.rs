@@ -202,8 +202,10 @@ fn a_rewritten_legacy_file_keeps_its_lines_and_loads_on_sqlite() {
 
 #[test]
 fn the_manual_has_a_row_with_the_names_of_each_legacy_setting() {
-    let page = include_str!("../../../docs/legacy-settings.md");
-    let rows = Vec::from_iter(page.lines().filter(|line| line.starts_with("| `")));
+    let page = include_str!("../../../docs/migrate/legacy-reference.md");
+    let (_, section) = page.split_once("### All settings\n").unwrap();
+    let section = section.split("\n#").next().unwrap();
+    let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
     assert_eq!(rows.len(), LEGACY_KEYS.len());
     for (row, key) in rows.iter().zip(LEGACY_KEYS) {
         let variable = key.variable();

@@ -166,7 +166,7 @@ pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         true => format!("All nodes hold the same data at entry {at}."),
         false => {
             format!(
-                "! The nodes differ at entry {at}: see \"When members differ\" in troubleshooting.md"
+                "! The nodes differ at entry {at}: see \"When members differ\" in operate/troubleshooting.md"
             )
         }
     })?;

@@ -253,7 +253,7 @@ impl<'a> Rolling<'a> {
         if !compared.same() {
             return Err(CtlError::Data(format!(
                 "the nodes hold different data at entry {at}; `aspenctl digest` shows which, and \
-                 \"When members differ\" in troubleshooting.md says what to do"
+                 \"When members differ\" in operate/troubleshooting.md says what to do"
             )));
         }
         self.print(&format!("  all nodes hold the same data at entry {at}"));

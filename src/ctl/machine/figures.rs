@@ -13,12 +13,12 @@ use crate::format::Kind;
 use crate::fs::names::parent;
 use crate::migration::summary::DataSummary;
 
-/// About half of what docs/benchmarks.md has, since a promise that is too short does more harm.
+/// About half of what docs/reference/benchmarks.md has, since a promise that is too short does more harm.
 const BYTES_PER_SECOND: u64 = 300_000_000;
 const KEYS_PER_SECOND: u64 = 400_000;
 /// The steps between the stop and the start, and a start with nothing to convert.
 const FIXED_SECONDS: u64 = 2;
-/// What a node keeps free on a large volume: docs/disk-space.md.
+/// What a node keeps free on a large volume: docs/operate/disk-space.md.
 const USUAL_RESERVE_BYTES: u64 = 100 << 20;
 /// From this downtime on, the plan offers the live mode.
 const LONG_SECONDS: u64 = 10;

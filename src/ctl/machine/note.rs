@@ -3,7 +3,7 @@
 //! It holds only what cannot be read from the machine once that node is stopped and its unit is set
 //! aside. Root acts on it, so it does not lie in `/etc/aspen`, which the node's user may write to.
 //!
-//! The types below are the format of the note (docs/design/formats.md), and the tests pin it. The
+//! The types below are the format of the note (docs/internals/formats.md), and the tests pin it. The
 //! previous release must read what this one writes, so no field is renamed or removed. A new field has a
 //! default, which also stands for a note that the previous release has written again without it.
 

@@ -7,7 +7,7 @@ use crate::config::ConfigError;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
-const BY_HAND: &str = "/usr/share/doc/aspen/docs/by-hand.md";
+const BY_HAND: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
 /// What to do about a cluster file that does not fit.
 const CURRENT_FILE: &str =
     "To write a current file, run this on a working member: aspenctl cluster-file current.toml";
@@ -111,7 +111,7 @@ pub(in crate::ctl) enum Refusal {
     SharedConfig { file: PathBuf, other: String },
     #[error(
         "this node is one of {0} members of a cluster. Make a file with aspenctl cluster-file, and name \
-         it with --cluster; see /usr/share/doc/aspen/docs/migrating.md"
+         it with --cluster; see /usr/share/doc/aspen/docs/migrate/upgrade.md"
     )]
     MembersNotListed(usize),
     #[error(
@@ -122,7 +122,7 @@ pub(in crate::ctl) enum Refusal {
     #[error("the cluster file {} cannot be used: {why}", path.display())]
     ClusterFile { path: PathBuf, why: String },
     #[error(
-        "this node has no cluster file, because {0}. See /usr/share/doc/aspen/docs/cluster-reference.md"
+        "this node has no cluster file, because {0}. See /usr/share/doc/aspen/docs/operate/members.md"
     )]
     NoClusterFile(&'static str),
     #[error(
@@ -150,7 +150,7 @@ pub(in crate::ctl) enum Refusal {
     },
     #[error(
         "the members {0:?} have lost writes under the legacy release, and the others are no majority. \
-         See /usr/share/doc/aspen/docs/legacy-data.md, \"If no majority is sound\""
+         See /usr/share/doc/aspen/docs/migrate/legacy-reference.md, \"If no majority is intact\""
     )]
     NoSoundMajority(Vec<u64>),
     #[error(
@@ -291,7 +291,7 @@ pub(in crate::ctl) enum Refusal {
         needed: u64,
         found: u64,
     },
-    #[error("{} has no state machine. See /usr/share/doc/aspen/docs/troubleshooting.md", .0.display())]
+    #[error("{} has no state machine. See /usr/share/doc/aspen/docs/operate/troubleshooting.md", .0.display())]
     NoData(PathBuf),
 }
 

@@ -5,7 +5,7 @@
 //! a file that a legacy node made lacks them.
 //!
 //! Table kind and page size were chosen by measuring bulk load and random single-row writes
-//! (`benches/layout.rs`; reasons in `docs/design/storage.md`): ordinary rowid tables, 4 KiB pages.
+//! (`benches/layout.rs`; reasons in `docs/internals/storage.md`): ordinary rowid tables, 4 KiB pages.
 //! A write copies each page that it changes in full, first to the write-ahead log and later to the
 //! database. So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 

@@ -1,7 +1,7 @@
 //! When the commit before a torn one may be taken. Nothing here touches a file.
 //!
 //! A commit that a stop has interrupted looks like one that was complete and is damaged now. Only the
-//! node's other file can tell whether anything has relied on it. `docs/design/migration.md` has the
+//! node's other file can tell whether anything has relied on it. `docs/internals/migration.md` has the
 //! argument for each file and backend.
 
 use super::contents::FileContents;

@@ -95,7 +95,7 @@ impl Link {
     }
 
     /// The version of the peer protocol that both ends speak. Messages that are new in a version
-    /// are sent only to peers that speak it: see `docs/compatibility.md`.
+    /// are sent only to peers that speak it: see `docs/reference/compatibility.md`.
     pub(crate) fn protocol(&self) -> u32 {
         self.protocol
     }

@@ -25,7 +25,9 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
             full.exhausted().cure()
         ),
         _ if error.message_id() == events::SOURCE_DAMAGED => {
-            format!("read \"If the source is damaged\" in live-migration.md before you act; {text}")
+            format!(
+                "read \"If the source is damaged\" in migrate/live-migration.md before you act; {text}"
+            )
         }
         _ => text.to_string(),
     }

@@ -177,9 +177,9 @@ fn a_token_cannot_inject_options_or_commands() {
     node.stop().with(0);
 }
 
-/// The command that docs/backup.md gives for the loss of all disks.
+/// The command that docs/operate/backup.md gives for the loss of all disks.
 fn documented_restore_command() -> &'static str {
-    let page = include_str!("../../../docs/backup.md");
+    let page = include_str!("../../../docs/operate/backup.md");
     common::manual::block(page, "--node-id 3").trim()
 }
 

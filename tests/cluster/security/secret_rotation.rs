@@ -1,6 +1,6 @@
-//! Secrets, tokens, credentials and certificate authorities are rotated on a running cluster, with
-//! the steps and commands of `docs/security.md` and its reference. No request fails, and the old
-//! value stops working.
+//! Secrets, tokens, credentials and certificate authorities are rotated on a running cluster,
+//! manually: by reloads, as `docs/operate/security.md` describes, and by rolling restarts. No request
+//! fails, and the old value stops working.
 
 use std::path::Path;
 use std::process::Command;
@@ -201,9 +201,9 @@ fn credentials_are_rotated_by_rolling_restarts() {
     }
 }
 
-/// The shell block of docs/security-reference.md that contains `what`.
+/// The shell block of docs/operate/security.md that contains `what`.
 fn commands(what: &str) -> &'static str {
-    common::manual::block(include_str!("../../../docs/security-reference.md"), what)
+    common::manual::block(include_str!("../../../docs/operate/security.md"), what)
 }
 
 fn run(dir: &Path, script: &str) {

@@ -8,10 +8,10 @@ use std::process::Command;
 use common::fixture::{quick_scratch, scratch};
 use common::node::{get, node_on};
 
-/// The configuration of openapi-python-client from docs/api.md, with its code formatters turned
+/// The configuration of openapi-python-client from docs/develop/http-api.md, with its code formatters turned
 /// off. Without it, the generator skips content types that it does not know.
 fn python_client_config() -> String {
-    let page = include_str!("../../../docs/api.md");
+    let page = include_str!("../../../docs/develop/http-api.md");
     let settings = common::manual::block(page, "content_type_overrides");
     format!("post_hooks: []\n{settings}")
 }

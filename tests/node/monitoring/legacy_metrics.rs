@@ -13,7 +13,7 @@ fn each_recorded_series_is_exported_with_its_labels_or_is_listed_as_gone() {
     put(address, "key", "value");
     let snapshot = send(address, "POST", "/trigger-snapshot", "").json();
     let ours = get(address, "/metrics").body;
-    let manual = include_str!("../../../docs/metrics.md");
+    let manual = include_str!("../../../docs/reference/metrics.md");
     let (_, gone) = manual.split_once("\n| not exported |").unwrap();
     let theirs = std::fs::read_to_string(recorded::file("metrics.txt")).unwrap();
     let mut exported = 0;

@@ -356,8 +356,8 @@ fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
     for name in metric_names(&labels) {
         assert!(known.contains(&name), "{name} in {labels}");
     }
-    // docs/metrics.md explains every metric, under the name of its family.
-    let page = include_str!("../../../docs/metrics.md");
+    // docs/reference/metrics.md explains every metric, under the name of its family.
+    let page = include_str!("../../../docs/reference/metrics.md");
     for name in &exported {
         let ends = ["_bucket", "_count", "_sum"];
         let family = ends
@@ -366,7 +366,7 @@ fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
             .unwrap_or(name);
         assert!(
             page.contains(&format!("`{family}`")),
-            "{family} is not in docs/metrics.md"
+            "{family} is not in docs/reference/metrics.md"
         );
     }
 }

@@ -338,7 +338,7 @@ fn a_cluster_with_a_voter_that_was_never_reached_goes_back_over_a_breaking_conne
 fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates() {
     on_machines(4, |machines| {
         let first = &machines[0];
-        let page = include_str!("../../../docs/cluster.md");
+        let page = include_str!("../../../docs/get-started/cluster.md");
         first.ok(
             "for n in 1 2 3; do echo \"10.0.0.$n db$n\"; done >/root/hosts
                   for n in 1 2 3 4; do ssh 10.0.0.$n 'cat >>/etc/hosts' </root/hosts; done

@@ -44,7 +44,7 @@ pub(super) struct JoinFacts {
 }
 
 /// What a `join` has decided, from its first step to its last. The cluster may forget both the former
-/// member's role and that it is being replaced. This is a stored format: see docs/design/formats.md.
+/// member's role and that it is being replaced. This is a stored format: see docs/internals/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UnfinishedJoin {
     pub(super) cluster_id: String,

@@ -179,7 +179,8 @@ fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlEr
     } else {
         "If you have a backup elsewhere, name it with --from. A member whose cluster serves comes back \
          with aspenctl join --replace CLUSTER-FILE. Otherwise restore a backup (aspenctl restore), or \
-         save all that is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
+         save all that is readable (aspenctl salvage); see \
+         /usr/share/doc/aspen/docs/operate/disaster-recovery.md"
     };
     lines.push(advice.to_owned());
     CtlError::Data(lines.join("\n"))

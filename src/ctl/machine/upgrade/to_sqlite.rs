@@ -182,7 +182,7 @@ fn choose_sqlite(launch: &mut Launch) {
 pub(super) fn summary(node: &FoundNode) -> FactSheet {
     let mut sheet = FactSheet::new(format!("Done. {} serves from SQLite.", node.unit.name));
     summary::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
-    let page = "/usr/share/doc/aspen/docs/by-hand.md";
+    let page = "/usr/share/doc/aspen/docs/migrate/manual.md";
     sheet.add(
         "way back",
         page,

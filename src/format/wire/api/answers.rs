@@ -105,7 +105,7 @@ pub(crate) struct Status {
     /// Null until this node knows the id on which its cluster has agreed.
     #[schema(required)]
     pub(crate) cluster_id: Option<String>,
-    /// Which formats the cluster may write: see docs/compatibility.md.
+    /// Which formats the cluster may write: see docs/reference/compatibility.md.
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level: u32,

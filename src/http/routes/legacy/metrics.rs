@@ -54,7 +54,10 @@ impl LegacyGauges<'_> {
         let Self { text, node_id } = self;
         for (number, (labels, value)) in samples.into_iter().enumerate() {
             if number == 0 {
-                writeln!(text, "# HELP {name} Deprecated: see docs/metrics.md.")?;
+                writeln!(
+                    text,
+                    "# HELP {name} Deprecated: see docs/reference/metrics.md."
+                )?;
                 writeln!(text, "# TYPE {name} gauge")?;
             }
             writeln!(text, "{name}{{node_id=\"{node_id}\"{labels}}} {value}")?;

@@ -1,5 +1,5 @@
 //! The routes and metrics of the legacy release, translated to requests to the node
-//! (`docs/legacy-api.md`). No other code knows their names or bodies.
+//! (`docs/migrate/legacy-reference.md`). No other code knows their names or bodies.
 //!
 //! They pass the same guard and limits as every route. The code before the router therefore asks
 //! `paths` what a path needs, and `error` for the form of a refusal.

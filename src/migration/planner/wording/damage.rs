@@ -87,7 +87,7 @@ pub(crate) fn in_live_migration(text: &str) -> String {
     text.replace(
         RESTORE,
         "only the Raft log has the writes since the live migration began, so keep that, and \
-         follow \"If the source is damaged\" in live-migration.md",
+         follow \"If the source is damaged\" in migrate/live-migration.md",
     )
 }
 

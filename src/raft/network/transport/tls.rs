@@ -3,7 +3,7 @@
 //! Certificates come from files, or from the secret: every node derives the same certificate
 //! authority from the secret, and signs a certificate for itself. Such a certificate proves that
 //! the node knows the secret. In all other ways it works like one from a file. For the reasons, see
-//! `docs/design/cluster.md`.
+//! `docs/internals/cluster.md`.
 //!
 //! Invariants:
 //!
