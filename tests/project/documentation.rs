@@ -8,6 +8,8 @@ use aspen::exit::Exit;
 use aspen::telemetry::events;
 use clap::CommandFactory as _;
 
+/// The pages that are not under `docs/`.
+const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 /// Options of other programs that the documentation shows.
 const FOREIGN: &[&str] = &[
     "--allow-downgrades",
@@ -73,16 +75,22 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// The files in `dir` and in all folders below it.
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).unwrap();
+    let paths = paths.map(|entry| entry.unwrap().path());
+    let files = |path: PathBuf| match path.is_dir() {
+        true => files_below(&path),
+        false => vec![path],
+    };
+    paths.flat_map(files).collect()
+}
+
 /// Every page for people, and its text.
 fn pages() -> Vec<(PathBuf, String)> {
-    let mut paths: Vec<_> = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"]
-        .map(|name| root().join(name))
-        .into();
-    for dir in ["docs", "docs/design"] {
-        let entries = std::fs::read_dir(root().join(dir)).unwrap();
-        let files = entries.map(|entry| entry.unwrap().path());
-        paths.extend(files.filter(|path| path.extension().is_some_and(|e| e == "md")));
-    }
+    let mut paths: Vec<_> = TOP_PAGES.map(|name| root().join(name)).into();
+    let files = files_below(&root().join("docs")).into_iter();
+    paths.extend(files.filter(|path| path.extension().is_some_and(|e| e == "md")));
     let read = |path: PathBuf| {
         let text = std::fs::read_to_string(&path).unwrap();
         (path, text)
@@ -159,6 +167,84 @@ fn every_relative_link_points_to_an_existing_file_and_heading() {
     }
 }
 
+/// `source` as a reader sees its messages: on one line, and without the escapes of its strings.
+fn as_printed(source: &str) -> String {
+    let lines = source.lines().map(|line| {
+        let line = line.trim().trim_end_matches('\\').trim_end();
+        line.trim_start_matches(['/', '!', '#'])
+    });
+    let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
+    words.join(" ").replace("\\\"", "\"")
+}
+
+/// The pages that `text` names, by their path under `docs/`, each with the heading that is quoted
+/// beside it, as in `PAGE, "Heading"` or `"Heading" in PAGE`.
+fn named_pages(text: &str) -> Vec<(&str, Option<&str>)> {
+    let is_in_path = |c: char| c.is_ascii_alphanumeric() || "/-_.".contains(c);
+    let mut named = Vec::new();
+    for (dot, extension) in text.match_indices(".md") {
+        let end = dot + extension.len();
+        let before = text[..dot].trim_end_matches(is_in_path);
+        let (path, after) = (&text[before.len()..end], &text[end..]);
+        // Not a page: a glob, an option such as `-X.md`, or a longer word.
+        if path.starts_with('-') || path == extension || after.starts_with(char::is_alphanumeric) {
+            continue;
+        }
+        let path = match path.split_once("docs/") {
+            Some((_, under_docs)) => under_docs,
+            None if TOP_PAGES.iter().any(|name| path.ends_with(name)) => continue,
+            None => path.trim_start_matches("../"),
+        };
+        let following = after.strip_prefix(", \"");
+        let following = following.and_then(|rest| rest.split('"').next());
+        let preceding = before.strip_suffix("\" in ");
+        let preceding = preceding.and_then(|rest| rest.rsplit('"').next());
+        named.push((path, following.or(preceding)));
+    }
+    named
+}
+
+#[test]
+fn pages_and_quoted_headings_are_found_in_source_text() {
+    let source = r#"
+        "see \"If it \
+         fails\" in migrate/a.md, or README.md"
+        echo "/usr/share/doc/aspen/docs/operate/b.md, \"Downgrading\"." docs/*.md
+        // c.md.
+    "#;
+    assert_eq!(
+        named_pages(&as_printed(source)),
+        [
+            ("migrate/a.md", Some("If it fails")),
+            ("operate/b.md", Some("Downgrading")),
+            ("c.md", None),
+        ]
+    );
+}
+
+#[test]
+fn every_page_and_heading_that_a_message_alert_or_comment_names_exists() {
+    let dirs = ["src", "packaging", "systemd"];
+    let mut missing = Vec::new();
+    for file in dirs.iter().flat_map(|dir| files_below(&root().join(dir))) {
+        let source = std::fs::read(&file).unwrap();
+        let text = as_printed(&String::from_utf8_lossy(&source));
+        for (path, heading) in named_pages(&text) {
+            let Ok(page) = std::fs::read_to_string(root().join("docs").join(path)) else {
+                missing.push(format!("{}: docs/{path}", file.display()));
+                continue;
+            };
+            let mut headings = page.lines().filter(|line| line.starts_with('#'));
+            if let Some(heading) = heading
+                && !headings.any(|line| line.trim_start_matches(['#', ' ']) == heading)
+            {
+                missing.push(format!("{}: {heading:?} in {path}", file.display()));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
 /// A command and all its subcommands.
 fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
     let own = command.get_subcommands().cloned();
@@ -230,7 +316,7 @@ fn the_exit_codes_are_those_of_the_programs() {
     let mut all: BTreeSet<String> = all.map(|exit| exit.code().to_string()).into();
     // Only `aspenctl` has these.
     all.extend(["1", "69"].map(str::to_owned));
-    let troubleshooting = page("docs/troubleshooting.md");
+    let troubleshooting = page("docs/operate/troubleshooting.md");
     let rows = table(&troubleshooting, "code");
     let listed: BTreeSet<_> = rows.iter().map(|row| row[0].to_owned()).collect();
     assert_eq!(listed, all);
@@ -271,7 +357,7 @@ fn every_key_and_variable_that_is_named_exists() {
     variables.extend(secrets.map(|key| key.env_name() + "_FILE"));
     variables.extend(KEYS.iter().filter_map(|key| key.short.map(str::to_owned)));
     // A test of `config` compares this table with the code.
-    let legacy = page("docs/legacy-settings.md");
+    let legacy = page("docs/migrate/legacy-reference.md");
     let legacy = table(&legacy, "key").into_iter();
     variables.extend(legacy.map(|row| row[1].to_owned()));
     let fields = events::ALL.iter().flat_map(|event| event.fields);
