@@ -23,6 +23,9 @@ pub(crate) const DAMAGE: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
 pub(crate) const ACCEPTED: &str = "accepted";
 
+/// Key of the last entry of the last backup that was kept: 8 bytes, little-endian.
+pub(crate) const LAST_BACKUP_INDEX: &str = "last_backup_index";
+
 /// Decodes an index of 8 bytes, little-endian.
 pub(crate) fn stored_index(record: Option<&[u8]>) -> Option<u64> {
     record?.try_into().ok().map(u64::from_le_bytes)

@@ -1,11 +1,12 @@
 //! The file formats: file kinds, tables, record encodings and digests. Also the messages that nodes
-//! send to each other and to clients.
+//! send to each other and to clients, and the advice in them.
 //!
 //! Nothing here creates, renames or removes a file.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+pub(crate) mod advice;
 pub(crate) mod checksum;
 pub mod compatibility;
 pub mod digest;

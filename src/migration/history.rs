@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use crate::format::Kind;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable::{self, DurableError};
+use crate::fs::names::DataDir;
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
 /// than the longest line.
@@ -207,6 +208,20 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
 /// Whether the history holds the record. False if it cannot be read.
 pub(super) fn contains(history: &Path, record: &Record) -> bool {
     read_tail(history).is_ok_and(|tail| is_in(&tail, record))
+}
+
+/// The last entry in the newest backup that a migration has left in `dir`.
+pub(crate) fn last_entry_in_backup(dir: &DataDir) -> Option<u64> {
+    let tail = read_tail(&dir.history()).ok()?;
+    let mut records = tail
+        .lines()
+        .rev()
+        .filter_map(|line| serde_json::from_str::<Record>(line).ok());
+    records.find_map(|record| {
+        // The directory may have moved since.
+        let backup = dir.path().join(record.backup?.file_name()?);
+        durable::exists(&backup).then_some(record.last_applied?.index)
+    })
 }
 
 fn is_in(lines: &str, record: &Record) -> bool {

@@ -15,6 +15,7 @@ use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
+use crate::migration::planner::wording::damage;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::os::exit::Exit;
 use crate::statefile::progress_and_cancel::VerifiedPart;
@@ -216,18 +217,22 @@ impl<'a> Output<'a> {
 
     pub(super) fn failure(&self, error: &ToolError) {
         self.finish_bar();
+        let message = match error {
+            ToolError::Offline(OfflineError::Migration(error)) => damage::explain(error),
+            error => Chain(error).to_string(),
+        };
         if self.arguments.json {
             let object = json!({
                 "status": "failed",
                 "exit_code": error.exit().code(),
-                "error": Chain(error).to_string(),
+                "error": message,
                 "source": self.arguments.source.display().to_string(),
                 "target": self.arguments.target.display().to_string(),
             });
             self.print(&format!("{object:#}"));
         }
         // The error may quote untrusted text from the source.
-        let text = visible_lines(&Chain(error).to_string());
+        let text = visible_lines(&message);
         let _ = writeln!(std::io::stderr(), "Error: {text}");
         if let ToolError::Offline(OfflineError::Migration(error)) = error
             && let MigrationError::Target(TargetError::Value { key, .. }) = error

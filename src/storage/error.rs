@@ -56,7 +56,7 @@ pub enum StorageError {
         holder: String,
     },
     /// The redb database cannot be opened.
-    #[error("Failed to open redb database {}; if it is damaged, restore it from a backup", path.display())]
+    #[error("Failed to open redb database {}", path.display())]
     OpenRedb {
         /// The database.
         path: PathBuf,
@@ -64,7 +64,7 @@ pub enum StorageError {
         source: Box<::redb::Error>,
     },
     /// redb opens the file, but there is no state machine in it, or none is left after a repair.
-    #[error("{} is no Aspen state machine: it has no table {table}; restore it from a backup", path.display())]
+    #[error("{} is no Aspen state machine: it has no table {table}", path.display())]
     NoTable {
         /// The database.
         path: PathBuf,

@@ -92,6 +92,46 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
     }
 }
 
+#[test]
+fn without_a_recent_backup_nothing_recommends_a_repair_or_a_backup() {
+    let mut cluster = with_short_logs(&["sqlite"]).started();
+    let address = cluster.address(1);
+    fill(address);
+    outgrow_log(address);
+    cluster.stop(1);
+    let file = state_machine(&cluster, 1);
+    flip_bit(&file);
+    let address = cluster.start(1);
+    assert!(!scrub(address).is_null());
+    let mut messages = vec![
+        ctl_at(address, &["status"]).out,
+        get(address, "/health").body,
+    ];
+    assert!(cluster.wait_for_notification(1, "No known backup is recent enough"));
+    cluster.stop(1);
+    messages.push(repair(&cluster.data(1), &[]).err);
+    std::fs::write(&file, "no database").unwrap();
+    messages.push(
+        cluster
+            .launch(1, &cluster.members())
+            .start()
+            .end()
+            .with(65)
+            .log,
+    );
+    for message in messages {
+        for (advice, is_right) in [
+            ("aspenctl restore", true),
+            ("aspenctl salvage", true),
+            ("aspenctl repair", false),
+            ("aspenctl join", false),
+            ("Back it up", false),
+        ] {
+            assert_eq!(message.contains(advice), is_right, "{advice}: {message}");
+        }
+    }
+}
+
 #[test(slow)]
 #[cfg(debug_assertions)] // release builds have no crash points
 fn a_repair_may_be_killed_before_any_of_its_operations() {
@@ -172,6 +212,7 @@ fn a_migrated_node_is_rebuilt_from_the_backup_of_its_migration() {
     let address = node.ready();
     put(address, KEY, RIGHT);
     assert!(get(address, "/status").json()["last_purged"].is_u64());
+    assert_eq!(integrity(address)["log_meets_backup"], true);
     let digest = get(address, "/admin/digest").json()["checksum"].clone();
     let data = installation.data(1);
     assert_eq!(repair(&data, &[]).code, 75);

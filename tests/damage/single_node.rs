@@ -52,7 +52,7 @@ fn assert_degraded(dir: &Path, address: SocketAddr) {
         (health.status, &health.json()["status"]),
         (503, &json!("degraded"))
     );
-    assert!(health.body.contains("aspenctl salvage"), "{health:?}");
+    assert!(health.body.contains("aspenctl repair"), "{health:?}");
     assert!(
         get(address, "/metrics")
             .body

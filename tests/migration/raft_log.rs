@@ -267,10 +267,9 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
     ] {
         let message = refused(&dir, Backend::Memory);
         assert!(message.contains(expected_text), "{message}");
-        assert!(
-            message.contains("move the file away (mv, never rm)"),
-            "{message}"
-        );
+        let dry_run = common::node::node_on(&dir).dry_run();
+        let advice = "move the file away (mv, never rm)";
+        assert!(dry_run.err.contains(advice), "{dry_run:?}");
     }
 }
 

@@ -10,6 +10,7 @@ use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
 use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::format::wire::api::answers::{Leader, LiveMigration, Member, Members};
 use crate::format::wire::api::requests::{Lead, NewMember, Role};
@@ -116,11 +117,12 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
             "node {id} {repaired}; unless you know the cause, check its disk"
         ));
     }
-    // A member has the others.
-    if integrity.log_meets_backup == Some(false) && node.status.members.len() == 1 {
+    // A member has the others, and a damaged node refuses to make a backup.
+    let needs_backup = integrity.damage.is_none() && node.status.members.len() == 1;
+    if needs_backup && integrity.log_meets_backup == Some(false) {
         notes.push(format!(
-            "a repair of node {id} would have no source: its Raft log does not reach back to a backup. \
-             Back it up; if this note returns, do that more often, or raise raft.log_keep"
+            "a repair of node {id} would have no source: its Raft log does not reach back to a backup. {}",
+            next_step(&NodeState::NoRecentBackup)
         ));
     }
     notes
@@ -269,7 +271,7 @@ fn problems_of_node(
         &status.disk_full,
         &status.disk_stalled,
         &status.storage_locked,
-        &status.integrity.damage.as_ref().map(ToString::to_string),
+        &status.integrity.problem(),
         &status.members_differ,
         &status.watchers_exhausted,
         &status.failed,

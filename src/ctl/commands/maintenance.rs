@@ -151,7 +151,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
         return Ok(true);
     }
     let why = if accept {
-        "only rows can be accepted, not damaged pages; run `aspenctl repair`"
+        "only rows can be accepted, not damaged pages. `aspenctl status` says what to do"
     } else {
         "check its disk. `aspenctl status` says what to do, unless it has repaired itself"
     };

@@ -210,8 +210,7 @@ fn copy_backup(
     live::require_finished(request.source)?;
     let view = SourceView::of(request.source);
     verify_backup::warn_of(request.source, &view);
-    convert_view(&request, &view, control)
-        .map_err(|error| verify_backup::advise_for_backup(error.into()))
+    convert_view(&request, &view, control).map_err(verify_backup::advise_for_backup)
 }
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes

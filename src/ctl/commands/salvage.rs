@@ -80,7 +80,7 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
         ));
     }
     let is_complete = lost.is_empty() && doubt.is_none();
-    if !is_complete && let Some(way) = damage::way_out(&source) {
+    if !is_complete && let Some(way) = damage::lossless_recovery(&source) {
         output::stderr_line(&format!(
             "aspenctl: unless you have tried it, another way may lose less. {way}"
         ));

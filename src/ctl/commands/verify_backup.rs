@@ -15,12 +15,12 @@ use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
+use crate::migration::MigrationError;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::wording::{damage, report};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 use crate::storage;
-use crate::telemetry::Chain;
 
 /// A state machine that was read from end to end.
 #[derive(Serialize)]
@@ -102,25 +102,26 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
 pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
     let path = &resolve_path(path)?;
-    let verified = read_all(path).map_err(|error| match error {
+    let dir = DataDir::new(durable::parent(path));
+    let mut node_files = dir.data_files().to_vec();
+    node_files.push(dir.legacy_sqlite_log());
+    read_all(path).map_err(|error| match error {
+        CtlError::Source(error) if !names::is_among(path, &node_files) => {
+            advise_for_backup(error.into())
+        }
         CtlError::Source(error) if error.exit() == Exit::Data => {
             CtlError::Data(damage::explain(&error.into()))
         }
         error => error,
-    });
-    let node_files = DataDir::new(durable::parent(path)).data_files();
-    if names::is_among(path, &node_files) {
-        return verified;
-    }
-    verified.map_err(advise_for_backup)
+    })
 }
 
-/// The readers advise to restore a damaged file from a backup, which is no way out for a backup.
-pub(super) fn advise_for_backup(error: CtlError) -> CtlError {
-    if error.exit() != Exit::Data.code() {
-        return error;
+/// Adds the next step to an `error` in reading a backup.
+pub(crate) fn advise_for_backup(error: MigrationError) -> CtlError {
+    if error.exit() != Exit::Data {
+        return error.into();
     }
-    CtlError::Data(damage::in_backup(&Chain(&error).to_string()))
+    CtlError::Data(damage::explain_for_backup(&error))
 }
 
 /// Locks and opens the state machine `path`, at the commit at which a start would read it.

@@ -4,12 +4,12 @@
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::libc;
 
-use super::output_file;
+use super::{compressed, output_file};
 use crate::ctl::error::CtlError;
 use crate::ctl::progress;
 use crate::fs::durable;
@@ -65,9 +65,14 @@ impl InputStream {
         let copied = io::copy(&mut bar.wrap_read(&self.file), &mut spool.file);
         bar.finish_and_clear();
         copied.map_err(CtlError::file("save the input as", &spool.path))?;
+        let mut start = [0; 8];
+        if spool.file.read_exact_at(&mut start, 0).is_ok()
+            && let Some(what) = compressed::describe(&start)
+        {
+            return Err(CtlError::Data(format!("{} {what}", self.name)));
+        }
         work(&spool.path).map_err(|error| CtlError::Partial {
-            message: (Chain(&error).to_string())
-                .replace(&*spool.path.to_string_lossy(), &self.name),
+            message: format!("in the temporary copy of {}: {}", self.name, Chain(&error)),
             exit: error.exit(),
         })
     }

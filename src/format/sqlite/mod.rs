@@ -83,6 +83,9 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
   record BLOB NOT NULL
 );";
 
+/// The `cure` of an [`OpenError::Foreign`] that no statement corrects.
+pub(crate) const SCHEMA_DAMAGED: &str = "the file is damaged";
+
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -95,7 +98,7 @@ pub enum OpenError {
         source: std::io::Error,
     },
     /// The file has lost all its bytes.
-    #[error("Failed to open SQLite database {}: the file is empty; restore it from a backup, or remove it: a start then names the data that is left", .0.display())]
+    #[error("Failed to open SQLite database {}: the file is empty", .0.display())]
     Empty(PathBuf),
     /// SQLite refuses the file.
     #[error("Failed to open SQLite database {}; {}", path.display(), advice(path, source))]
@@ -170,7 +173,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
         }
         Some(SystemIoFailure) => "check the disk and the space on it (df -h)",
         Some(OutOfMemory) => Exhausted::Memory.cure(),
-        _ => "the file is damaged or not a database: restore it from a backup",
+        _ => "the file is damaged or not a database",
     }
 }
 

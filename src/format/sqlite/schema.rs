@@ -165,11 +165,13 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
             cure,
         })
     };
-    const RESTORE: &str = "restore it from a backup";
     let encoding = connection.query_row("PRAGMA encoding", [], |row| row.get::<_, String>(0));
     let encoding = encoding.map_err(failed)?;
     if encoding != "UTF-8" {
-        return foreign(format!("text in {encoding}"), RESTORE.to_owned());
+        return foreign(
+            format!("text in {encoding}"),
+            super::SCHEMA_DAMAGED.to_owned(),
+        );
     }
     let unknown = unknown_objects(connection).map_err(failed)?;
     if unknown.is_empty() {
@@ -189,7 +191,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         return foreign(found, later_legacy::UNSUPPORTED.to_owned());
     }
     if !unknown.iter().all(SchemaObject::is_removable) {
-        return foreign(found, RESTORE.to_owned());
+        return foreign(found, super::SCHEMA_DAMAGED.to_owned());
     }
     foreign(found, removal_advice(&unknown, path))
 }
@@ -329,7 +331,7 @@ mod tests {
                 + definition;
             let refused = checked(&statements).unwrap_err();
             assert!(refused.contains("\"state_machine_kv\""), "{refused}");
-            assert!(refused.contains("restore it from a backup"), "{refused}");
+            assert!(refused.contains("the file is damaged"), "{refused}");
         }
         let view = LEGACY.replace("state_machine_kv (", "t (")
             + "CREATE VIEW state_machine_kv AS SELECT key, value FROM t";

@@ -44,7 +44,7 @@ impl BackupError {
 #[derive(Debug, thiserror::Error)]
 pub enum RaftLogError {
     /// An entry does not decode.
-    #[error("entry {index} of the Raft log {} is damaged; {REMEDY}", path.display())]
+    #[error("entry {index} of the Raft log {} is damaged", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum RaftLogError {
         source: RecordError,
     },
     /// An entry decodes, but encoding it again gives different bytes.
-    #[error("entry {index} of the Raft log {} has an encoding that no node writes; {REMEDY}", path.display())]
+    #[error("entry {index} of the Raft log {} has an encoding that no node writes", path.display())]
     NonCanonical {
         /// The log.
         path: PathBuf,
@@ -62,7 +62,7 @@ pub enum RaftLogError {
         index: u64,
     },
     /// An entry's own index differs from the index under which it is stored.
-    #[error("entry {index} of the Raft log {} says that it is entry {own_index}; {REMEDY}", path.display())]
+    #[error("entry {index} of the Raft log {} says that it is entry {own_index}", path.display())]
     Misplaced {
         /// The log.
         path: PathBuf,
@@ -72,7 +72,7 @@ pub enum RaftLogError {
         own_index: u64,
     },
     /// Entries are missing between others.
-    #[error("the Raft log {} goes from entry {last} to entry {next}: those between are missing; {REMEDY}", path.display())]
+    #[error("the Raft log {} goes from entry {last} to entry {next}: those between are missing", path.display())]
     Gap {
         /// The log.
         path: PathBuf,
@@ -82,7 +82,7 @@ pub enum RaftLogError {
         next: u64,
     },
     /// A record of the metadata does not decode.
-    #[error("the metadata of the Raft log {} is damaged; {REMEDY}", path.display())]
+    #[error("the metadata of the Raft log {} is damaged", path.display())]
     Record {
         /// The log.
         path: PathBuf,
@@ -102,12 +102,6 @@ pub enum RaftLogError {
         cause: String,
     },
 }
-
-/// What an operator can do about a damaged log. The only node of a cluster can start without the
-/// log, from its state machine.
-pub(in crate::migration) const REMEDY: &str = "the file was left as it is. If this is the only node, move the file away \
-    (mv, never rm), and start again: the last writes may be missing. In a cluster, remove this \
-    node, and add one with another id and an empty data directory";
 
 impl RaftLogError {
     /// The log.

@@ -2,12 +2,10 @@
 
 use parking_lot::Mutex;
 
-use crate::format::log_records::stored_index;
+use crate::format::log_records::{LAST_BACKUP_INDEX, stored_index};
+use crate::fs::names::DataDir;
+use crate::migration::history;
 use crate::storage::log::{Log, LogError};
-
-/// Key of the last entry of the last backup that was kept, in the log's metadata table: 8 bytes,
-/// little-endian.
-const LAST_BACKUP_INDEX: &str = "last_backup_index";
 
 /// The last entries of two backups.
 pub(crate) struct BackupReach {
@@ -18,11 +16,11 @@ pub(crate) struct BackupReach {
 
 impl BackupReach {
     /// It waits for the disk.
-    pub(crate) fn load(log: &Log) -> Result<Self, LogError> {
+    pub(crate) fn load(log: &Log, dir: &DataDir) -> Result<Self, LogError> {
         let kept = stored_index(log.meta(LAST_BACKUP_INDEX)?.as_deref());
         Ok(Self {
             made: Mutex::default(),
-            kept: Mutex::new(kept),
+            kept: Mutex::new(kept.max(history::last_entry_in_backup(dir))),
         })
     }
 

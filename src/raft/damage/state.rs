@@ -9,17 +9,18 @@
 //!
 //! The cause is recorded in the Raft log, because the damaged file may take no write.
 
-use std::path::Path;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::backup_reach::BackupReach;
 use super::history;
 use crate::format::log_records::{DAMAGE, stored_index};
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::damage::{Damage, DamageHistory, Repair};
+use crate::fs::names::DataDir;
 use crate::fs::shell_quote;
 use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
@@ -45,6 +46,7 @@ pub(crate) struct DamageState {
 struct AtStart {
     log: Log,
     repair_command: String,
+    backups: Arc<BackupReach>,
     /// No later entry was confirmed before this start.
     last_index: Option<u64>,
     /// See [`STOPPED_AT`].
@@ -53,13 +55,20 @@ struct AtStart {
 
 impl DamageState {
     /// Continues with what an earlier start has recorded in `log`. It waits for the disk.
-    pub(crate) fn load(&self, log: &Log, dir: &Path, is_alone: bool) -> Result<(), LogError> {
+    pub(crate) fn load(
+        &self,
+        log: &Log,
+        dir: &DataDir,
+        backups: &Arc<BackupReach>,
+        is_alone: bool,
+    ) -> Result<(), LogError> {
         self.set_alone(is_alone);
         *self.history.lock() = history::load(log)?;
         let stopped_at = stored_index(log.meta(STOPPED_AT)?.as_deref());
         self.start.get_or_init(|| AtStart {
             log: log.clone(),
-            repair_command: shell_quote::repair(dir),
+            repair_command: shell_quote::repair(dir.path()),
+            backups: Arc::clone(backups),
             last_index: log.bounds().last.map(|last| last.index),
             stopped_at,
         });
@@ -70,7 +79,15 @@ impl DamageState {
     }
 
     pub(crate) fn now(&self) -> Option<Damage> {
-        self.now.borrow().clone()
+        let mut damage = self.now.borrow().clone()?;
+        damage.log_meets_backup = self.log_meets_backup();
+        Some(damage)
+    }
+
+    /// A damaged node may go on taking writes, and purge its log.
+    fn log_meets_backup(&self) -> Option<bool> {
+        let start = self.start.get()?;
+        Some(start.backups.meets(&start.log))
     }
 
     pub(crate) fn history(&self) -> DamageHistory {
@@ -135,6 +152,7 @@ impl DamageState {
             blocks_writes: false,
             lacks_writes: false,
             repair_command: self.start.get().map(|it| it.repair_command.clone()),
+            log_meets_backup: self.log_meets_backup(),
         };
         log_damage(&damage);
         damage
@@ -206,6 +224,7 @@ impl DamageState {
                 a.repair != b.repair || (a.obstacle.is_none() && b.obstacle.is_some())
             };
             if is_news(&before, damage) {
+                damage.log_meets_backup = self.log_meets_backup();
                 log_damage(damage);
             }
             *damage != before

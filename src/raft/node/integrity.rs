@@ -23,7 +23,7 @@ pub(super) async fn load(
     state_machine: &Arc<dyn StateMachine>,
     condition: &ApplyCondition,
     opened: &OpenedLog,
-) -> Result<(ComparisonState, BackupReach), StartError> {
+) -> Result<(ComparisonState, Arc<BackupReach>), StartError> {
     let dir = dir.clone();
     let state_machine = Arc::clone(state_machine);
     let damage = Arc::clone(&condition.damage);
@@ -31,13 +31,14 @@ pub(super) async fn load(
     let is_alone = opened.alone;
     let found = opened.damage.clone();
     blocking_step(move || {
-        damage.load(&log, dir.path(), is_alone)?;
+        let backups = Arc::new(BackupReach::load(&log, &dir)?);
+        damage.load(&log, &dir, &backups, is_alone)?;
         if let Some(cause) = found {
             damage.found(cause);
         }
         let scrubber = Scrubber::load(&state_machine, &damage, &log)?;
         let comparison = ComparisonState::new(Digests::new(scrubber));
-        Ok((comparison, BackupReach::load(&log)?))
+        Ok((comparison, backups))
     })
     .await
 }

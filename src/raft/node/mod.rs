@@ -82,7 +82,7 @@ struct RunningNode {
     /// The tasks that a stop ends first, while peers are still served.
     maintenance_tasks: [AbortHandle; 8],
     lag: OwnLag,
-    backup_reach: BackupReach,
+    backup_reach: Arc<BackupReach>,
     service: Arc<Service>,
     peer_server: AbortHandle,
     change_reporter: AbortHandle,

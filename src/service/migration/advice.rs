@@ -42,12 +42,8 @@ pub(in crate::service) fn for_ended_node(
         NodeError::Raft(StartError::Log(error)) => {
             preflight::explain_log_error(error, &dir.raft_log())
         }
-        NodeError::Storage(storage) if storage.damage().is_some() => {
-            let state = match settings.cluster.storage_backend {
-                Backend::Redb => dir.redb(),
-                _ => dir.sqlite(),
-            };
-            damage::with_way_out(Chain(error).to_string(), &state, damage::RESTORE)
+        NodeError::Storage(error) | NodeError::Raft(StartError::Storage(error)) => {
+            explain_storage_error(error, dir, settings)
         }
         error => Chain(error).to_string(),
     };
@@ -55,13 +51,31 @@ pub(in crate::service) fn for_ended_node(
         && settings.migration.mode == MigrationMode::Live;
     match error.exit() {
         _ if !durable::exists(&dir.live_migration_unfinished()) => text,
-        Exit::Data if text.contains(&*dir.redb().to_string_lossy()) => {
-            damage::in_live_migration(&text)
-        }
         Exit::Io if !is_live && !durable::exists(&dir.sqlite()) => format!(
             "{text}. To serve until then, with all writes: set storage_backend = \"sqlite\" and \
              migration.mode = \"live\", and start the node"
         ),
         _ => text,
     }
+}
+
+fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Sections) -> String {
+    let finding = Chain(error).to_string();
+    let named = match error {
+        _ if error.exit() != Exit::Data => None,
+        StorageError::Source(error) => damage::damaged_source(error),
+        StorageError::Open(error) => damage::damaged_database(error),
+        _ => None,
+    };
+    if let Some(path) = named.filter(|path| durable::exists(path)) {
+        return damage::with_next_step(&finding, path);
+    }
+    if error.damage().is_none() {
+        return finding;
+    }
+    let state = match settings.cluster.storage_backend {
+        Backend::Redb => dir.redb(),
+        _ => dir.sqlite(),
+    };
+    damage::with_next_step(&finding, &state)
 }

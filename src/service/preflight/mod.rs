@@ -95,11 +95,11 @@ fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartObstacle> {
     })
 }
 
-/// The message of an error of the Raft log `path`, with the best way out if that is damage.
+/// The message of an error of the Raft log `path`, with the next step if the log is corrupt.
 pub(super) fn explain_log_error(error: &LogError, path: &Path) -> String {
     let text = Chain(error).to_string();
     if error.exit() != Exit::Data {
         return text;
     }
-    damage::with_way_out(text, path, log::RECOVERY_ADVICE)
+    damage::with_next_step(&text, path)
 }

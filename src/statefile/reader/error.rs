@@ -53,7 +53,7 @@ pub enum SourceError {
         journal: PathBuf,
     },
     /// It is of no kind that Aspen knows.
-    #[error("{} is neither a redb nor a SQLite database ({found}); restore it from a backup", path.display())]
+    #[error("{} is neither a redb nor a SQLite database ({found})", path.display())]
     NotADatabase {
         /// The source.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum SourceError {
         found: &'static str,
     },
     /// Its redb header is damaged, or does not fit the size of the file.
-    #[error("{} is damaged; restore it from a backup", path.display())]
+    #[error("{} is damaged", path.display())]
     Header {
         /// The source.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum SourceError {
         version: u8,
     },
     /// Its content is damaged.
-    #[error("{} is damaged and was left as it is; restore it from a backup", path.display())]
+    #[error("{} is damaged and was left as it is", path.display())]
     Damaged {
         /// The source.
         path: PathBuf,
@@ -91,9 +91,8 @@ pub enum SourceError {
     /// Its newest commit is damaged and redb would fall back to the one before.
     #[error(
         "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and continuing \
-         would silently lose that commit; the file was left as it is: restore it from a backup{}",
-        path.display(),
-        rollback_advice(path).unwrap_or_default()
+         would silently lose that commit; the file was left as it is",
+        path.display()
     )]
     LastCommitDamaged {
         /// The source.
@@ -110,7 +109,7 @@ pub enum SourceError {
         source: Unsortable,
     },
     /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
-    #[error("{} is damaged: {complaint}; restore it from a backup", path.display())]
+    #[error("{} is damaged: {complaint}", path.display())]
     SqliteDamaged {
         /// The source.
         path: PathBuf,
@@ -204,7 +203,7 @@ pub enum Unsortable {
 /// one in the header. Starting a legacy node for that could make it return to its snapshot.
 ///
 /// `None` if the node's other file is beside `path`: a start then decides by that file.
-fn rollback_advice(path: &Path) -> Option<String> {
+pub(crate) fn drop_commit_command(path: &Path) -> Option<String> {
     let dir = DataDir::new(durable::parent(path));
     let has_any = |files: &[PathBuf]| files.iter().any(|it| durable::exists(it));
     let states = [dir.redb(), dir.sqlite()];
@@ -228,8 +227,7 @@ fn rollback_advice(path: &Path) -> Option<String> {
         torn.len(),
     );
     Some(format!(
-        ". Or, if a stop or a power cut has interrupted that commit, keep a \
-         copy, and drop the commit: {COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
+        "{COPY} {path} {copy} && dd if={copy} of={path} bs=1 skip={from} \
          seek={to} count={bytes} conv=notrunc,fsync iflag=nofollow oflag=nofollow"
     ))
 }

@@ -30,6 +30,7 @@ pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
 use self::disk_order::Sorting;
 use self::error::EngineError;
+pub(crate) use self::error::drop_commit_command;
 pub use self::error::{SourceError, Unsortable};
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;

@@ -10,15 +10,6 @@ use crate::os::exit::Exit;
 use crate::os::system_resources::{self, Exhausted};
 use crate::storage::redb::check_and_open;
 
-/// What an operator can do about a damaged log. A single node can continue without the log: its
-/// state machine lacks only the last writes (with the memory engine, all writes after its
-/// snapshot). A member of a cluster needs a new id: the cluster bars a node that returns under its
-/// old id with no log, or with an older copy of the log.
-pub(crate) const RECOVERY_ADVICE: &str = "if this is the only node, move raft-log.redb and raft-log.journal \
-    away (mv, never rm), and start again: the last writes may be missing, and with \
-    storage_backend = \"memory\" all writes after memory-snapshot.db; in a cluster, remove this node, \
-    and add one with another id and an empty data directory";
-
 /// Why the log cannot be opened, read or written. Cheap to clone: every waiting caller gets the
 /// same error.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -27,10 +18,7 @@ pub enum LogError {
     #[error(transparent)]
     Create(Arc<DurableError>),
     /// The file or its WAL cannot be opened or read at the start.
-    #[error(
-        "cannot open the Raft log {}. What to do if it is damaged: {RECOVERY_ADVICE}",
-        path.display()
-    )]
+    #[error("cannot open the Raft log {}, or raft-log.journal beside it", path.display())]
     Open {
         /// The log.
         path: PathBuf,
@@ -50,10 +38,7 @@ pub enum LogError {
         version: u8,
     },
     /// redb opens the file, but there is no log in it, or none is left after a repair.
-    #[error(
-        "{} is no Raft log: it has no table {table}; {RECOVERY_ADVICE}",
-        path.display()
-    )]
+    #[error("{} is no Raft log: it has no table {table}", path.display())]
     NoTable {
         /// The file.
         path: PathBuf,
@@ -61,10 +46,7 @@ pub enum LogError {
         table: &'static str,
     },
     /// The log's content is inconsistent, or its WAL is missing or does not belong to it.
-    #[error(
-        "the Raft log {} is damaged: {what}; {RECOVERY_ADVICE}",
-        path.display()
-    )]
+    #[error("the Raft log {} is damaged: {what}", path.display())]
     Damaged {
         /// The log.
         path: PathBuf,
@@ -72,7 +54,7 @@ pub enum LogError {
         what: String,
     },
     /// An entry cannot be decoded.
-    #[error("entry {index} of the Raft log {} is damaged; {RECOVERY_ADVICE}", path.display())]
+    #[error("entry {index} of the Raft log {} is damaged", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -82,7 +64,7 @@ pub enum LogError {
         source: Arc<RecordError>,
     },
     /// A metadata record cannot be decoded or encoded.
-    #[error("a record of the Raft log {} is damaged; {RECOVERY_ADVICE}", path.display())]
+    #[error("a record of the Raft log {} is damaged", path.display())]
     Record {
         /// The log.
         path: PathBuf,

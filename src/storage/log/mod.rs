@@ -60,7 +60,6 @@ use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 use self::entry_sizes::EntrySizes;
 pub use self::error::LogError;
-pub(crate) use self::error::RECOVERY_ADVICE;
 use self::file::LogFile;
 use self::group_commit::QueueWriter;
 pub(crate) use self::inspect::entries_in_wal;

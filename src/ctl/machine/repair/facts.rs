@@ -10,12 +10,15 @@ use crate::ctl::machine::facts::start::Space;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::steps::{aside, data};
 use crate::ctl::machine::time_stamp;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::wire::api::damage::Scrubbed;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
 use crate::raft::{RebuildError, RepairLog};
+use crate::telemetry::Chain;
 
 /// Where `aspen-backup.service` puts its backups.
 const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
@@ -48,7 +51,7 @@ impl DamageFacts {
         let Some(cause) = find_damage(dir, own)? else {
             return Ok(None);
         };
-        let log = RepairLog::read(dir)?;
+        let log = read_log(dir)?;
         let mut backup = None;
         if from.is_some() || !log.is_whole() {
             backup = Some(choose_backup(dir, &log, from)?);
@@ -64,6 +67,17 @@ impl DamageFacts {
     }
 }
 
+/// A corrupt log rules out a repair, so its error names another step.
+fn read_log(dir: &DataDir) -> Result<RepairLog, CtlError> {
+    RepairLog::read(dir).map_err(|error| {
+        if error.exit() != Exit::Data {
+            return error.into();
+        }
+        let finding = Chain(&error).to_string();
+        CtlError::Data(damage::with_next_step(&finding, &dir.raft_log()))
+    })
+}
+
 /// What is wrong with the state machine, if anything. Reads all of it, unless its node knows already.
 fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>, CtlError> {
     if let Some((own, status)) = own.and_then(|own| Some((own, own.status()?)))
@@ -77,7 +91,7 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
         let scrubbed: Scrubbed = client.ask_long(&client.endpoints()[0], request)?;
         return Ok(scrubbed.damage);
     }
-    let log = RepairLog::read(dir)?;
+    let log = read_log(dir)?;
     if !durable::exists(&log.state) {
         return Ok((!log.is_whole()).then(|| "it is missing".to_owned()));
     }
@@ -102,7 +116,7 @@ fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
     findings.join(": ")
 }
 
-/// The newest sound backup that `log` continues.
+/// The newest intact backup that `log` continues.
 fn choose_backup(
     dir: &DataDir,
     log: &RepairLog,
@@ -128,6 +142,9 @@ fn choose_backup(
         match log.continues(&path) {
             Ok(applied) => fitting.push((applied.index, path)),
             Err(error @ RebuildError::Misfit(_)) => rejected.push(error.to_string()),
+            Err(RebuildError::Migration(error)) if is_named => {
+                return Err(verify_backup::advise_for_backup(error));
+            }
             Err(error) if is_named => return Err(error.into()),
             // It is no state machine.
             Err(_) => {}
@@ -168,19 +185,20 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
 fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlError {
     let mut lines = vec![match log.purged() {
         Some(purged) => format!(
-            "no sound backup meets the Raft log, which begins after entry {purged}. Nothing was changed."
+            "no intact backup is recent enough: the Raft log begins after entry {purged}. Nothing was changed."
         ),
-        None => "no sound backup meets the Raft log. Nothing was changed.".to_owned(),
+        None => "no intact backup fits the Raft log. Nothing was changed.".to_owned(),
     }];
     lines.push(format!("  looked at {searched}"));
     lines.extend(rejected.iter().map(|why| format!("  {why}")));
-    let advice = if log.is_whole() {
-        "The log has every entry, so no backup is needed: leave out --from"
+    if log.is_whole() {
+        lines.push("The log has every entry, so no backup is needed: leave out --from".to_owned());
     } else {
-        "If you have a backup elsewhere, name it with --from. A member whose cluster serves comes back \
-         with aspenctl join --replace CLUSTER-FILE. Otherwise restore a backup (aspenctl restore), or \
-         save all that is readable (aspenctl salvage); see /usr/share/doc/aspen/docs/damage.md"
-    };
-    lines.push(advice.to_owned());
+        lines.push("If you have a newer backup elsewhere, name it with --from.".to_owned());
+        lines.push(next_step(&NodeState::CorruptState {
+            repair: None,
+            has_other_members: log.is_of_member(),
+        }));
+    }
     CtlError::Data(lines.join("\n"))
 }

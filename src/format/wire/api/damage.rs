@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 
+use crate::format::advice::{NodeState, next_step};
 use crate::format::rfc3339;
 
 /// How the message of a `storage_failed` error begins if damage is its cause.
@@ -40,43 +41,57 @@ pub(crate) struct Damage {
     /// The command that rebuilds the state machine from the node's own Raft log.
     #[serde(default)]
     pub(crate) repair_command: Option<String>,
+    /// For the advice. A reader of the API copies it from [`Integrity`].
+    #[serde(skip)]
+    pub(crate) log_meets_backup: Option<bool>,
+}
+
+impl Damage {
+    /// `None` while the node repairs itself.
+    fn state(&self) -> Option<NodeState> {
+        let mut repair = None;
+        if self.log_meets_backup != Some(false) {
+            let command = self.repair_command.as_deref();
+            repair = Some(command.unwrap_or("aspenctl repair").to_owned());
+        }
+        match self.repair {
+            Repair::Repairing if self.obstacle.is_none() => None,
+            Repair::Repairing => Some(NodeState::WaitingForCopy { repair }),
+            Repair::NoSoundMember => Some(NodeState::ServingCorruptData { repair }),
+            Repair::GaveUp => Some(NodeState::CorruptAgain),
+        }
+    }
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{DAMAGED} ({}). ", self.cause)?;
-        let command = self.repair_command.as_deref().unwrap_or("aspenctl repair");
-        match (self.repair, &self.obstacle) {
-            (Repair::Repairing, None) => {
-                f.write_str("This node serves no keys until it has the data of a sound member")
-            }
-            (Repair::Repairing, Some(why)) => write!(
+        let why = self.obstacle.as_ref();
+        let why = why.map_or(String::new(), |why| format!(" ({why})"));
+        match self.repair {
+            Repair::Repairing => write!(
                 f,
-                "This node serves no keys until it has the data of a sound member; so far: {why}. \
-                 If no member can give it, run `{command}`"
-            ),
-            (Repair::NoSoundMember, obstacle) => {
+                "This node serves no keys until it has the data of an intact member{why}"
+            )?,
+            Repair::NoSoundMember => {
                 let limits = match (self.blocks_writes, self.lacks_writes) {
                     (false, _) => "what it can read, and takes no conditional writes",
                     (true, false) => "what it can read, and takes no writes",
                     (true, true) => "only stale reads, and takes no writes",
                 };
-                f.write_str("No member has a sound copy")?;
-                if let Some(why) = obstacle {
-                    write!(f, " ({why})")?;
-                }
                 write!(
                     f,
-                    ", so this node serves {limits}. Run `{command}`, which loses no write. If that \
-                     finds no source, restore a backup (aspenctl restore), or save all that is \
-                     readable (aspenctl salvage). If you have edited the rows on purpose, accept \
-                     them (aspenctl scrub --accept)"
-                )
+                    "No member has an intact copy{why}, so this node serves {limits}"
+                )?;
             }
-            (Repair::GaveUp, _) => f.write_str(
-                "The damage came back after each repair, so this node has given up and serves no \
-                 keys. Check its disk and memory; a restart tries again",
-            ),
+            Repair::GaveUp => f.write_str(
+                "The corruption came back after each repair, so this node has given up and serves \
+                 no keys",
+            )?,
+        }
+        match self.state() {
+            Some(state) => write!(f, ". {}", next_step(&state)),
+            None => Ok(()),
         }
     }
 }
@@ -155,4 +170,13 @@ pub(crate) struct Integrity {
     /// `aspenctl repair` has a source.
     #[serde(default)]
     pub(crate) log_meets_backup: Option<bool>,
+}
+
+impl Integrity {
+    /// What was found, and what to do about it.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let mut damage = self.damage.clone()?;
+        damage.log_meets_backup = self.log_meets_backup;
+        Some(damage.to_string())
+    }
 }

@@ -1,94 +1,103 @@
-//! The way out of a damaged file that loses least. A reader knows only its own file, and so advises a
-//! backup. The node's other file often allows more.
+//! Finds out in which state a corrupt file leaves its node. A reader knows only its own file, and the
+//! node's other file often allows a recovery that loses less than a backup.
 //!
-//! The way depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
+//! The state depends on the directory alone, so the start, the dry run and `aspenctl verify` agree.
 
 use std::path::Path;
 
 use super::commands::{set_files_aside, set_node_aside};
-use crate::format::log_records::PEER_INCARNATIONS;
+use crate::format::advice::{NodeState, next_step};
+use crate::format::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
 use crate::format::raft_metadata::RecordError;
-use crate::format::sqlite::OpenError;
+use crate::format::sqlite::{OpenError, SCHEMA_DAMAGED};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::MigrationError;
-use crate::migration::error::step::REMEDY;
 use crate::migration::planner::contents::identity_in;
 use crate::migration::planner::data_files::log_of;
 use crate::migration::planner::decide::inspect::InspectError;
 use crate::migration::planner::signs_of_data::is_legacy_node;
 use crate::migration::planner::stored_log::StoredLog;
+use crate::migration::{MigrationError, history};
 use crate::os::exit::Exit;
 use crate::statefile::reader::sqlite::SqliteError;
-use crate::statefile::reader::{CommitChoice, FileRole, Source, SourceError, legacy_node_ids};
+use crate::statefile::reader::{
+    CommitChoice, FileRole, Source, SourceError, drop_commit_command, legacy_node_ids,
+};
 use crate::telemetry::Chain;
 
-/// The advice of the readers.
-pub(crate) const RESTORE: &str = "restore it from a backup";
-
-/// The message of `error`, with the best way out if that is damage in a node's file.
+/// The message of `error`, with the next step if it has found a corrupt file.
 pub(crate) fn explain(error: &MigrationError) -> String {
-    let text = Chain(error).to_string();
-    match damaged_file(error) {
-        Some(path) => with_way_out(text, path, REMEDY),
-        None => text,
-    }
+    explain_with(error, with_next_step)
 }
 
-/// `text` says that `path` is damaged. If there is a better way out, this takes the place of the advice
-/// to restore a backup, and of the `general_advice` for a log.
-pub(crate) fn with_way_out(text: String, path: &Path, general_advice: &str) -> String {
-    let dir = DataDir::new(durable::parent(path)).absolute();
-    if durable::exists(&dir.live_migration_unfinished()) {
-        if names::is_among(path, &[dir.redb()]) {
-            return in_live_migration(&text);
-        }
-        return text;
-    }
-    let Some(way) = way_out(path) else {
-        return text;
+/// The same for an error in reading a backup.
+pub(crate) fn explain_for_backup(error: &MigrationError) -> String {
+    explain_with(error, |finding, _| {
+        format!("{finding}. {}", next_step(&NodeState::CorruptBackup))
+    })
+}
+
+fn explain_with(error: &MigrationError, advise: fn(&str, &Path) -> String) -> String {
+    let finding = Chain(error).to_string();
+    let Some(path) = damaged_file(error) else {
+        return finding;
     };
-    let mut finding = text.replace(
-        ", or remove it: a start then names the data that is left",
-        "",
+    let text = advise(&finding, path);
+    if let Some(SourceError::LastCommitDamaged { .. }) = error.source_error()
+        && let Some(drop_commit) = drop_commit_command(path)
+    {
+        return format!(
+            "{text}. {}",
+            next_step(&NodeState::TornCommit { drop_commit })
+        );
+    }
+    text
+}
+
+/// `finding` says that `path` is corrupt.
+pub(crate) fn with_next_step(finding: &str, path: &Path) -> String {
+    let advice = next_step(&state_without(path));
+    format!("{finding}. Check its disk (journalctl -k). {advice}")
+}
+
+/// The next step for the corrupt state machine `path`, if that may bring all of its data back.
+pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
+    let state = state_without(path);
+    let loses_nothing = matches!(
+        state,
+        NodeState::CorruptState {
+            repair: Some(_),
+            ..
+        } | NodeState::CorruptState {
+            has_other_members: true,
+            ..
+        } | NodeState::CorruptLegacyState { .. }
+            | NodeState::LostLegacyMember { .. }
     );
-    finding = finding.replace("; if it is damaged, restore", "; restore");
-    for advice in [RESTORE, general_advice] {
-        for separator in [". What to do if it is damaged: ", "; ", ": "] {
-            finding = finding.replace(&format!("{separator}{advice}"), "");
-        }
-    }
-    format!("{finding}. Check its disk (journalctl -k). {way}")
+    loses_nothing.then(|| next_step(&state))
 }
 
-/// The way out of damage in `path`, if that is a node's file and its other files allow one.
-pub(crate) fn way_out(path: &Path) -> Option<String> {
+/// The state of a node that cannot use the file `path`.
+pub(super) fn state_without(path: &Path) -> NodeState {
     let dir = DataDir::new(durable::parent(path)).absolute();
-    if durable::exists(&dir.live_migration_unfinished()) {
-        return None;
+    let file = dir.path().join(path.file_name().unwrap_or_default());
+    let is_live = durable::exists(&dir.live_migration_unfinished());
+    let is_log = [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file);
+    let known = if is_live {
+        (file == dir.redb()).then_some(NodeState::CorruptLiveSource)
+    } else if is_log {
+        without_log(&dir, &file)
+    } else if [dir.redb(), dir.sqlite()].contains(&file) {
+        without_state(&dir, &file)
+    } else {
+        None
+    };
+    match known {
+        Some(state) => state,
+        None if is_log => NodeState::CorruptLog,
+        None if durable::metadata(&file).is_ok_and(|file| file.len() == 0) => NodeState::EmptyFile,
+        None => NodeState::CorruptFile,
     }
-    let file = dir.path().join(path.file_name()?);
-    if [dir.redb(), dir.sqlite()].contains(&file) {
-        return without_state(&dir, &file);
-    }
-    if [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file) {
-        return without_log(&dir, &file);
-    }
-    None
-}
-
-/// `text` says that a backup is damaged.
-pub(crate) fn in_backup(text: &str) -> String {
-    text.replace(RESTORE, "use another backup")
-}
-
-/// `text` says that the source of an unfinished live migration is damaged.
-pub(crate) fn in_live_migration(text: &str) -> String {
-    text.replace(
-        RESTORE,
-        "only the Raft log has the writes since the live migration began, so keep that, and \
-         follow \"If the source is damaged\" in live-migration.md",
-    )
 }
 
 fn damaged_file(error: &MigrationError) -> Option<&Path> {
@@ -100,10 +109,17 @@ fn damaged_file(error: &MigrationError) -> Option<&Path> {
         MigrationError::Inspect(InspectError::Sqlite(SqliteError::Read { path, .. })) => {
             return Some(path);
         }
-        MigrationError::Inspect(InspectError::Open(error)) => return damaged_database(error),
+        MigrationError::Inspect(InspectError::Open(error)) | MigrationError::Open(error) => {
+            return damaged_database(error);
+        }
         _ => {}
     }
-    match error.source_error()? {
+    damaged_source(error.source_error()?)
+}
+
+/// The file in which `error` has found corruption, unless it is the system that has failed.
+pub(crate) fn damaged_source(error: &SourceError) -> Option<&Path> {
+    match error {
         SourceError::SqliteOpen(error) => damaged_database(error),
         SourceError::NotADatabase { path, .. }
         | SourceError::Header { path, .. }
@@ -119,18 +135,18 @@ fn damaged_file(error: &MigrationError) -> Option<&Path> {
     }
 }
 
-fn damaged_database(error: &OpenError) -> Option<&Path> {
+/// The same for a database that cannot be opened.
+pub(crate) fn damaged_database(error: &OpenError) -> Option<&Path> {
     match error {
         OpenError::Sqlite { path, .. }
         | OpenError::NoTable { path, .. }
         | OpenError::Empty(path) => Some(path),
-        OpenError::Foreign { path, cure, .. } if cure == RESTORE => Some(path),
+        OpenError::Foreign { path, cure, .. } if cure == SCHEMA_DAMAGED => Some(path),
         _ => None,
     }
 }
 
-/// How the node in `dir` gets its data back without the damaged `state`.
-fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
+fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
     if durable::exists(&dir.redb()) && durable::exists(&dir.sqlite()) {
         return None;
     }
@@ -138,38 +154,28 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<String> {
     if log.is_legacy() {
         return without_legacy_state(dir, state, &log);
     }
-    let repair = format!("{} --yes", shell_quote::repair(dir.path()));
-    let Some(purged) = log.purged else {
-        return Some(format!(
-            "The Raft log has every write, so a repair loses nothing. Run this, and start the node: \
-             {repair}"
-        ));
-    };
-    let id = identity_in(&log).ok().flatten().map(|it| it.node_id);
-    if has_other_members(&log, id) {
-        return Some(format!(
-            "If you have a backup of entry {} or later, or if no other member is sound, run `{repair}`. \
-             Otherwise, replace this member. {}",
-            purged.index,
-            replace_member(dir, id)
-        ));
-    }
-    Some(format!(
-        "With a backup of entry {} or later, a repair loses nothing. It looks for one, and names the \
-         other ways if there is none. Run this, and start the node: {repair}",
-        purged.index
-    ))
+    let last_backup = stored_index(log.records.get(LAST_BACKUP_INDEX).map(Vec::as_slice));
+    let last_backup = last_backup.max(history::last_entry_in_backup(dir));
+    let has_source = log.purged.map(|purged| purged.index) <= last_backup;
+    Some(NodeState::CorruptState {
+        repair: has_source.then(|| shell_quote::repair(dir.path())),
+        has_other_members: is_of_member(&log),
+    })
 }
 
-/// The same for the files of a legacy node, which `aspenctl repair` does not take.
-fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<String> {
+/// Whether `log`, which is not a legacy one, shows that its node has other members.
+pub(crate) fn is_of_member(log: &StoredLog) -> bool {
+    let identity = identity_in(log).ok().flatten();
+    has_other_members(log, identity.map(|identity| identity.node_id))
+}
+
+fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<NodeState> {
     let begins_at_zero = log.purged.is_none() && log.first.is_some_and(|it| it.index == 0);
     // A torn legacy log is taken only beside the state machine that shows it to be harmless.
     let stands_alone = log.commit() == CommitChoice::Last;
     let has_usual_name = log.path() == dir.raft_log();
     if !begins_at_zero || !stands_alone || !has_usual_name && durable::exists(&dir.raft_log()) {
-        let id = legacy_id(dir);
-        return has_other_members(log, id).then(|| replace_member(dir, id));
+        return has_other_members(log, legacy_id(dir)).then(|| lost_legacy_member(dir));
     }
     let mut commands = vec![set_files_aside(dir.path(), &names::with_companions(state))];
     if !has_usual_name {
@@ -179,11 +185,8 @@ fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<
     if is_legacy_node(dir.path()) {
         commands.push(format!("touch {}", shell_quote::path(&dir.start_empty())));
     }
-    Some(format!(
-        "The Raft log has every write, so a start can make the state machine again, and loses \
-         nothing. Stop the node, run this, and start it: {}",
-        commands.join(" && ")
-    ))
+    let set_aside = commands.join(" && ");
+    Some(NodeState::CorruptLegacyState { set_aside })
 }
 
 fn has_other_members(log: &StoredLog, id: Option<u64>) -> bool {
@@ -195,8 +198,7 @@ fn has_other_members(log: &StoredLog, id: Option<u64>) -> bool {
     voted_for_other || met.is_some_and(|peers| peers != b"{}")
 }
 
-/// How the node in `dir` goes on without the damaged `log`.
-fn without_log(dir: &DataDir, log: &Path) -> Option<String> {
+fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
     let states = [dir.redb(), dir.sqlite()].into_iter();
     let states = states.filter_map(|path| {
         let state = Source::peek(&path, FileRole::StateMachine).ok()?;
@@ -205,8 +207,11 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<String> {
     let (metadata, state) = states.max_by_key(|(it, _)| it.last_applied.map(|id| id.index))?;
     let applied = metadata.last_applied?;
     let members = metadata.membership?.membership.nodes;
+    if members.len() > 1 && metadata.cluster.is_some() {
+        return Some(NodeState::LostMember);
+    }
     if members.len() > 1 {
-        return Some(replace_member(dir, legacy_id(dir)));
+        return Some(lost_legacy_member(dir));
     }
     // A torn state machine needs its log.
     if state.commit() == CommitChoice::BeforeTorn {
@@ -218,26 +223,20 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<String> {
         // With this file, a start would look for the legacy node's log.
         files.push(dir.legacy_metadata());
     }
-    Some(format!(
-        "This is the only node, and its state machine has applied up to {applied}. That is every \
-         confirmed write if the node had stopped cleanly; after a crash, the last writes may be \
-         missing. To go on without the log, stop the node, run this (mv, never rm), and start it \
-         with node.id = {id}: {}",
-        set_files_aside(dir.path(), &files)
-    ))
+    Some(NodeState::CorruptLogOfSingleNode {
+        id: *id,
+        applied: applied.to_string(),
+        set_aside: set_files_aside(dir.path(), &files),
+    })
 }
 
 fn legacy_id(dir: &DataDir) -> Option<u64> {
     legacy_node_ids(&dir.legacy_metadata()).first().copied()
 }
 
-fn replace_member(dir: &DataDir, id: Option<u64>) -> String {
-    let id = id.map_or("ID".to_owned(), |id| id.to_string());
-    format!(
-        "The other members of its cluster have every confirmed write, so do not restore a backup \
-         while they serve. Run `aspenctl members remove {id}` on one of them, move this node's files \
-         away with the command below, start it with an id that was never used and cluster.join = \
-         true, and add it with `aspenctl members add`. To move the files away: {}",
-        set_node_aside(dir.path())
-    )
+fn lost_legacy_member(dir: &DataDir) -> NodeState {
+    NodeState::LostLegacyMember {
+        id: legacy_id(dir),
+        set_aside: set_node_aside(dir.path()),
+    }
 }

@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use super::commands::{restore_in_place_of, restore_into};
-use super::{NEW_MEMBER, listed};
+use super::{NEW_MEMBER, damage, listed};
 use crate::format::Kind;
+use crate::format::advice::NodeState;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile, is_legacy_node};
+use crate::migration::planner::signs_of_data::{Signs, StateFile};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -82,13 +83,15 @@ pub(super) fn purged_log(
         ),
         (None, None) => format!("{NEW_MEMBER}. {NOTHING_TO_USE}"),
     };
-    let mut repair = String::new();
-    if !is_legacy_node(dir.path()) {
-        repair = format!(
-            " With a backup that the log continues, `{}` loses no write.",
-            shell_quote::repair(dir.path())
-        );
-    }
+    let repair = match damage::state_without(&dir.sqlite()) {
+        NodeState::CorruptState {
+            repair: Some(repair),
+            ..
+        } => {
+            format!(" With the last backup, `{repair}` loses no write.")
+        }
+        _ => String::new(),
+    };
     format!(
         "{problem}, but the log {} was purged up to {purged}, so it cannot be made again.{repair} \
          Other signs of data: {}. To start empty on purpose, move the files in {} away. {advice}",

@@ -2,7 +2,8 @@
 //! directory to fit its advice and its commands to what is there.
 //!
 //! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of obstacles.
-//! - `damage`: the way out of a damaged file. `commands`: the commands that they share.
+//! - `damage`: the state in which a corrupt file leaves its node.
+//! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
 
 mod commands;

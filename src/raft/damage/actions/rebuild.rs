@@ -25,6 +25,7 @@ use crate::migration::planner::last_writes;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::obstacle::Misfit;
 use crate::migration::planner::stored_log::{StoredLog, after};
+use crate::migration::planner::wording::damage;
 use crate::migration::progress::Control;
 use crate::os::exit::Exit;
 use crate::raft::damage::state;
@@ -134,6 +135,10 @@ impl RepairLog {
     /// Whether its entries alone lead to the node's rows.
     pub(crate) fn is_whole(&self) -> bool {
         self.stored.purged.is_none() && self.accepted().is_none()
+    }
+
+    pub(crate) fn is_of_member(&self) -> bool {
+        damage::is_of_member(&self.stored)
     }
 
     fn accepted(&self) -> Option<u64> {

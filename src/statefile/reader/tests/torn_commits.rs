@@ -100,12 +100,11 @@ fn the_command_of_the_refusal_gives_the_rows_that_redb_would_recover() {
         torn[..PAGE].copy_from_slice(&after[..PAGE]);
         std::fs::write(path, torn).unwrap();
         let recovered = by_redb::pairs(path).unwrap();
-        let refusal = checked(path, FileRole::StateMachine)
-            .unwrap_err()
-            .to_string();
-        let (_, command) = refusal.split_once("drop the commit: ").unwrap();
+        let refusal = checked(path, FileRole::StateMachine).unwrap_err();
+        assert!(matches!(refusal, SourceError::LastCommitDamaged { .. }));
+        let command = crate::statefile::reader::drop_commit_command(path).unwrap();
         let ran = std::process::Command::new("sh")
-            .args(["-c", command])
+            .args(["-c", &command])
             .output();
         assert!(ran.unwrap().status.success());
         let source = checked(path, FileRole::StateMachine).unwrap();

@@ -67,7 +67,7 @@ fn an_invalid_file_is_an_error_and_never_an_empty_log() {
     for content in [b"".as_slice(), b"x", &[0; 8192], b"SQLite format 3\0"] {
         let (_dir, path) = log_path();
         std::fs::write(&path, content).unwrap();
-        refused(&path, Exit::Data, &["start again"]);
+        refused(&path, Exit::Data, &[]);
         assert_eq!(std::fs::read(&path).unwrap(), content);
     }
     let (_dir, path) = log_path();
@@ -76,7 +76,7 @@ fn an_invalid_file_is_an_error_and_never_an_empty_log() {
     transaction.open_table(ENTRIES).unwrap();
     transaction.commit().unwrap();
     drop(database);
-    refused(&path, Exit::Data, &["raft_meta", "start again"]);
+    refused(&path, Exit::Data, &["raft_meta"]);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_truncated_file_is_an_error() {
     let whole = std::fs::read(&path).unwrap();
     for part in [100, 4096, whole.len() / 2] {
         std::fs::write(&path, &whole[..part]).unwrap();
-        refused(&path, Exit::Data, &["start again"]);
+        refused(&path, Exit::Data, &[]);
     }
 }
 
@@ -122,7 +122,7 @@ fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
     for (entries, meta, word) in cases {
         let (_dir, path) = log_path();
         written(&path, entries, meta);
-        refused(&path, Exit::Data, &[word, "start again"]);
+        refused(&path, Exit::Data, &[word]);
     }
 }
 
@@ -150,7 +150,7 @@ fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
             entry.1 = b"damaged";
         }
         written(&path, &entries, &[]);
-        refused(&path, Exit::Data, &["entry", "start again"]);
+        refused(&path, Exit::Data, &["entry"]);
     }
 }
 

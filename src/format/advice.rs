@@ -1,0 +1,249 @@
+//! The one place that decides what an operator does next about corrupt data or a lost member.
+//!
+//! An error says only what was found, because its reader knows only one file. Whoever knows the
+//! node describes it as a [`NodeState`], and appends [`next_step`]. So `aspenctl status`, the status
+//! page, `systemctl status`, the journal and a refused start agree.
+//!
+//! Where the advice ends with a command that is made for one directory, nothing may follow it:
+//! operators copy the rest of the line.
+
+/// What the next step depends on. A `repair` is the command line of `aspenctl repair`. It is `None`
+/// if the Raft log has lost entries and goes back to no known backup, because a repair then fails.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeState {
+    /// The data is intact, but a repair would have no source.
+    NoRecentBackup,
+    /// The node runs on a corrupt state machine, and no member has an intact one.
+    ServingCorruptData { repair: Option<String> },
+    /// The node runs, and has failed to get the data of another member so far.
+    WaitingForCopy { repair: Option<String> },
+    /// The corruption has come back after each copy from another member.
+    CorruptAgain,
+    /// The state machine is corrupt, and the node does not run.
+    CorruptState {
+        repair: Option<String>,
+        has_other_members: bool,
+    },
+    /// The same for a legacy node whose log has every entry. `aspenctl repair` does not take it.
+    CorruptLegacyState { set_aside: String },
+    /// The source of an unfinished live migration is corrupt.
+    CorruptLiveSource,
+    /// The Raft log of a single node is corrupt, and its state machine is readable.
+    CorruptLogOfSingleNode {
+        id: u64,
+        applied: String,
+        set_aside: String,
+    },
+    /// A Raft log is corrupt, and nothing tells whether its node has other members.
+    CorruptLog,
+    /// A file is corrupt, and no other file can make up for it.
+    CorruptFile,
+    /// The same for a file without any bytes, which loses nothing if it is removed.
+    EmptyFile,
+    /// The last commit of a redb file may be torn, and no other file tells.
+    TornCommit { drop_commit: String },
+    /// A backup is corrupt.
+    CorruptBackup,
+    /// A member is barred or has lost its data, and the other members have it.
+    LostMember,
+    /// The same for a member of a legacy cluster, which has no cluster file.
+    LostLegacyMember { id: Option<u64>, set_aside: String },
+}
+
+/// It is short, because a barred node sends it to its peers, which cut off long texts.
+const REPLACE_MEMBER: &str = "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` \
+    on its machine (without that file, make one on a working member: `aspenctl cluster-file FILE`)";
+
+const NO_REPAIR: &str = "No known backup is recent enough for a repair: the Raft log no longer \
+    goes back that far";
+
+const RESTORE_OR_SALVAGE: &str = "restore a backup (`aspenctl restore`), which loses the later \
+    writes, or export the readable keys (`aspenctl salvage`); see /usr/share/doc/aspen/docs/damage.md";
+
+const ACCEPT: &str =
+    "If you have edited the rows on purpose, accept them instead (`aspenctl scrub --accept`)";
+
+/// What to do in `state`, in whole sentences without the last full stop.
+pub(crate) fn next_step(state: &NodeState) -> String {
+    use NodeState::*;
+    match state {
+        NoRecentBackup => "Back it up; if this note returns, do that more often, or raise \
+            raft.log_keep"
+            .to_owned(),
+        ServingCorruptData {
+            repair: Some(repair),
+        } => {
+            format!("Run `{repair}`, which loses no write. {ACCEPT}")
+        }
+        ServingCorruptData { repair: None } => {
+            format!("{NO_REPAIR}. To recover, {RESTORE_OR_SALVAGE}. {ACCEPT}")
+        }
+        WaitingForCopy {
+            repair: Some(repair),
+        } => {
+            format!("If no member can provide it, run `{repair}`")
+        }
+        WaitingForCopy { repair: None } => {
+            format!("If no member can provide it, {RESTORE_OR_SALVAGE}")
+        }
+        CorruptAgain => "Check its disk and memory; a restart tries again".to_owned(),
+        CorruptState {
+            repair: Some(repair),
+            ..
+        } => {
+            format!("A repair loses nothing. Run this, and start the node: {repair} --yes")
+        }
+        CorruptState {
+            repair: None,
+            has_other_members: true,
+        } => format!(
+            "{NO_REPAIR}. Replace this member: {REPLACE_MEMBER}. Only if no other member is \
+             intact, {RESTORE_OR_SALVAGE}"
+        ),
+        CorruptState {
+            repair: None,
+            has_other_members: false,
+        } => {
+            format!("{NO_REPAIR}. To recover, {RESTORE_OR_SALVAGE}")
+        }
+        CorruptLegacyState { set_aside } => format!(
+            "The Raft log has every write, so a start can rebuild the state machine, and loses \
+             nothing. Stop the node, run this, and start it: {set_aside}"
+        ),
+        CorruptLiveSource => "Only the Raft log has the writes since the live migration began, so \
+            keep that, and follow \"If the source is damaged\" in live-migration.md"
+            .to_owned(),
+        CorruptLogOfSingleNode {
+            id,
+            applied,
+            set_aside,
+        } => format!(
+            "This is the only node, and its state machine has applied up to {applied}. That is \
+             every confirmed write if the node had stopped cleanly; after a crash, the last writes \
+             may be missing. To go on without the log, stop the node, run this (mv, never rm), and \
+             start it with node.id = {id}: {set_aside}"
+        ),
+        CorruptLog => format!(
+            "If this is the only node, move the file away (mv, never rm), together with \
+             raft-log.journal, and start again: the last writes may be missing, and with \
+             storage_backend = \"memory\" all writes after memory-snapshot.db. In a cluster, \
+             replace the member: {REPLACE_MEMBER}"
+        ),
+        CorruptFile => "It cannot be repaired, so restore it from a backup".to_owned(),
+        EmptyFile => "It cannot be repaired, so restore it from a backup, or remove it: a start \
+            then names the data that is left"
+            .to_owned(),
+        TornCommit { drop_commit } => format!(
+            "Or, if a stop or a power cut has interrupted that commit, keep a copy, and drop the \
+             commit: {drop_commit}"
+        ),
+        CorruptBackup => "It cannot be repaired, so use another backup".to_owned(),
+        LostMember => format!("To replace the member, {REPLACE_MEMBER}"),
+        LostLegacyMember { id, set_aside } => replace_legacy_member(*id, set_aside),
+    }
+}
+
+fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {
+    let id = id.map_or("ID".to_owned(), |id| id.to_string());
+    format!(
+        "The other members of its cluster have every confirmed write, so do not restore a backup \
+         while they serve. Run `aspenctl members remove {id}` on one of them, move this node's files \
+         away with the command below, start it with an ID that was never used and cluster.join = \
+         true, and add it with `aspenctl members add`. To move the files away: {set_aside}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NodeState::*;
+    use super::*;
+
+    /// The commands of `aspenctl` that `text` names, in their order.
+    fn commands_in(text: &str) -> String {
+        let commands = text.split("aspenctl ").skip(1);
+        let names = commands.filter_map(|rest| rest.split([' ', '`']).next());
+        Vec::from_iter(names).join(" ")
+    }
+
+    #[test]
+    fn each_state_gets_only_the_commands_that_work_in_it() {
+        let repair = || Some("aspenctl repair --data-dir /data".to_owned());
+        let shell = || "mv a b".to_owned();
+        let stopped = |repair, has_other_members| CorruptState {
+            repair,
+            has_other_members,
+        };
+        let single = CorruptLogOfSingleNode {
+            id: 1,
+            applied: "7".to_owned(),
+            set_aside: shell(),
+        };
+        let legacy_member = LostLegacyMember {
+            id: Some(3),
+            set_aside: shell(),
+        };
+        let table = [
+            (NoRecentBackup, "", "Back it up"),
+            (
+                ServingCorruptData { repair: repair() },
+                "repair scrub",
+                "loses no write",
+            ),
+            (
+                ServingCorruptData { repair: None },
+                "restore salvage scrub",
+                "No known backup",
+            ),
+            (
+                WaitingForCopy { repair: repair() },
+                "repair",
+                "If no member",
+            ),
+            (
+                WaitingForCopy { repair: None },
+                "restore salvage",
+                "If no member",
+            ),
+            (CorruptAgain, "", "disk and memory"),
+            (stopped(repair(), false), "repair", "/data --yes"),
+            (stopped(repair(), true), "repair", "/data --yes"),
+            (stopped(None, false), "restore salvage", "No known backup"),
+            (
+                stopped(None, true),
+                "join cluster-file restore salvage",
+                "Only if no other",
+            ),
+            (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),
+            (CorruptLiveSource, "", "If the source is damaged"),
+            (single, "", "node.id = 1: mv a b"),
+            (CorruptLog, "join cluster-file", "If this is the only node"),
+            (CorruptFile, "", "restore it from a backup"),
+            (EmptyFile, "", "or remove it"),
+            (
+                TornCommit {
+                    drop_commit: shell(),
+                },
+                "",
+                "drop the commit: mv a b",
+            ),
+            (CorruptBackup, "", "use another backup"),
+            (
+                LostMember,
+                "join cluster-file",
+                "/etc/credstore/aspen-node.cluster.toml --replace",
+            ),
+            (legacy_member, "members members", "members remove 3"),
+        ];
+        for (state, commands, words) in table {
+            let advice = next_step(&state);
+            assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
+            assert!(advice.contains(words), "{state:?}: {advice}");
+            // A corrupt node refuses to make a backup.
+            assert_eq!(
+                advice.contains("Back it up"),
+                state == NoRecentBackup,
+                "{advice}"
+            );
+        }
+    }
+}
