@@ -46,7 +46,7 @@ fn assert_barred(address: SocketAddr) {
     let status = get(address, "/status").json();
     assert_eq!(status["membership"], "barred", "{status}");
     let why = status["barred"].as_str().unwrap();
-    assert!(why.contains("aspenctl members remove 1"), "{why}");
+    assert!(why.contains(".cluster.toml --replace"), "{why}");
     let write = ask(
         address,
         "PUT",

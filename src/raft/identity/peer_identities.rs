@@ -21,6 +21,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::format::advice::{NodeState, next_step};
 use crate::format::wire::peer::Process;
 
 /// Recorded as the incarnation of a node that has lost acknowledged entries. A real incarnation is
@@ -210,30 +211,29 @@ impl PeerIdentities {
 pub(crate) fn duplicate_message(id: u64) -> String {
     format!(
         "two processes run as node {id}, on copies of one data directory, and both are barred: \
-         stop both, and start only the one whose directory took part in the cluster last; if the \
-         node has moved, that is the one on its new machine. Move the other directory away. If the \
-         cluster refuses the node, replace the member"
+         stop both, start only the one whose directory took part in the cluster last (after a move, \
+         the one on the new machine), and move the other directory away. The cluster may still \
+         refuse it. {}",
+        next_step(&NodeState::LostMember)
     )
 }
 
 /// The message for the operator if node `id` runs on an older copy of its data.
 pub(crate) fn older_copy_message(id: u64) -> String {
     format!(
-        "node {id} runs on a copy of its data directory, and the original was started again after the \
-         copy was made: it may have forgotten votes and entries. Put the newer directory back \
-         (if the node has moved, start it on its new machine instead), or remove the node \
-         (aspenctl members remove {id}, on another member) and add a new one. If too few nodes are \
-         left for that, as when all were restored from copies, run aspenctl \
-         new-cluster on the node that aspenctl status names"
+        "node {id} runs on a copy of its data directory, and the original has run since: it \
+         may have forgotten votes and entries. Put the newer directory back, or start the node where \
+         that is. {}. If too few nodes are left for that, run `aspenctl new-cluster` on the node \
+         that `aspenctl status` names",
+        next_step(&NodeState::LostMember)
     )
 }
 
 /// The message for the operator if node `id` has come back with other data.
 pub(crate) fn other_data_message(id: u64) -> String {
     format!(
-        "node {id} was known with other data before, and may have forgotten votes and entries: remove \
-         it (aspenctl members remove {id}, on another member), and add a node with an id that was \
-         never used and an empty data directory"
+        "node {id} was known with other data before, and may have forgotten votes and entries. {}",
+        next_step(&NodeState::LostMember)
     )
 }
 

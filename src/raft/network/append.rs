@@ -33,6 +33,7 @@ use super::message_checks::{
 };
 use super::peer_error::encode_for;
 use super::{APPEND_TIME, Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
+use crate::format::advice::{NodeState, next_step};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Append, Appended, decode, encode};
@@ -368,9 +369,9 @@ fn decode_and_check(
 /// the node, because a barred node sends its reason to peers, which print it, too.
 fn lost_writes_advice(id: u64) -> String {
     format!(
-        "The data directory of node {id} still has those writes: keep this data directory. To \
-         continue with it, stop the other nodes and run aspenctl new-cluster on it. To discard \
-         the writes, run aspenctl members remove {id} on another member"
+        "Node {id} still has those writes: keep this data directory. To continue with it, stop the \
+         other nodes and run `aspenctl new-cluster` on it. Replacing it discards them. {}",
+        next_step(&NodeState::LostMember)
     )
 }
 

@@ -25,6 +25,7 @@ use super::reachability::{Reachability, peer_name};
 use super::transport::tcp::Connection;
 use super::transport::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
+use crate::format::advice::{NodeState, next_step};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Answer, Call, Process, Purpose, decode};
@@ -270,10 +271,10 @@ impl Peers {
             ASPEN_MEMBER = id,
             "Node {id} lacks entry {}, although it has acknowledged all entries up to {}: its \
              data directory was restored from an older copy, or its disk has lost synced data. \
-             Nothing more is sent to it; remove it (aspenctl members remove {id}), and add a node \
-             with an id that was never used and an empty data directory",
+             Nothing more is sent to it. {}",
             at.index,
-            upto.index
+            upto.index,
+            next_step(&NodeState::LostMember)
         );
         let local = Arc::clone(self.local());
         // `mark_data_lost` also closes the connections to and from that node.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::format::advice::{NodeState, next_step};
 use crate::format::wire::peer::Hello;
 use crate::os::blocking_pool::blocking;
 use crate::raft::context::Context;
@@ -49,11 +50,10 @@ pub(crate) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
     }
     let why = format!(
         "node {from} lists node {own} as a member of cluster {}, but the data directory of node \
-         {own} was emptied or replaced: remove it on another member (aspenctl members remove \
-         {own}), and add a node with an id that was never used, an empty data directory and \
-         cluster.join = true. Only if that cluster is given up, keep this node on its own: stop \
-         it, and run aspenctl new-cluster",
-        sanitize(&hello.cluster)
+         {own} was emptied or replaced. {}. Only if that cluster is given up, keep this node on its \
+         own: stop it, and run `aspenctl new-cluster`",
+        sanitize(&hello.cluster),
+        next_step(&NodeState::LostMember)
     );
     let reason = why.clone();
     let is_accident = blocking(move || {

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use super::commands::{restore, set_node_aside};
-use super::{NEW_MEMBER, ids, missing_state};
+use super::{ids, if_others_serve, missing_state};
 use crate::config::settings::Backend;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -16,12 +17,13 @@ use crate::migration::planner::stored_log::Disorder;
 /// differ.
 pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode) -> String {
     let log = files.log.display();
+    let replace = if_others_serve(durable::parent(&files.log));
     let describe = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
     match misfit {
         Misfit::LogBeginsLate { first, expected } => format!(
             "the Raft log {log} is damaged: it begins with entry {first}, but should begin with \
              entry {expected}. If this is the only node, move the file away, and start again: the \
-             last writes may be missing. {NEW_MEMBER}"
+             last writes may be missing. {replace}"
         ),
         Misfit::StateEmpty { purged } => {
             let dir = DataDir::new(durable::parent(&files.log));
@@ -30,7 +32,7 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
         }
         Misfit::LogEndsEarly { applied, last } => format!(
             "the state machine has applied up to {applied}, but the log {log} ends at {}: the log \
-             is an older copy, or belongs to another node. Put the newer log back. {NEW_MEMBER}. \
+             is an older copy, or belongs to another node. Put the newer log back. {replace}. \
              Only if no other node is left, begin a new cluster with this state machine, which has \
              more entries: {}",
             describe(*last),
@@ -75,6 +77,7 @@ fn advice_for_older_state(
     files: &NodeFiles,
     node: &ConfiguredNode,
 ) -> String {
+    let replace = if_others_serve(durable::parent(&files.log));
     let newer = match files.backend {
         Backend::Memory => "A state machine in memory begins with memory-snapshot.db, which is \
             missing or older: set cluster.storage_backend to the engine that this node had before"
@@ -96,10 +99,10 @@ fn advice_for_older_state(
         }
     };
     if applied.is_none() && files.backend == Backend::Memory {
-        return format!("{newer}. {NEW_MEMBER}");
+        return format!("{newer}. {replace}");
     }
     format!(
-        "{newer}. {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
+        "{newer}. {replace}. Only if no other node is left, begin a new cluster with this state \
          machine, without what was written after it: {}",
         restore(files, node)
     )
@@ -109,13 +112,10 @@ pub(super) fn log_missing(members: &[u64], files: &NodeFiles, node: &ConfiguredN
     format!(
         "the Raft log {} is missing, and the state machine belongs to a cluster of the nodes \
          {}: this node has forgotten what it promised the others, and could undo confirmed \
-         writes. If the others serve, run `aspenctl members remove {}` on one of them, start \
-         this node with an empty data directory, an id that was never used and cluster.join = \
-         true, and add it. Only if the others are permanently lost, begin a new cluster with \
-         this data: {}",
+         writes. {}. Only if the others are permanently lost, begin a new cluster with this data: {}",
         files.log.display(),
         ids(members),
-        node.id,
+        next_step(&NodeState::LostMember),
         restore(files, node)
     )
 }
@@ -138,7 +138,7 @@ pub(super) fn set_back(
          Start this node with node.id = {id} and cluster.join = true \
          (ASPEN_CLUSTER__JOIN=true), and run this on one of the others:\n    \
          aspenctl members add {id} {peer}\n\
-         If no majority is sound, choose one member: of those without this message, or else of \
+         If no majority is intact, choose one member: of those without this message, or else of \
          all, the one that has applied the highest index (`aspenctl verify` on its state \
          machine; here {applied}). Stop all nodes, and begin a new cluster on that member \
          alone. On this one, the command would be:\n    {restore}\n\

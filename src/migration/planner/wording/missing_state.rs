@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::commands::{restore_in_place_of, restore_into};
-use super::{NEW_MEMBER, damage, listed};
+use super::{damage, if_others_serve, listed};
 use crate::format::Kind;
 use crate::format::advice::NodeState;
 use crate::format::raft_metadata::LogId;
@@ -69,6 +69,7 @@ pub(super) fn purged_log(
     let signs = Signs::around(dir, node.id, &[]);
     let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let files = signs.state_files();
+    let replace = if_others_serve(dir.path());
     let advice = match (files.iter().find(|file| fits(file)), files.first()) {
         (Some(file), _) => format!(
             "{} reaches the log, which has the later writes. To go on with it: {}",
@@ -76,12 +77,12 @@ pub(super) fn purged_log(
             put_back(file, dir)
         ),
         (None, Some(file)) => format!(
-            "Put the state machine back if you have it. {NEW_MEMBER}. Only if no other node is \
+            "Put the state machine back if you have it. {replace}. Only if no other node is \
              left, begin a new cluster from your newest backup, {}: {}",
             with_loss(file),
             restore_in_place_of(dir.path(), &file.path, node)
         ),
-        (None, None) => format!("{NEW_MEMBER}. {NOTHING_TO_USE}"),
+        (None, None) => format!("{replace}. {NOTHING_TO_USE}"),
     };
     let repair = match damage::state_without(&dir.sqlite()) {
         NodeState::CorruptState {

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 
 use super::obstacle::{Misfit, NodeFiles, StartObstacle};
 use super::request::ConfiguredNode;
+use super::signs_of_data::is_legacy_node;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::redb::header::Header;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -28,10 +30,6 @@ use crate::telemetry::events;
 
 /// How the message of a log and a state machine that do not belong together begins.
 pub(crate) const CORRUPTION: &str = "State machine corruption detected";
-
-/// Advice for a node whose data is unusable while the rest of its cluster serves.
-const NEW_MEMBER: &str = "If other nodes serve, start a node with an empty data directory and a new \
-    id as a new member";
 
 const WAYS_TO_A_CLUSTER: &str = "to form a cluster with others, list them all in \
     cluster.initial_members; to join one that exists, set cluster.join = true";
@@ -151,6 +149,18 @@ pub(crate) fn as_migration_error(obstacle: StartObstacle, dir: &DataDir) -> Migr
 /// The commands that begin a new cluster with a node's state machine.
 pub(crate) fn restore_command(files: &NodeFiles, node: &ConfiguredNode) -> String {
     commands::restore(files, node)
+}
+
+/// Advice for the node in `dir`, whose data is unusable, in case it has other members.
+fn if_others_serve(dir: &Path) -> String {
+    // A legacy cluster has no cluster file.
+    if is_legacy_node(dir) {
+        return "If other nodes serve, start a node with an empty data directory and a new ID as a \
+                new member"
+            .to_owned();
+    }
+    let replace = next_step(&NodeState::LostMember);
+    format!("If other members serve, they have the data. {replace}")
 }
 
 fn last_commit_damaged(path: PathBuf) -> MigrationError {
