@@ -111,6 +111,22 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
     }
 }
 
+#[test]
+fn an_export_from_a_node_that_knows_of_corruption_is_kept_and_fails() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    assert_eq!(ctl(&dir, address, &["scrub"]).code, 65);
+    for target in ["all.jsonl", "-"] {
+        let export = ctl(&dir, address, &["export", target]);
+        assert_eq!(export.code, 65, "{export:?}");
+        assert!(export.err.contains("some may be wrong"), "{export:?}");
+    }
+    let exported = std::fs::read_to_string(dir.join("all.jsonl")).unwrap();
+    assert!(exported.contains(KEY));
+}
+
 #[test(slow)]
 fn the_regular_scrub_finds_an_edit_and_the_operator_accepts_it() {
     let dir = filled("sqlite");
