@@ -77,7 +77,7 @@ fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
         0,
     );
     wait_for_readiness(address, false);
-    let expected = "This node was elected, but it reaches no majority.";
+    let expected = "This node was elected, but it has no quorum.";
     let none_serves = "Writes and linearizable reads are not served: ";
     assert_page_shows(address, &[expected, none_serves, "not ready"]);
 }

@@ -85,7 +85,7 @@ fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     browser.until("document.querySelectorAll('#charts figure').length === 3");
     browser.until("[...document.querySelectorAll('#charts svg path')].some(p => p.getAttribute('d').includes('L'))");
     let status = ask(address, "GET", "/status", None).json();
-    browser.wait_for_text(&["a majority", status["cluster_id"].as_str().unwrap()]);
+    browser.wait_for_text(&["a quorum", status["cluster_id"].as_str().unwrap()]);
     browser.wait_for_text(&["Error rate, last 5 min", "0 % of 80"]);
     let record = text_of(&mut browser, "record");
     let migration = &status["migration"];
@@ -270,12 +270,63 @@ fn every_node_shows_the_cluster_and_a_lost_majority() {
     browser.wait_for_text(&[
         "not ready",
         "are not served",
-        "Majority",
+        "Quorum",
         "wait until a majority",
     ]);
     take_screenshots(&mut browser, "no-majority");
     browser.assert_no_errors();
     cluster.stop(followers[0]);
+}
+
+#[test(slow)]
+fn a_corrupt_single_node_shows_only_the_advice_for_that() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    common::damage::fill(node.ready());
+    node.stop().with(0);
+    common::damage::flip_bit(&dir.join("state-machine.db"));
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    ask(address, "POST", "/admin/scrub", None);
+    browser.navigate(&format!("http://{address}/"));
+    browser.wait_for_text(&["data is corrupt"]);
+    assert!(text_of(&mut browser, "notices").contains("aspenctl repair"));
+    let text = browser.text();
+    for wrong in ["different data", "Restart nothing", "aspenctl digest"] {
+        assert!(!text.contains(wrong), "{text}");
+    }
+}
+
+#[test(slow)]
+fn a_restore_is_not_shown_as_a_migration() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    let [backup, restored] =
+        ["backup.db", "restored"].map(|name| dir.join(name).display().to_string());
+    let mut node = node_on(&dir.join("data")).start();
+    let address = node.ready();
+    put(address, "key", "value");
+    assert_eq!(common::ctl_at(address, &["backup", &backup]).code, 0);
+    node.stop().with(0);
+    let restore = [
+        "restore",
+        "--node-id=1",
+        "--from",
+        &backup,
+        "--data-dir",
+        &restored,
+    ];
+    assert_eq!(common::ctl(&restore).code, 0);
+    let mut node = node_on(Path::new(&restored)).start();
+    browser.navigate(&format!("http://{}/", node.ready()));
+    browser.wait_for_text(&[&backup]);
+    assert_eq!(text_of(&mut browser, "record-title"), "Restore");
+    assert!(!browser.text().contains("no backup is left"));
 }
 
 /// Regression: the page said that no majority confirms the node's leader.

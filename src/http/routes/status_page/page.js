@@ -115,7 +115,7 @@ function node(status, samples) {
     ["Address", location.host],
     ["Last backup", lastBackup(status, samples)],
     ["Last scrub", scrub ? time(Math.max(0, nodeSeconds - scrub.ended_at)) + " ago" : "none yet"],
-    ...(repair ? [["Last repair of damage", time(Math.max(0, nodeSeconds - repair.ended_at)) + " ago: " + repair.how]] : []),
+    ...(repair ? [["Last repair of corruption", time(Math.max(0, nodeSeconds - repair.ended_at)) + " ago: " + repair.how]] : []),
     ["Connections", count(value(samples, "aspen_http_connections")) + " of " + count(value(samples, "aspen_http_connections_limit"))],
     ["Error rate, last " + time(seconds), total ? share(failed, total) + " of " + count(total) : "no reads or writes"],
     ...(samples.get("aspen_tls_certificate_expiry_timestamp_seconds") || []).map((end) => {
@@ -132,7 +132,7 @@ function node(status, samples) {
     ["Committed", count(status.committed)],
     ["Applied", count(status.last_applied)],
     ["Not yet applied", count(status.lag)],
-    ...(status.quorum_age_ms === null ? [] : [["Confirmed by a majority", time(status.quorum_age_ms / 1000) + " ago"]]),
+    ...(status.quorum_age_ms === null ? [] : [["Confirmed by a quorum", time(status.quorum_age_ms / 1000) + " ago"]]),
   ]);
 }
 
@@ -141,7 +141,7 @@ function disk(status, samples) {
   const size = value(samples, "aspen_disk_size_bytes");
   const sync = mean(samples, "aspen_log_sync_duration_seconds");
   facts($("disk"), [
-    ["Engine", status.storage.backend],
+    ["Backend", status.storage.backend],
     ["Database", bytes(status.storage.database_bytes)],
     ["Write-ahead log", bytes(status.storage.wal_bytes)],
     ["Raft log", bytes(status.storage.log_bytes)],
@@ -190,7 +190,7 @@ async function allMembers() {
   }
 }
 
-// How many more voters may fail; empty if that is unknown, or the majority is lost.
+// How many more voters may fail; empty if that is unknown, or quorum is lost.
 function tolerance(members) {
   const voters = members.filter((member) => member.voter);
   if (voters.length < 2 || voters.some((member) => member.reachable === undefined || member.reachable === null)) return "";
@@ -239,14 +239,24 @@ function events(latest) {
   }));
 }
 
-function record(migration) {
+// A restore and a repair leave the same record as a migration. Only aspenctl makes them.
+function recordTitle({ migration, recovery }) {
+  if (!migration?.program.startsWith("aspenctl ")) return "Migration";
+  if (migration.program.endsWith("(repair)")) return "Repair";
+  return recovery ? "Restore" : "Conversion";
+}
+
+function record(status) {
+  const { migration } = status;
+  const title = recordTitle(status);
+  $("record-title").textContent = title;
   $("record-none").hidden = migration !== null;
   $("record").hidden = migration === null;
   if (migration === null) return;
   rows("sides", [
-    ["engine", migration.from, migration.to],
+    ["backend", migration.from, migration.to],
     ["file", migration.source, migration.target],
-    ["now", migration.backup === null ? "no backup is left" : "kept as " + migration.backup, "in use"],
+    ...(title === "Migration" ? [["now", migration.backup === null ? "no backup is left" : "kept as " + migration.backup, "in use"]] : []),
   ]);
   facts($("record-facts"), [
     ["Keys", count(migration.keys)],
@@ -267,16 +277,16 @@ const MEMBERSHIP_ADVICE = {
 
 const LOG = "`journalctl -t aspen-node -b -p warning`";
 const CHECKS = {
-  storage: ["Storage", "The node ends and is started again. The journal has the reason: " + LOG],
-  raft: ["Majority", "Writes and linearizable reads wait until a majority of the voters reach each other. See which nodes run, and what each says at `/readyz?verbose`."],
+  storage: ["Storage", "The node exits and is restarted. The journal has the reason: " + LOG],
+  raft: ["Quorum", "Writes and linearizable reads wait until a majority of the voters reach each other. See which nodes run, and what each says at `/readyz?verbose`."],
   wal: ["Write-ahead log", "`fuser -v state-machine.db` lists the processes that may read an old state."],
   lock: ["Lock", "Nothing is applied until the other process lets go of the database: end its transaction, or the process."],
   disk: ["Disk", "Writes are accepted again once the disk has space and answers. Space: `df -h`, and move old backups to another machine. A disk that does not answer: `dmesg` and `iostat -x 1`."],
   replication: ["Up to date", "Linearizable reads on this node wait until it has caught up. If it does not, its disk, processor or network is too slow for the load."],
-  data: ["Same data", "The members hold different data. Restart nothing before you know which member is right: `aspenctl digest` names those that differ."],
+  data: ["Data", "The members hold different data. Restart nothing before you know which member is right: `aspenctl digest` names those that differ."],
 };
 
-function checks(found, takesPart) {
+function checks(found, takesPart, isCorrupt) {
   const items = Object.entries(CHECKS).filter(([key]) => found[key]).map(([key, [name, advice]]) => {
     const check = found[key];
     const item = element("li");
@@ -285,7 +295,8 @@ function checks(found, takesPart) {
     // A node that takes no part has its advice at the top.
     if (check.status !== "healthy" && (takesPart || key !== "raft")) {
       if (check.message) item.append(richText(check.message));
-      item.append(richText(advice, "quiet"));
+      // The message of a corrupt node ends with its next step.
+      if (key !== "data" || !isCorrupt) item.append(richText(advice, "quiet"));
     }
     return item;
   });
@@ -434,7 +445,7 @@ function charts() {
   });
   $("charts").replaceChildren(...made);
   const seconds = history.length > 1 ? (history[history.length - 1].at - history[0].at) / 1000 : 0;
-  $("span").textContent = "since this page is open, five minutes at most" + (seconds >= 1 ? "; now " + time(seconds) : "");
+  $("span").textContent = seconds >= 1 ? "last " + time(seconds) : "";
 }
 
 // ---- Asking
@@ -528,7 +539,8 @@ async function refresh() {
   if (status.disk_full) messages.push(["Writes are refused: " + status.disk_full, "bad"]);
   if (status.disk_stalled) messages.push(["Writes on this node wait: " + status.disk_stalled, "bad"]);
   const damage = status.integrity.damage;
-  if (damage) messages.push(["This node's data is damaged: " + damage.cause + ". " + (damage.repair === "repairing" ? "It repairs itself from a sound member." : "`aspenctl status` says what to do."), "bad"]);
+  const found = ready.checks || health.checks || {};
+  if (damage) messages.push(["This node's data is corrupt: " + (found.data?.message || damage.cause), "bad"]);
   if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
   if (status.watchers_exhausted) messages.push(["Watches are refused: " + status.watchers_exhausted, "bad"]);
   if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
@@ -541,9 +553,9 @@ async function refresh() {
     const serves = ready.status === "ready";
     messages.push(["Absent: node " + silent.join(", node ") + " (down, cut off or barred; see the recent events)." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);
   }
-  if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected, but it reaches no majority.", "bad"]);
+  if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected, but it has no quorum.", "bad"]);
   if (ready.status !== "ready" && !status.failed && !advice) {
-    messages.push(["Writes and linearizable reads are not served: " + ((ready.checks && ready.checks.raft && ready.checks.raft.message) || "no majority confirms the leader"), "bad"]);
+    messages.push(["Writes and linearizable reads are not served: " + ((ready.checks && ready.checks.raft && ready.checks.raft.message) || "the leader has no quorum"), "bad"]);
   }
   // A node that is healthy and serves nothing would seem to contradict itself.
   const own = ready.status !== "ready" && health.status === "healthy" ? [] : [[health.status, GRADES[health.status]]];
@@ -554,9 +566,9 @@ async function refresh() {
   charts();
   members(status, all);
   events(status.events);
-  record(status.migration);
+  record(status);
   $("record").parentElement.hidden = Boolean(live);
-  checks(ready.checks || health.checks || {}, !advice);
+  checks(found, !advice, Boolean(damage));
   show("serving");
   $("forget").hidden = !sessionStorage.getItem(TOKEN);
 }
