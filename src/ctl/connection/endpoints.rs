@@ -1,15 +1,16 @@
 //! Which nodes are asked, and with which token: from the command line, the environment, or the
 //! configuration of the node on this machine.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
 use super::token::BearerToken;
-use crate::config;
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
+use crate::config::{self, ConfigError};
 use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
 use crate::typed::address;
@@ -55,7 +56,7 @@ impl Endpoints {
         let token = connection.token_file.as_deref().map(BearerToken::from_file);
         let token = token.transpose()?;
         let mut found = match lists.is_empty() {
-            true => local_node()?,
+            true => local_node(Path::new(config::DEFAULT_FILE))?,
             false => Self::default(),
         };
         for list in &lists {
@@ -122,11 +123,18 @@ fn is_url(text: &str) -> bool {
     matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
 }
 
-/// The node that the configuration on this machine describes.
-fn local_node() -> Result<Endpoints, CtlError> {
-    let file = Path::new(config::DEFAULT_FILE);
-    let settings = config::LoadedConfig::of_local_node(std::env::vars_os(), file)?.settings;
-    Ok(of_node(&settings))
+/// The node that the configuration `file` on this machine describes. An ordinary user may not read
+/// that file, but may well use the node, which most often has the default address.
+fn local_node(file: &Path) -> Result<Endpoints, CtlError> {
+    let load = |file| config::LoadedConfig::of_local_node(std::env::vars_os(), file);
+    let loaded = match load(file) {
+        // A file that $ASPEN_CONFIG names takes precedence, and so fails again.
+        Err(ConfigError::Read { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+            load(Path::new("/dev/null"))
+        }
+        loaded => loaded,
+    };
+    Ok(of_node(&loaded?.settings))
 }
 
 /// The node on this machine that has these settings.
@@ -158,5 +166,31 @@ pub(super) fn of_node(settings: &Sections) -> Endpoints {
             .map(|(_, member)| format!("{scheme}://{}", member.http))
             .collect(),
         token,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use nix::unistd::{Uid, setfsuid};
+
+    use super::*;
+
+    #[test]
+    fn a_user_who_may_not_read_the_configuration_gets_the_default_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("config.toml");
+        std::fs::write(&file, "[http]\nlisten = \"127.0.0.1:9\"\n").unwrap();
+        assert_eq!(local_node(&file).unwrap().urls, ["http://127.0.0.1:9"]);
+
+        std::fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
+        // Permissions do not restrict root. This concerns only the present thread.
+        let own = setfsuid(Uid::from_raw(65534));
+        let found = local_node(&file);
+        setfsuid(own);
+        assert_eq!(found.unwrap().urls, ["http://127.0.0.1:8080"]);
     }
 }
