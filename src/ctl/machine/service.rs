@@ -116,3 +116,37 @@ pub(super) fn owner() -> Result<FileOwner, Refusal> {
 pub(super) fn full_unit_name(name: &str) -> String {
     format!("{}.service", name.trim_end_matches(".service"))
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::process::Command;
+
+    use super::*;
+
+    /// A new installation would use the tokens and certificates that stay unnoticed.
+    #[test]
+    fn a_purge_names_all_that_join_leaves() {
+        let script = include_str!("../../../packaging/debian/aspen.postrm");
+        let (_, last_loop) = script.rsplit_once("for file in ").unwrap();
+        let (patterns, _) = last_loop.split_once("; do").unwrap();
+        let patterns = patterns
+            .split_whitespace()
+            .filter(|word| word.starts_with('/'));
+        let check = format!(
+            "case $0 in {}) ;; *) exit 1; esac",
+            Vec::from_iter(patterns).join("|")
+        );
+        for unit in [DEFAULT_UNIT, "aspen-node@a.service"] {
+            let service = PackagedService::named(unit).unwrap();
+            for path in [
+                service.cluster_file(),
+                service.credential("http.token"),
+                service.cluster_dir(),
+            ] {
+                let matched = Command::new("sh").args(["-c", &check]).arg(&path).status();
+                assert!(matched.unwrap().success(), "{}", path.display());
+            }
+        }
+    }
+}
