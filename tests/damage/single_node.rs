@@ -319,6 +319,29 @@ fn a_salvage_admits_a_wrong_value_in_a_backup() {
 }
 
 #[test]
+fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
+    let dir = filled("sqlite");
+    let mut node = launch(&dir, "sqlite").start();
+    // Its name comes first, and so does not tell.
+    assert_eq!(ctl(&dir, node.ready(), &["backup", "backups/0.db"]).code, 0);
+    node.stop().with(0);
+    std::fs::write(dir.join("backups/broken.db"), "no database").unwrap();
+    let restore = |from| {
+        offline(
+            &dir,
+            &["restore", "--data-dir=new", "--node-id=1", "--from", from],
+        )
+    };
+    let refused = restore("data");
+    assert_eq!(refused.code, 65, "{refused:?}");
+    assert!(refused.err.contains("holds no backup"), "{refused:?}");
+    let restored = restore("backups");
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert!(restored.out.contains("backups/0.db"), "{restored:?}");
+    assert!(restored.err.contains("broken.db"), "{restored:?}");
+}
+
+#[test]
 fn the_advice_for_a_damaged_backup_is_another_backup() {
     let dir = filled("sqlite");
     let backup = dir.join("backups").join(&listing(&dir.join("backups"))[0]);

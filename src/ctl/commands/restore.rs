@@ -52,7 +52,8 @@ const RECEIVED: &str = "received-backup";
 /// Options of `aspenctl restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreOptions {
-    /// The backup: a state machine in SQLite or redb; - is standard input
+    /// The backup: a state machine in SQLite or redb, or a directory for the newest backup in it; - is
+    /// standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     pub(crate) from: PathBuf,
     /// Replace the data of this machine's service, which is stopped and started for that; as root
@@ -168,7 +169,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         name,
     } = restore_into(
         &DataDir::new(data_dir),
-        &options.from,
+        &verify_backup::newest_in(&options.from)?,
         node_id,
         &options.peer,
     )?;

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Serialize;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
@@ -21,6 +23,7 @@ use crate::migration::planner::wording::{damage, report};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 use crate::storage;
+use crate::telemetry::Chain;
 
 /// A state machine that was read from end to end.
 #[derive(Serialize)]
@@ -64,6 +67,10 @@ impl VerifiedBackup {
 /// is a backup and has companions beside it: see [`require_no_companions`].
 pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(CtlError::file("read", path))?;
+    if durable::is_dir(&path) {
+        let why = format!("{} is a directory; name a file in it", path.display());
+        return Err(CtlError::Data(why));
+    }
     let mut start = [0; 8];
     let marked = durable::open(&path).and_then(|file| {
         file.read_exact_at(&mut start, 0)?;
@@ -78,6 +85,48 @@ pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
         require_no_companions(&path)?;
     }
     Ok(path)
+}
+
+/// The backup that `path` names: itself, or the newest in it if it is a directory. The time of a
+/// backup decides, because the entries of different clusters cannot be compared.
+pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
+    let Some(dir) = durable::follow(path)
+        .ok()
+        .filter(|path| durable::is_dir(path))
+    else {
+        return Ok(path.to_owned());
+    };
+    crate::fs::sqlite_vfs::install();
+    let mut backups = Vec::new();
+    for name in durable::list(&dir).map_err(CtlError::file("read", &dir))? {
+        let file = dir.join(&name);
+        let name = name.to_string_lossy();
+        if name.contains(names::TEMPORARY) || durable::require_file(&file).is_err() {
+            continue;
+        }
+        match backed_up_at(&file) {
+            Ok(Some(at)) => backups.push((at, file)),
+            // It may be the newest backup.
+            Err(error) if name.ends_with(".db") => {
+                output::stderr_line(&format!("Warning: skipped, because {}", Chain(&error)));
+            }
+            _ => {}
+        }
+    }
+    let none = || CtlError::Data(format!("{} holds no backup; name a file", dir.display()));
+    backups
+        .into_iter()
+        .max()
+        .map(|(_, file)| file)
+        .ok_or_else(none)
+}
+
+/// `None` for a state machine that is no backup.
+fn backed_up_at(path: &Path) -> Result<Option<OffsetDateTime>, SourceError> {
+    let metadata = Source::peek(path, FileRole::StateMachine)?.metadata_without_ttls()?;
+    Ok(metadata
+        .backup
+        .and_then(|backup| OffsetDateTime::parse(&backup.made_at, &Rfc3339).ok()))
 }
 
 /// Fails if there are companions beside `path`, which SQLite would replay into a backup at that

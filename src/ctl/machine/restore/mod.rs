@@ -88,7 +88,7 @@ fn backup_path(named: &Path, dir: &DataDir) -> Result<PathBuf, CtlError> {
         return Err(CtlError::Usage(why.to_owned()));
     }
     let absolute = std::path::absolute(named).map_err(CtlError::file("find", named))?;
-    let path = verify_backup::resolve_path(&absolute)?;
+    let path = verify_backup::resolve_path(&verify_backup::newest_in(&absolute)?)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if durable::is_same_dir(durable::parent(&path), dir.path()) && data::is_replaced(&name) {
         let why = format!(
