@@ -50,6 +50,18 @@ pub(super) enum NodeError {
     Config(#[from] ConfigError),
     #[error("{}", numbered(.0))]
     Obstacles(Vec<NodeError>),
+    /// The result of a dry run beside the process that uses the data directory.
+    #[error(
+        "{} is in use by another process ({owner}), so the exit code is 75. It may keep running \
+         during a dry run. {}",
+        path.display(),
+        once_stopped(problems)
+    )]
+    BesideNode {
+        path: PathBuf,
+        owner: String,
+        problems: Vec<NodeError>,
+    },
     #[error("cannot listen on {address}; {} (http.listen)", cannot_listen(source))]
     Listen {
         address: SocketAddr,
@@ -74,12 +86,24 @@ pub(super) enum NodeError {
     Bug,
 }
 
+fn items(errors: &[NodeError]) -> String {
+    let items = (1..).zip(errors);
+    items
+        .map(|(n, error)| format!("\n({n}) {}", Chain(error)))
+        .collect()
+}
+
 fn numbered(obstacles: &[NodeError]) -> String {
-    let items = (1..)
-        .zip(obstacles)
-        .map(|(n, it)| format!("\n({n}) {}", Chain(it)));
-    let (count, items) = (obstacles.len(), items.collect::<String>());
+    let count = obstacles.len();
+    let items = items(obstacles);
     format!("the node cannot start, and no data was changed. There are {count} obstacles:{items}")
+}
+
+fn once_stopped(problems: &[NodeError]) -> String {
+    if problems.is_empty() {
+        return "No problem was found".to_owned();
+    }
+    format!("Fix this before you stop it:{}", items(problems))
 }
 
 impl NodeError {
@@ -103,6 +127,7 @@ impl NodeError {
             Self::Raft(error) => error.exit(),
             Self::Config(error) => error.exit(),
             Self::Obstacles(all) => all.first().map_or(Exit::Software, Self::exit),
+            Self::BesideNode { .. } => Exit::TemporaryFailure,
             Self::ManualStart { .. } => Exit::Config,
             Self::Refused(obstacle) => obstacle.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
@@ -114,6 +139,7 @@ impl NodeError {
     pub(super) fn has_lines_to_copy(&self) -> bool {
         match self {
             Self::Refused(obstacle) => obstacle.text.contains("\n    "),
+            Self::BesideNode { problems, .. } => !problems.is_empty(),
             other => matches!(other, Self::Obstacles(_)),
         }
     }
@@ -131,7 +157,7 @@ impl NodeError {
     /// The journal's `MESSAGE_ID` for this error.
     pub(super) fn message_id(&self) -> &'static str {
         match self {
-            Self::Lock(LockError::Held { .. }) => events::DATA_DIR_LOCKED,
+            Self::Lock(LockError::Held { .. }) | Self::BesideNode { .. } => events::DATA_DIR_LOCKED,
             Self::Obstacles(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
             Self::Refused(obstacle) => obstacle.event,
             Self::Migration(error) => wording::event_of_failure(error),

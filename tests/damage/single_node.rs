@@ -112,6 +112,19 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
 }
 
 #[test]
+fn the_start_after_a_repair_from_the_log_alone_misses_no_file() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    assert_eq!(super::repair(&dir.join("data"), &[]).code, 0);
+    let log = launch(&dir, "sqlite").start().ready_then_stop().log;
+    assert!(
+        log.contains("Rebuilding") && !log.contains("is missing"),
+        "{log}"
+    );
+    assert!(!dir.join("data/start-empty").exists());
+}
+
+#[test]
 fn an_export_from_a_node_that_knows_of_corruption_is_kept_and_fails() {
     let dir = filled("sqlite");
     flip_bit(&dir.join("data/state-machine.db"));
@@ -339,6 +352,13 @@ fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
     assert_eq!(restored.code, 0, "{restored:?}");
     assert!(restored.out.contains("backups/0.db"), "{restored:?}");
     assert!(restored.err.contains("broken.db"), "{restored:?}");
+    for advice in [
+        "To test the backup",
+        "To put it into service",
+        ".cluster.toml --replace",
+    ] {
+        assert!(restored.out.contains(advice), "{restored:?}");
+    }
 }
 
 #[test]

@@ -26,11 +26,12 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
 use crate::ctl::progress::Steps;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::format::{Kind, rfc3339};
-use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
 use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
@@ -187,6 +188,11 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
          What was written after the backup is lost.",
         record.keys, name
     ))?;
+    let dir = shell_quote::path(data_dir);
+    output::line(&format!(
+        "\nTo test the backup, serve it on another port, and remove the directory afterwards:\n  \
+         aspen-node --config /dev/null --data-dir {dir} --node-id {node_id} --http-addr 127.0.0.1:8099\n"
+    ))?;
     print_next_steps(&founded, data_dir, &options.peer, SQLITE_SETTING)
 }
 
@@ -269,16 +275,17 @@ fn print_next_steps(
     };
     output::line(&format!(
         "Node {id} is the only member of the new cluster {}.\n\n\
-         Next steps:\n  \
+         To put it into service:\n  \
          1. Start it with node.id = {id}{settings} on {},\n     \
             or on the directory to which you move these files\n  \
          2. Back it up: no backup of the former cluster can serve aspenctl repair\n  \
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
-            {change_address_first}Empty the data directories of the other nodes, start them\n     \
-            with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
+            {change_address_first}Each former member must be replaced.\n     \
+            {}\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
-        dir.display()
+        dir.display(),
+        next_step(&NodeState::LostMember)
     ))?;
     Ok(true)
 }

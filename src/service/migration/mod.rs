@@ -21,6 +21,7 @@ use super::progress::{StartStage, for_peers};
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, migration_options, node_options};
 use crate::config::LoadedConfig;
+use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::EmptyStart;
 use crate::migration::MigrationError;
@@ -130,8 +131,10 @@ fn prepare(
     let options = migration_options(loaded);
     let mut executor = Executor::new(dir, &options, control);
     executor.log_keep = loaded.settings.raft.log_keep;
+    // One of the steps removes the file.
+    let is_intended = durable::exists(&dir.start_empty());
     let begun = executor.begin(plan.before_serving())?;
-    log_beginning(&plan.beginning, dir.path());
+    log_beginning(&plan.beginning, dir.path(), is_intended);
     let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
     if let Some(file) = loaded
         .regular_file()
@@ -141,7 +144,7 @@ fn prepare(
         tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
     }
     let empty_start = match &plan.beginning {
-        Beginning::Empty(signs) if !signs.is_empty() => Some(EmptyStart {
+        Beginning::Empty(signs) if !signs.is_empty() && !is_intended => Some(EmptyStart {
             signs: wording::listed(signs),
             joins: loaded.settings.cluster.join,
         }),
@@ -154,11 +157,19 @@ fn prepare(
     })
 }
 
-fn log_beginning(beginning: &Beginning, dir: &Path) {
+/// A missing state machine is no cause for a warning if it `is_intended`.
+fn log_beginning(beginning: &Beginning, dir: &Path, is_intended: bool) {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let dir = dir.display();
     match beginning {
         Beginning::Usual => {}
+        Beginning::FromLog(missing) if is_intended => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::STATE_MACHINE_MISSING,
+            ASPEN_PATH = %missing.display(),
+            "Rebuilding {} from the Raft log",
+            missing.display()
+        ),
         Beginning::FromLog(missing) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::STATE_MACHINE_MISSING,
@@ -166,7 +177,7 @@ fn log_beginning(beginning: &Beginning, dir: &Path) {
             "{} is missing, and is made again from the Raft log",
             missing.display()
         ),
-        Beginning::Empty(signs) if signs.is_empty() => tracing::info!(
+        Beginning::Empty(signs) if signs.is_empty() || is_intended => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,

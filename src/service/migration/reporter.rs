@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::messages::log;
+use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::KeptFile;
@@ -92,16 +93,24 @@ impl Reporter {
         );
     }
 
-    fn began_migrating(&self) {
+    fn began_migrating(&self, to: Kind) {
         let redb = self.dir.redb();
         let bytes = durable::metadata(&redb).map_or(0, |metadata| metadata.len());
+        let (verb, target, goal) = match to {
+            Kind::Redb => (
+                "Converting",
+                self.dir.redb(),
+                " to the current format of redb",
+            ),
+            _ => ("Migrating", self.dir.sqlite(), ""),
+        };
         tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_STARTED,
             ASPEN_SOURCE = %redb.display(),
-            ASPEN_TARGET = %self.dir.sqlite().display(),
+            ASPEN_TARGET = %target.display(),
             ASPEN_BYTES = bytes,
-            "Migrating {} ({bytes} bytes)",
+            "{verb} {} ({bytes} bytes){goal}",
             redb.display()
         );
         let mut progress = self.progress.lock();
@@ -162,9 +171,8 @@ impl Reporter {
 impl Observer for Reporter {
     fn event(&self, event: &MigrationEvent<'_>) {
         match event {
-            MigrationEvent::Decided(Decision::Migrate | Decision::UpgradeRedb) => {
-                self.began_migrating()
-            }
+            MigrationEvent::Decided(Decision::Migrate) => self.began_migrating(Kind::Sqlite),
+            MigrationEvent::Decided(Decision::UpgradeRedb) => self.began_migrating(Kind::Redb),
             MigrationEvent::LogFound { bytes } => self.found_log(*bytes),
             MigrationEvent::Finished(phase) => {
                 let mut progress = self.progress.lock();

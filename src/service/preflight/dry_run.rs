@@ -20,7 +20,7 @@ use crate::service::migration_options;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
-    let (plan, obstacles) = rehearse(loaded);
+    let (plan, mut obstacles) = rehearse(loaded);
     let node = &loaded.settings.node;
     let dir = DataDir::new(&node.data_dir);
     let mut lines = vec![format!(
@@ -42,9 +42,9 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
     }
     let heading = match obstacles[..] {
         [] => Some("No obstacle was found. A start would:"),
-        [NodeError::Lock(LockError::Held { .. })] => Some(
-            "The only obstacle found is the node that runs there. Once it has stopped, a start would:",
-        ),
+        [NodeError::Lock(LockError::Held { .. })] => {
+            Some("No problem was found. Once the running node has stopped, a start would:")
+        }
         _ => None,
     };
     if let Some(heading) = heading.filter(|_| !plan.steps.is_empty()) {
@@ -70,6 +70,13 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         "{}",
         crate::telemetry::visible_lines(&lines.join("\n"))
     );
+    if let Some(NodeError::Lock(LockError::Held { path, owner })) = obstacles.first() {
+        return Err(NodeError::BesideNode {
+            path: path.clone(),
+            owner: owner.clone(),
+            problems: obstacles.split_off(1),
+        });
+    }
     NodeError::of_all(obstacles).map_or(Ok(()), Err)
 }
 

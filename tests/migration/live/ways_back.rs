@@ -31,7 +31,9 @@ fn a_start_on_redb_has_every_write_and_opens_the_way_to_the_legacy_release() {
     let (dir, other) = (stopped_midway(), fixture::scratch());
     let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb").start();
     assert_changed(node.ready());
-    node.stop().with(0);
+    let log = node.stop().with(0).log;
+    assert!(log.contains("to the current format of redb"), "{log}");
+    assert!(!log.contains("Migrating "), "{log}");
     assert_eq!(
         convert(&dir.join(R), &other.join(R), &["--for-legacy"]).code,
         0

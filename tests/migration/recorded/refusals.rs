@@ -24,7 +24,13 @@ fn no_program_runs_beside_a_legacy_node_and_none_starts_beside_aspen() {
     let data = installation.data(1);
     for name in ["metadata.redb", "raft-log.db"] {
         let _legacy = open_as_legacy(&installation, 1, name).unwrap();
-        assert!(refusal(&installation, 1, || installation.node(1), 75).contains("a legacy node"));
+        let before = installation.hashes(1);
+        let dry_run = installation.node(1).dry_run();
+        assert_eq!(dry_run.code, 75, "{dry_run:?}");
+        for message in [dry_run.err, installation.node(1).start().end().with(75).log] {
+            assert!(message.contains("a legacy node"), "{message}");
+        }
+        assert_eq!(installation.hashes(1), before);
         let ran = convert(
             &data.join("state-machine.db"),
             &installation.dir.join("copy"),
@@ -54,6 +60,8 @@ fn a_dry_run_beside_a_legacy_node_finds_what_it_can_and_names_the_rest() {
         let before = common::contents(&installation.data(id));
         let ran = installation.node(id).dry_run();
         assert_eq!(ran.code, 75, "{ran:?}");
+        assert!(ran.err.contains("It may keep running"), "{ran:?}");
+        assert!(!ran.err.contains("stop it, then try again"), "{ran:?}");
         for part in parts.into_iter().chain(["Not checked: the checksums"]) {
             assert!(
                 ran.out.contains(part) || ran.err.contains(part),

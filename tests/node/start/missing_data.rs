@@ -245,7 +245,8 @@ fn a_node_starts_empty_once_if_it_is_told_to() {
         assert!(refusal(node_on(&dir)).contains(&advice));
         std::fs::write(marker, "").unwrap();
         let log = node_on(&dir).start().ready_then_stop().log;
-        assert!(log.contains("although there are signs of data"), "{log}");
+        assert!(log.contains("Starting with an empty store"), "{log}");
+        assert!(!log.contains("signs of data"), "{log}");
     }
 }
 

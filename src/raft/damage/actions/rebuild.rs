@@ -241,6 +241,10 @@ impl Rebuild {
             }
             None => {
                 set_aside(&target, &unfinished)?;
+                // So the start knows that the state machine is missing on purpose.
+                if !durable::exists(&self.dir.start_empty()) {
+                    durable::create_new(&self.dir.start_empty())?;
+                }
                 "aspenctl repair has rebuilt it from the Raft log".to_owned()
             }
         };
