@@ -145,11 +145,10 @@ fn commands() -> Vec<(String, String)> {
     let entries = commands.map(|command| {
         let arguments = command.get_arguments().filter(|a| !a.is_global_set());
         let arguments = arguments.filter(|argument| argument.get_id() != "help");
-        let mut text = command
-            .get_about()
-            .map(ToString::to_string)
-            .unwrap_or_default()
-            + ".";
+        let about = command.get_long_about().or(command.get_about());
+        let about = about.map(ToString::to_string).unwrap_or_default();
+        let paragraphs = about.split("\n\n").map(|text| text.trim_end_matches('.'));
+        let mut text = Vec::from_iter(paragraphs).join(". ") + ".";
         for argument in arguments {
             let help = argument
                 .get_help()
@@ -261,5 +260,7 @@ mod tests {
         for key in KEYS {
             assert!(text.contains(key.path), "{}", key.path);
         }
+        let [.., ctl] = &pages();
+        assert!(plain(ctl).contains("holding a lock. The lock is a key with a TTL"));
     }
 }

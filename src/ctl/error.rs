@@ -171,7 +171,7 @@ fn hint(status: u16, code: &str, message: &str) -> &'static str {
             "; the node is older than aspenctl: upgrade it"
         }
         (_, "no_leader") => {
-            "; bring the other nodes back, or, if a majority is lost for good, see aspenctl \
+            "; bring the other nodes back, or, if quorum is lost for good, see aspenctl \
              new-cluster --help"
         }
         _ => "",

@@ -12,6 +12,7 @@ mod connection;
 mod consent;
 mod error;
 mod files;
+mod help;
 mod machine;
 mod output;
 mod progress;
@@ -30,6 +31,7 @@ use self::commands::{
 };
 use self::connection::client::Client;
 use self::error::CtlError;
+use self::help::GroupedHelp as _;
 use self::machine::cluster::file as cluster_file;
 #[cfg(feature = "fuzzing")]
 pub use self::machine::fuzzing::{fuzz_cluster_file, fuzz_unit_file, fuzz_wrapper};
@@ -47,7 +49,7 @@ use crate::typed::{quantity, standard_stream};
 /// $ASPENCTL_ENDPOINTS (separated by commas or spaces), or with --endpoint, which takes precedence.
 /// If a node does not respond, aspenctl tries the next.
 #[derive(Debug, Parser)]
-#[command(name = "aspenctl", version, after_help = EXAMPLES)]
+#[command(name = "aspenctl", version, after_help = help::FOOTER, with_grouped_help())]
 pub struct CtlArguments {
     /// Print JSON instead of text
     #[arg(long, global = true)]
@@ -61,7 +63,7 @@ pub struct CtlArguments {
 
 /// How nodes are reached.
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Connection")]
+#[command(next_help_heading = help::CONNECTION)]
 struct ConnectionOptions {
     /// URL of a node's API, such as http://10.0.0.1:8080; may be a list, or be repeated
     #[arg(long = "endpoint", value_name = "URL", global = true)]
@@ -84,60 +86,56 @@ impl ConnectionOptions {
     }
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  aspenctl upgrade                              replace the legacy node of this machine
-  aspenctl status                               show the state of every member
-  aspenctl put motd 'hello'; aspenctl get motd  write and read a key
-  aspenctl backup /var/backups/aspen --keep 7   make a backup, keep the newest 7
-  aspenctl restore --from BACKUP --replace      serve a backup in place of the present data
-
-Exit status:
-  0 done, 1 no such key, a failed condition, or a check found a problem,
-  64 usage, 65 wrong data, 66 no source, 69 no node answers, 70 a bug,
-  73 the target exists, 74 I/O error, 75 try again later, 77 not permitted,
-  78 configuration";
-
-const MIGRATE_EXAMPLE: &str = "\
-Example:
-  aspenctl rolling-migrate --restart 'ssh {host} \"
-    sed -i /storage_backend/s/redb/sqlite/ /etc/aspen/config.toml
-    systemctl restart aspen-node\"'";
-
+// The first paragraph of each comment is the summary in `--help`. Each command needs an entry in `help`.
 #[derive(Debug, Subcommand)]
 enum CtlCommand {
-    /// Show every member: role, version, engine, applied entries, lag; exit 1 if anything is wrong
+    /// Show the state of every member
+    ///
+    /// It shows the role, version, backend, applied entries and lag of each member, and names each
+    /// problem with the next step. Exits 1 if anything is wrong.
     Status,
-    /// Print the value of a key; exit 1 if the key does not exist
+    /// Print the value of a key
+    ///
+    /// Exits 1 if the key does not exist.
     Get(keys::GetOptions),
-    /// Set a key; exit 1 if the condition of --expect or --expect-absent fails
+    /// Set a key
+    ///
+    /// Exits 1 if the condition of --expect or --expect-absent fails.
     Put(keys::PutOptions),
-    /// Delete a key, or all keys with a prefix; exit 1 if there is none
+    /// Delete a key, or all keys with a prefix
+    ///
+    /// Exits 1 if there is no such key.
     Delete(keys::DeleteOptions),
-    /// List keys and values in the byte order of the keys, with control characters escaped (\n);
-    /// --json prints them exactly
+    /// List keys and values
+    ///
+    /// They are in the byte order of the keys, with control characters escaped (\n). --json prints
+    /// them exactly.
     List(keys::ListOptions),
-    /// Print the changes of keys as they happen; exit 75 if some were missed
+    /// Print the changes of keys as they happen
     ///
     /// Each change is one line of tab-separated fields: the index, put or delete, the key and the
-    /// value. Control characters are escaped as in list.
+    /// value. Control characters are escaped as in list. Exits 75 if changes were missed.
     Watch(watch::WatchOptions),
-    /// Run a command while holding a lock; exit with its code, or 75 if the lock is lost
+    /// Run a command while holding a lock
     ///
-    /// The lock is a key with a ttl. aspenctl waits for the lock, renews it while the command runs,
+    /// The lock is a key with a TTL. aspenctl waits for the lock, renews it while the command runs,
     /// and then releases it. If no renewal succeeds in time, aspenctl terminates the command and
     /// all its processes. The command gets a fencing token in $ASPENCTL_LOCK_INDEX: a number that
-    /// grows with each holder.
+    /// grows with each holder. aspenctl exits with the command's code, or 75 if the lock is lost.
     ///
     /// In a systemd unit, set KillMode=mixed. Otherwise the command gets SIGTERM twice when the
     /// unit stops.
     Lock(lock::LockOptions),
-    /// Write keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
+    /// Write keys to a file as JSON lines
+    ///
+    /// Each line is {"key":..,"value":..}. Exits 74 if the output is cut short, and 65 if the node
+    /// knows that its data is corrupt.
     Export(keys::ExportOptions),
-    /// Import keys from an export of Aspen, etcd or Consul; exit 65 if some cannot be written
+    /// Import keys from an export of Aspen, etcd or Consul
     ///
     /// The file has objects {"key":..,"value":..}, one after another or in an array, or is the
     /// output of `etcdctl get "" --prefix -w json` or `consul kv export`. It is in UTF-8 or UTF-16.
+    /// Exits 65 if some keys cannot be written.
     Import(import::ImportOptions),
     /// List the members, add one, or remove one
     Members {
@@ -146,24 +144,39 @@ enum CtlCommand {
     },
     /// Show the leader, or transfer leadership to another node
     Leader {
-        /// The id of the new leader
+        /// The ID of the new leader
         id: Option<u64>,
     },
-    /// Move the write-ahead log into the database and truncate it, on every endpoint
-    Checkpoint,
-    /// Reclaim the disk space of deleted data, on every endpoint, while the nodes serve
+    /// Truncate SQLite's write-ahead log
     ///
-    /// Each node copies its live data into a new file, and needs free space for that copy.
+    /// On every endpoint, the write-ahead log is moved into the database, and then truncated.
+    Checkpoint,
+    /// Reclaim disk space (like etcdctl defrag)
+    ///
+    /// Every endpoint copies its live data into a new file while it serves, and needs free space for
+    /// that copy.
+    ///
+    /// Nothing corresponds to etcdctl compaction: Aspen keeps no old revisions, and trims its Raft log
+    /// automatically.
     Compact,
-    /// Check all data of every endpoint while the nodes serve; exit 65 if one is damaged
+    /// Check the data of running nodes for corruption
+    ///
+    /// Every endpoint reads all its data while it serves. Exits 65 if one is corrupt.
     Scrub(maintenance::ScrubOptions),
-    /// Make a Raft snapshot now, on every endpoint
+    /// Make a Raft snapshot (for etcdctl snapshot save, see backup)
+    ///
+    /// Every endpoint makes one now. This writes no file that you can keep: for etcdctl snapshot save,
+    /// use aspenctl backup; for snapshot status, aspenctl verify; for snapshot restore, aspenctl restore.
     Snapshot,
-    /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
+    /// Check that all members hold the same data
+    ///
+    /// The members are compared at one entry of the Raft log. Exits 1 if they differ.
     Digest,
-    /// Make a backup of the running cluster; the file appears only once it is verified
+    /// Make a backup of the running cluster
+    ///
+    /// The file appears only once it is verified.
     Backup(backup::BackupOptions),
-    /// Replace the legacy node of this machine by the packaged service, and migrate its data
+    /// Replace this machine's legacy node, and migrate its data
     ///
     /// aspenctl finds the legacy node, running or stopped, and checks that its data can be taken over.
     /// It prints a plan, and asks once. Then it stops that node, keeps it from starting again, and
@@ -173,7 +186,7 @@ enum CtlCommand {
     /// Run it as root. If a step fails, the legacy node comes back. If the command is interrupted, run it
     /// again, or run aspenctl rollback.
     Upgrade(upgrade::UpgradeOptions),
-    /// Go back to the legacy node that upgrade has replaced, with all writes since
+    /// Go back to the legacy node, with all writes since the upgrade
     ///
     /// The legacy node comes back with its own unit, user and paths, on its SQLite backend. aspenctl
     /// prints a plan with the limits of the legacy release, and asks once.
@@ -181,12 +194,14 @@ enum CtlCommand {
     /// Run it as root. If a step fails, the packaged service comes back. If the command is interrupted, run
     /// it again, or run aspenctl upgrade.
     Rollback(rollback::RollbackOptions),
-    /// Write all that the members of a cluster share into one file: addresses, secrets and a CA
+    /// Write the file from which members join a cluster
+    ///
+    /// The file holds all that the members share: addresses, secrets and a CA.
     ///
     /// With members, it makes a new cluster's file, for `aspenctl join` or `aspenctl upgrade --cluster`.
     /// Without, run it as root on a member to get the file of that cluster.
     ClusterFile(cluster_file::ClusterFileOptions),
-    /// Make this machine a member of the cluster in a cluster file
+    /// Make this machine a member, or replace a lost member
     ///
     /// The machine founds the cluster if none answers, and joins it otherwise. On a member, the command
     /// renews the certificate. With --replace, a member that is barred, damaged or stopped, or that has
@@ -194,11 +209,11 @@ enum CtlCommand {
     ///
     /// Run it as root. It prints a plan, and asks once.
     Join(join::JoinOptions),
-    /// Restart all members one after another while the cluster serves
+    /// Restart all members, one at a time, without downtime
     RollingRestart(rolling_restart::RestartOptions),
-    /// Migrate all nodes to SQLite, one after another, while the cluster serves
+    /// Migrate all members to SQLite, one at a time
     ///
-    /// First, aspenctl makes a dry run on every node, and checks that all nodes hold the same data.
+    /// The cluster serves meanwhile. First, aspenctl makes a dry run on every node, and checks that all nodes hold the same data.
     /// Then it restarts one node at a time, the leader last. After each restart, it compares the
     /// data again.
     ///
@@ -206,14 +221,14 @@ enum CtlCommand {
     /// beforehand, or in the --restart command, as the example does.
     ///
     /// If a check fails, aspenctl stops. Run it again to continue with the remaining nodes.
-    #[command(after_help = MIGRATE_EXAMPLE)]
     RollingMigrate(rolling_restart::RollingOptions),
-    /// Wait until every endpoint has migrated to SQLite; exit 75 if a live migration fails
+    /// Wait until every endpoint has migrated to SQLite
     ///
     /// On a terminal, it shows the progress. It has no time limit by default. With --timeout, it
-    /// exits 75 after that time in total, and the migration continues.
+    /// exits 75 after that time in total, and the migration continues. It also exits 75 if a live
+    /// migration fails.
     WaitMigration(wait_migration::WaitOptions),
-    /// Rebuild this machine's damaged state machine from its Raft log; no write is lost
+    /// Rebuild corrupt data from the Raft log, without losing writes
     ///
     /// If the log does not have every entry, aspenctl begins with a backup that the log continues. It
     /// looks for one in the data directory and in /var/backups/aspen. If none fits, it changes nothing.
@@ -221,9 +236,13 @@ enum CtlCommand {
     ///
     /// Run it as root. It prints a plan, asks once, and stops and starts the service.
     Repair(repair::RepairOptions),
-    /// Export the readable keys of a damaged state machine, offline; exit 1 if data is lost
+    /// Export the readable keys of a corrupt file
+    ///
+    /// It works offline, on the state machine of a stopped node or on a backup. Exits 1 if data is lost.
     Salvage(commands::salvage::SalvageOptions),
-    /// Check a state machine or a backup, offline; exit 65 if it is damaged
+    /// Check a backup, or a stopped node's file, for corruption
+    ///
+    /// It works offline. Exits 65 if the file is corrupt.
     Verify {
         /// The file; - is standard input
         #[arg(value_parser = visible_path())]
@@ -235,8 +254,9 @@ enum CtlCommand {
     /// is restored into an empty data directory, as SQLite. Each restore creates a separate cluster,
     /// so do not run it on the other nodes: run `aspenctl join --replace` there.
     Restore(restore::RestoreOptions),
-    /// Create a new cluster from a surviving node after a majority was lost; offline, on one node
-    /// only
+    /// Create a new cluster from one node after quorum is lost
+    ///
+    /// It works offline, on the data directory of a surviving node. Run it on one node only.
     NewCluster(restore::NewClusterOptions),
 }
 
@@ -244,7 +264,7 @@ enum CtlCommand {
 enum MembersCommand {
     /// Add a node, make a learner a voter, or change an address
     Add {
-        /// The node's id
+        /// The node's ID
         id: u64,
         /// The address at which the other nodes reach it
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
@@ -255,7 +275,7 @@ enum MembersCommand {
     },
     /// Remove a member; stop it afterwards
     Remove {
-        /// The node's id
+        /// The node's ID
         id: u64,
     },
 }
