@@ -52,7 +52,7 @@ fn assert_degraded(dir: &Path, address: SocketAddr) {
         (health.status, &health.json()["status"]),
         (503, &json!("degraded"))
     );
-    assert!(health.body.contains("aspenctl salvage"), "{health:?}");
+    assert!(health.body.contains("aspenctl repair"), "{health:?}");
     assert!(
         get(address, "/metrics")
             .body
@@ -109,6 +109,35 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         assert_eq!(refused.status, 503, "{refused:?}");
         assert!(value(address, "z299").is_some());
     }
+}
+
+#[test]
+fn the_start_after_a_repair_from_the_log_alone_misses_no_file() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    assert_eq!(super::repair(&dir.join("data"), &[]).code, 0);
+    let log = launch(&dir, "sqlite").start().ready_then_stop().log;
+    assert!(
+        log.contains("Rebuilding") && !log.contains("is missing"),
+        "{log}"
+    );
+    assert!(!dir.join("data/start-empty").exists());
+}
+
+#[test]
+fn an_export_from_a_node_that_knows_of_corruption_is_kept_and_fails() {
+    let dir = filled("sqlite");
+    flip_bit(&dir.join("data/state-machine.db"));
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    assert_eq!(ctl(&dir, address, &["scrub"]).code, 65);
+    for target in ["all.jsonl", "-"] {
+        let export = ctl(&dir, address, &["export", target]);
+        assert_eq!(export.code, 65, "{export:?}");
+        assert!(export.err.contains("some may be wrong"), "{export:?}");
+    }
+    let exported = std::fs::read_to_string(dir.join("all.jsonl")).unwrap();
+    assert!(exported.contains(KEY));
 }
 
 #[test(slow)]
@@ -300,6 +329,36 @@ fn a_salvage_admits_a_wrong_value_in_a_backup() {
         "{salvage:?}"
     );
     assert!(!salvage.err.contains("repair"), "{salvage:?}");
+}
+
+#[test]
+fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
+    let dir = filled("sqlite");
+    let mut node = launch(&dir, "sqlite").start();
+    // Its name comes first, and so does not tell.
+    assert_eq!(ctl(&dir, node.ready(), &["backup", "backups/0.db"]).code, 0);
+    node.stop().with(0);
+    std::fs::write(dir.join("backups/broken.db"), "no database").unwrap();
+    let restore = |from| {
+        offline(
+            &dir,
+            &["restore", "--data-dir=new", "--node-id=1", "--from", from],
+        )
+    };
+    let refused = restore("data");
+    assert_eq!(refused.code, 65, "{refused:?}");
+    assert!(refused.err.contains("holds no backup"), "{refused:?}");
+    let restored = restore("backups");
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert!(restored.out.contains("backups/0.db"), "{restored:?}");
+    assert!(restored.err.contains("broken.db"), "{restored:?}");
+    for advice in [
+        "To test the backup",
+        "To put it into service",
+        ".cluster.toml --replace",
+    ] {
+        assert!(restored.out.contains(advice), "{restored:?}");
+    }
 }
 
 #[test]

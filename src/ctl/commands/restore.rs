@@ -26,11 +26,12 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
 use crate::ctl::progress::Steps;
+use crate::format::advice::{NodeState, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::format::{Kind, rfc3339};
-use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
 use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
@@ -52,7 +53,8 @@ const RECEIVED: &str = "received-backup";
 /// Options of `aspenctl restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreOptions {
-    /// The backup: a state machine in SQLite or redb; - is standard input
+    /// The backup: a state machine in SQLite or redb, or a directory for the newest backup in it; - is
+    /// standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     pub(crate) from: PathBuf,
     /// Replace the data of this machine's service, which is stopped and started for that; as root
@@ -168,7 +170,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         name,
     } = restore_into(
         &DataDir::new(data_dir),
-        &options.from,
+        &verify_backup::newest_in(&options.from)?,
         node_id,
         &options.peer,
     )?;
@@ -185,6 +187,11 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         "Restored and verified {} keys from {}. Last applied entry: {applied}.\n\
          What was written after the backup is lost.",
         record.keys, name
+    ))?;
+    let dir = shell_quote::path(data_dir);
+    output::line(&format!(
+        "\nTo test the backup, serve it on another port, and remove the directory afterwards:\n  \
+         aspen-node --config /dev/null --data-dir {dir} --node-id {node_id} --http-addr 127.0.0.1:8099\n"
     ))?;
     print_next_steps(&founded, data_dir, &options.peer, SQLITE_SETTING)
 }
@@ -210,8 +217,7 @@ fn copy_backup(
     live::require_finished(request.source)?;
     let view = SourceView::of(request.source);
     verify_backup::warn_of(request.source, &view);
-    convert_view(&request, &view, control)
-        .map_err(|error| verify_backup::advise_for_backup(error.into()))
+    convert_view(&request, &view, control).map_err(verify_backup::advise_for_backup)
 }
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes
@@ -269,16 +275,17 @@ fn print_next_steps(
     };
     output::line(&format!(
         "Node {id} is the only member of the new cluster {}.\n\n\
-         Next steps:\n  \
+         To put it into service:\n  \
          1. Start it with node.id = {id}{settings} on {},\n     \
             or on the directory to which you move these files\n  \
          2. Back it up: no backup of the former cluster can serve aspenctl repair\n  \
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
-            {change_address_first}Empty the data directories of the other nodes, start them\n     \
-            with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
+            {change_address_first}Each former member must be replaced.\n     \
+            {}\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
-        dir.display()
+        dir.display(),
+        next_step(&NodeState::LostMember)
     ))?;
     Ok(true)
 }

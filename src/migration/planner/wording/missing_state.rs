@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use super::commands::{restore_in_place_of, restore_into};
-use super::{NEW_MEMBER, listed};
+use super::{damage, if_others_serve, listed};
 use crate::format::Kind;
+use crate::format::advice::NodeState;
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile, is_legacy_node};
+use crate::migration::planner::signs_of_data::{Signs, StateFile};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -68,6 +69,7 @@ pub(super) fn purged_log(
     let signs = Signs::around(dir, node.id, &[]);
     let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let files = signs.state_files();
+    let replace = if_others_serve(dir.path());
     let advice = match (files.iter().find(|file| fits(file)), files.first()) {
         (Some(file), _) => format!(
             "{} reaches the log, which has the later writes. To go on with it: {}",
@@ -75,20 +77,22 @@ pub(super) fn purged_log(
             put_back(file, dir)
         ),
         (None, Some(file)) => format!(
-            "Put the state machine back if you have it. {NEW_MEMBER}. Only if no other node is \
+            "Put the state machine back if you have it. {replace}. Only if no other node is \
              left, begin a new cluster from your newest backup, {}: {}",
             with_loss(file),
             restore_in_place_of(dir.path(), &file.path, node)
         ),
-        (None, None) => format!("{NEW_MEMBER}. {NOTHING_TO_USE}"),
+        (None, None) => format!("{replace}. {NOTHING_TO_USE}"),
     };
-    let mut repair = String::new();
-    if !is_legacy_node(dir.path()) {
-        repair = format!(
-            " With a backup that the log continues, `{}` loses no write.",
-            shell_quote::repair(dir.path())
-        );
-    }
+    let repair = match damage::state_without(&dir.sqlite()) {
+        NodeState::CorruptState {
+            repair: Some(repair),
+            ..
+        } => {
+            format!(" With the last backup, `{repair}` loses no write.")
+        }
+        _ => String::new(),
+    };
     format!(
         "{problem}, but the log {} was purged up to {purged}, so it cannot be made again.{repair} \
          Other signs of data: {}. To start empty on purpose, move the files in {} away. {advice}",

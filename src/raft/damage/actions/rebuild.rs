@@ -25,6 +25,7 @@ use crate::migration::planner::last_writes;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::obstacle::Misfit;
 use crate::migration::planner::stored_log::{StoredLog, after};
+use crate::migration::planner::wording::damage;
 use crate::migration::progress::Control;
 use crate::os::exit::Exit;
 use crate::raft::damage::state;
@@ -136,6 +137,10 @@ impl RepairLog {
         self.stored.purged.is_none() && self.accepted().is_none()
     }
 
+    pub(crate) fn is_of_member(&self) -> bool {
+        damage::is_of_member(&self.stored)
+    }
+
     fn accepted(&self) -> Option<u64> {
         stored_index(self.stored.records.get(ACCEPTED).map(Vec::as_slice))
     }
@@ -236,6 +241,10 @@ impl Rebuild {
             }
             None => {
                 set_aside(&target, &unfinished)?;
+                // So the start knows that the state machine is missing on purpose.
+                if !durable::exists(&self.dir.start_empty()) {
+                    durable::create_new(&self.dir.start_empty())?;
+                }
                 "aspenctl repair has rebuilt it from the Raft log".to_owned()
             }
         };
