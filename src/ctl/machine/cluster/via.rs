@@ -127,6 +127,16 @@ impl RemoteMachines {
         Err(CtlError::Machine(refusals.collect()))
     }
 
+    /// Like [`Self::dry_run`], but leaves out the members that fail.
+    pub(crate) fn ask<F: DeserializeOwned + Send>(
+        &self,
+        arguments: &str,
+    ) -> Result<MemberReports<F>, CtlError> {
+        Ok(self
+            .run_all(&self.ids(), &format!("{arguments} --dry-run"))?
+            .0)
+    }
+
     /// Runs the command on these machines at the same time, and waits for all.
     pub(crate) fn run(&self, ids: &[u64], arguments: &str) -> Result<(), CtlError> {
         let (_, failures) = self.run_all::<Value>(ids, &format!("{arguments} --yes"))?;

@@ -25,7 +25,14 @@ pub(super) fn run_on_all(
     } else {
         "join -"
     };
-    let survey = ClusterSurvey::read(&mut file, None, None);
+    let mut survey = ClusterSurvey::read(&mut file, None, None);
+    if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
+        // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
+        let reports: MemberReports<MemberFacts> =
+            RemoteMachines::of_file(template, &file).ask(arguments)?;
+        reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
+        survey = ClusterSurvey::read(&mut file, None, None);
+    }
     let reports: MemberReports<MemberFacts> =
         RemoteMachines::of_file(template, &file).dry_run(arguments)?;
     reports::take_ports(&mut file, |id| Some(reports[&id].found.port));

@@ -98,7 +98,7 @@ pub(super) fn run_on_all(
 fn summary(machines: &RemoteMachines) -> FactSheet {
     let what_runs = "The legacy nodes run, all with the same data";
     let reports = machines
-        .dry_run::<MemberFacts>("rollback --part leader")
+        .ask::<MemberFacts>("rollback --part leader")
         .unwrap_or_default();
     let answers = Vec::from_iter(
         reports
