@@ -18,7 +18,7 @@ use ureq::http::Response;
 
 use super::endpoints::{self, Endpoints};
 use super::request::{Sender, Wait, require_success};
-use super::tls::ClientTls;
+use super::tls::{ClientTls, LocalCertificate};
 use super::token::BearerToken;
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
@@ -42,6 +42,7 @@ pub(crate) struct Client {
     sender: Sender,
     endpoints: Vec<String>,
     others: Vec<String>,
+    local_certificate: Option<LocalCertificate>,
     seen: Mutex<Seen>,
 }
 
@@ -80,13 +81,18 @@ impl Client {
         found: Endpoints,
         connection: &ConnectionOptions,
     ) -> Result<Self, CtlError> {
-        let tls = ClientTls::new(connection.cacert.as_deref(), found.tls_pin, found.authority)?;
+        let tls = ClientTls::new(
+            connection.cacert.as_deref(),
+            found.tls_pin.clone(),
+            found.authority,
+        )?;
         // A deadline must not overflow.
         let seconds = connection.timeout.map(|it| it.min(u32::MAX.into()));
         Ok(Self {
             sender: Sender::new(tls, found.token, seconds.map(Duration::from_secs)),
             endpoints: found.urls,
             others: found.others,
+            local_certificate: found.tls_pin,
             seen: Mutex::default(),
         })
     }
@@ -94,6 +100,11 @@ impl Client {
     /// The nodes that the user named, or else the node on this machine.
     pub(crate) fn endpoints(&self) -> &[String] {
         &self.endpoints
+    }
+
+    /// That of the node on this machine, if it is the endpoint, and has TLS.
+    pub(super) fn local_certificate(&self) -> Option<&LocalCertificate> {
+        self.local_certificate.as_ref()
     }
 
     /// See [`Endpoints::others`].
@@ -197,6 +208,7 @@ impl Client {
             sender: self.sender.clone(),
             endpoints: vec![endpoint.to_owned()],
             others: Vec::new(),
+            local_certificate: None,
             seen: Mutex::default(),
         };
         only.ask_with_retries(request, None, Wait::Long, &|| {})

@@ -9,9 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
-use super::endpoints::Endpoints;
 use super::tls;
-use crate::ctl::ConnectionOptions;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Member, Members, Status};
 
@@ -184,22 +182,9 @@ impl Survey {
     /// Says so if the certificate of the node on this machine has expired or is not valid yet. The
     /// connection to that node succeeds all the same.
     pub(crate) fn local_certificate_problem(&self, client: &Client) -> Option<String> {
-        let [endpoint] = client.endpoints() else {
-            return None;
-        };
-        let node = self
-            .nodes
-            .values()
-            .find(|node| node.endpoint == *endpoint)?;
-        if !endpoint.starts_with("https://") {
-            return None;
-        }
-        // The local certificate says nothing about another endpoint that the user has named.
-        let local = Endpoints::of(&ConnectionOptions::default()).ok()?;
-        if local.urls != client.endpoints() {
-            return None;
-        }
-        let problem = local.tls_pin?.validity_problem()?;
+        let problem = client.local_certificate()?.validity_problem()?;
+        let mut nodes = self.nodes.values();
+        let node = nodes.find(|node| client.endpoints().contains(&node.endpoint))?;
         Some(format!("node {} {problem}", node.status.node_id))
     }
 

@@ -133,7 +133,7 @@ fn add_steps(
     // After a rollback, a unit of this name is the legacy node's, which a reload would end.
     let unit = UnitFacts::of(&service.unit())?;
     if unit.active_state == "active" && unit.reports_readiness {
-        plan.add(UnitStep::Reload(unit.name));
+        plan.add(UnitStep::ReloadCertificate(unit.name));
     }
     Ok(())
 }

@@ -74,12 +74,15 @@ fn change_members(machines: &[Machine]) {
 
     third.ok("systemctl stop aspen-node; rm -r /var/lib/aspen/*");
     let replace = format!("join {COPY} --replace");
-    let plan = steps_of(third, &replace);
-    let removal = 1 + plan
-        .iter()
-        .position(|step| step.contains("remove node 3"))
-        .unwrap();
-    for step in [removal - 3, removal, removal + 1] {
+    for next in [
+        "Start",
+        "Have the other members remove node 3",
+        "Have the cluster add",
+    ] {
+        let step = 1 + steps_of(third, &replace)
+            .iter()
+            .position(|step| step.starts_with(next))
+            .unwrap();
         let killed =
             format!("ASPEN_TEST_CRASH_AT='step {step}' aspenctl {replace} --yes || exit $?");
         assert!(refused(third, &format!("{{ {killed}; }}"), 137).contains("becomes node 5"));

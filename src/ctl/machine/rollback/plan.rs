@@ -226,7 +226,7 @@ fn describe_data(plan: &mut Plan, data: &DataFigures, is_member: bool) -> Result
         plan.warnings.push(format!("{limit}."));
     }
     plan.warnings.push(
-        "the legacy release knows no ttls, tokens or TLS. Every key stays, and its API is open."
+        "the legacy release knows no TTLs, tokens or TLS. Every key stays, and its API is open."
             .into(),
     );
     Ok(())

@@ -37,6 +37,8 @@ pub(in crate::ctl::machine) enum UnitStep {
     Restart(String),
     /// Has a running node load its secrets and its certificate.
     Reload(String),
+    /// Has it load only its certificate. An unattended command must not apply a half-edited credential.
+    ReloadCertificate(String),
     /// Waits until a node of this release serves, and checks it.
     AwaitNode(Box<ExpectedNode>),
     /// Waits until a node has these credentials, and no others.
@@ -83,6 +85,7 @@ impl UnitStep {
             }
             Self::Restart(unit) => run_job("restart", unit),
             Self::Reload(unit) => reload(unit),
+            Self::ReloadCertificate(unit) => systemctl(&["reload", "--", unit]).map(drop),
             Self::AwaitCredentials(expected) => expected.wait_and_check(),
             Self::AwaitNode(node) => node.wait_and_check(),
             Self::AwaitLegacy { unit, dir, listen } => checks::await_legacy(unit, dir, *listen),
@@ -105,6 +108,7 @@ impl UnitStep {
                 steps
             }
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
+            Self::ReloadCertificate(unit) => vec![Self::ReloadCertificate(unit.clone())],
             // The unit is in that state already.
             Self::Enable { .. } | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
             Self::StartAgain(_)
@@ -118,7 +122,11 @@ impl UnitStep {
     pub(crate) fn puts_in_service(&self) -> bool {
         matches!(
             self,
-            Self::Start(_) | Self::StartAgain(_) | Self::Restart(_) | Self::Reload(_)
+            Self::Start(_)
+                | Self::StartAgain(_)
+                | Self::Restart(_)
+                | Self::Reload(_)
+                | Self::ReloadCertificate(_)
         )
     }
 
@@ -141,7 +149,7 @@ impl fmt::Display for UnitStep {
             Self::Start(unit) => write!(f, "Start {unit}"),
             Self::StartAgain(units) => write!(f, "Start {} again", units.join(", ")),
             Self::Restart(unit) => write!(f, "Restart {unit}"),
-            Self::Reload(unit) => write!(f, "Reload {unit}"),
+            Self::Reload(unit) | Self::ReloadCertificate(unit) => write!(f, "Reload {unit}"),
             Self::AwaitNode(node) if node.data.is_some() => {
                 f.write_str("Wait until it serves from SQLite, and check its directory, address and keys")
             }
