@@ -14,8 +14,12 @@ use crate::config::sections::Sections;
 use crate::config::settings::{Protection, Secret};
 use crate::ctl::connection::client::{Client, STATUS};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::MAX_TEXT_BYTES;
 use crate::ctl::machine::refusal::Refusal;
+use crate::ctl::machine::service::PackagedService;
+use crate::fs::durable;
 use crate::raft::PeerTls;
+use crate::typed::secret;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -146,6 +150,13 @@ impl Credential {
         }
         Ok(())
     }
+}
+
+/// The credential `key` in `/etc/credstore`, as the node would read it.
+pub(in crate::ctl::machine) fn stored(service: &PackagedService, key: &str) -> Option<Secret> {
+    let bytes =
+        durable::read_regular_following_links(&service.credential(key), MAX_TEXT_BYTES).ok()?;
+    Some(Secret::new(&secret::read(bytes.as_slice()).ok()?))
 }
 
 pub(in crate::ctl::machine) fn variable_of(key: &str) -> String {

@@ -22,13 +22,12 @@ use serde::{Deserialize, Serialize};
 use super::transfer::{self, StoppedMember};
 use super::{FileStep, legacy_files};
 use crate::config::cluster_file::ClusterFile;
-use crate::config::settings::{Protection, Secret};
+use crate::config::settings::Protection;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::NOTICE_DELAY;
 use crate::ctl::machine::cluster::credentials::{self, Credential};
 use crate::ctl::machine::cluster::listen_address;
 use crate::ctl::machine::note::{MemberNote, UpgradeNote};
-use crate::ctl::machine::read_text;
 use crate::ctl::output;
 use crate::fs::names::DataDir;
 use crate::os::threads::{self, SetOnDrop};
@@ -90,8 +89,7 @@ pub(super) fn run(
 ) -> Result<(), CtlError> {
     let id = note.node_id;
     // The secret in the note may have been revoked.
-    let stored =
-        |key| read_text(&note.service.credential(key)).map(|text| Secret::new(text.trim()));
+    let stored = |key| credentials::stored(&note.service, key);
     let protection = Protection::Secret {
         own: stored(Credential::Secret.key()).unwrap_or_else(|| file.secret.clone()),
         second: stored(Credential::Secret.second_key()),

@@ -12,9 +12,8 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::credentials::{
-    Credential, CredentialPair, accepts_secret, accepts_token,
+    self, Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::machine::read_text;
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::systemd::{UnitFacts, systemctl};
 use crate::fs::durable::system_files;
@@ -28,7 +27,8 @@ pub(super) fn reload(unit: &str) -> Result<(), CtlError> {
     if let Some(service) = PackagedService::named(unit)
         && !invocation.is_empty()
     {
-        let stored = |key| read_text(&service.credential(key)).map(|text| text.trim().to_owned());
+        let stored =
+            |key| credentials::stored(&service, key).map(|value| value.reveal().to_owned());
         let mut update = CredentialUpdate::new();
         for credential in Credential::ALL {
             // Otherwise the node has it from elsewhere, and keeps it.
