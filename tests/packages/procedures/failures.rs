@@ -204,7 +204,7 @@ fn an_undone_rollback_does_not_revive_a_token_that_was_rotated() {
 }
 
 /// Stands in for ssh. On the hosts in `$HOSTS`, the commands that have `$IN` fail at `$AT`.
-const FAILING_SSH: &str = r#"host=$1; shift
+pub(super) const FAILING_SSH: &str = r#"host=$1; shift
     case "$HOSTS $*" in *$host*"$IN"*--yes*) set -- "ASPEN_TEST_FAIL_AT='$AT'" "$@" ;; esac
     exec ssh "$host" "$@""#;
 

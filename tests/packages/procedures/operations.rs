@@ -6,6 +6,7 @@ use super::clusters::{
     TOKEN, VIA, assert_same_legacy_data, legacy_cluster, members, on_machines, run, under_writes,
     voters,
 };
+use super::failures::FAILING_SSH;
 use super::interruptions::steps_of;
 use super::legacy_node::{self, LegacyNode, UNITS, refused};
 use crate::packages::artifacts::Kind;
@@ -169,6 +170,17 @@ fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
         run(first, "aspenctl restore --from backup.db --replace --yes");
         run(first, &format!("aspenctl join {COPY} --replace {VIA}"));
         assert_eq!(members(first), voters([1, 2, 6]));
+
+        // A rollback that is undone leaves the replaced member with the id of its legacy node.
+        first.write("/root/failing", FAILING_SSH);
+        let failing = r#"HOSTS=10.0.0.2,10.0.0.3 IN=finish AT="step 7" sh /root/failing {host}"#;
+        let printed = refused(
+            first,
+            &format!("aspenctl rollback --via '{failing}' --yes"),
+            74,
+        );
+        assert!(printed.contains("was undone"), "{printed}");
+        assert_eq!(members(first), voters([1, 2, 3]));
 
         print_outage(machines, &format!("aspenctl rollback {VIA}"));
         assert_same_legacy_data(machines, &nodes);

@@ -13,9 +13,10 @@ use crate::ctl::machine::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::note::{SERVICE_SUFFIX, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PACKAGED_CONFIG;
+use crate::ctl::machine::steps::legacy_files;
 use crate::ctl::machine::summary::modified;
 use crate::fs::durable;
-use crate::fs::names::with_suffix;
+use crate::fs::names::{DataDir, with_suffix};
 use crate::http::ListenerAccess;
 use crate::telemetry::Chain;
 
@@ -70,6 +71,13 @@ impl ServiceConfig {
         let mut member = None;
         if is_live {
             changes.push(NewSetting::text("migration.mode", "live"));
+        }
+        // A member that was replaced has a new id. The files of an unfinished rollback have its legacy one.
+        let dir = DataDir::new(&note.data_dir);
+        let has_legacy_files =
+            legacy_files::is_swapping(&dir) || legacy_files::suits_legacy_node(&dir);
+        if note.member.is_some() && origin != ConfigOrigin::Note && has_legacy_files {
+            changes.push(NewSetting::number("node.id", note.node_id));
         }
         // A member's secrets are installed before its configuration. The operator may have rotated them
         // since, so the cluster file in the note counts only until that is written for the first time.
