@@ -69,8 +69,7 @@ impl Plan {
     fn require_consent(&self, consent: &ConsentOptions, json: bool) -> Result<(), CtlError> {
         let question = if json { self.text() } else { String::new() };
         if !consent.yes && !output::ask_yes_or_no(&question)? {
-            let why =
-                "nothing was changed: the question was not answered with yes (--yes answers it)";
+            let why = "nothing was changed: the question was not answered with yes on a terminal (--yes answers it)";
             return Err(CtlError::Transient(why.to_owned()));
         }
         Ok(())

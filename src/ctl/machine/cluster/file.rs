@@ -179,11 +179,21 @@ pub(crate) fn run(options: &ClusterFileOptions, json: bool) -> Result<bool, CtlE
         (None, Some(_)) => "The API has tokens, but no TLS.",
         (None, None) => "The API has no TLS, and whoever reaches it may read and write all keys.",
     };
+    let members = if peers.len() == 1 {
+        "1 member and its".to_owned()
+    } else {
+        format!("{} members and their", peers.len())
+    };
+    let join = format!("aspenctl join {name} --via 'ssh {{host}}'");
+    let next = if options.members.is_empty() {
+        format!("If you edit it, apply the change with:  {join}")
+    } else {
+        format!(
+            "For legacy nodes:  aspenctl upgrade --cluster {name} --via 'ssh {{host}}'\nFor new machines:  {join}"
+        )
+    };
     output::line(&format!(
-        "{name} {verb} {} members and their secrets. Keep it safe.\n{api}\n\n\
-         For legacy nodes:  aspenctl upgrade --cluster {name} --via 'ssh {{host}}'\n\
-         For new machines:  aspenctl join {name} --via 'ssh {{host}}'",
-        peers.len()
+        "{name} {verb} {members} secrets. Keep it safe.\n{api}\n\n{next}"
     ))?;
     Ok(true)
 }

@@ -354,7 +354,9 @@ impl JoinFacts {
             "an id is used again"
         );
         decision.joins = Some(identity);
-        if self.own.exists && !self.is_own() {
+        // An interrupted run leaves the files of a node that has received nothing.
+        let is_leftover = self.unfinished.is_some() && self.own.applied.is_none();
+        if self.own.exists && !self.is_own() && !is_leftover {
             let applied = self
                 .own
                 .applied

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
 use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::ctl::machine::cluster::history::Subject;
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
@@ -183,21 +184,38 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
 
     let mut warnings = decision.warnings.clone();
     warnings.extend(config.warning.map(str::to_owned));
-    let mut changes = decision.changes.iter();
-    if changes.any(|change| change.subject.is_credential() && change.from.is_some()) {
-        warnings.push(
-            "What the file replaces stops working on this node at once, and every member needs the same file. \
-             aspenctl rotate replaces a token or the secret without a failed request."
-                .to_owned(),
-        );
+    for change in decision
+        .changes
+        .iter()
+        .filter(|change| change.from.is_some())
+    {
+        warnings.extend(consequence_of(change.subject));
+    }
+    let mut after_failure =
+        "Nothing was deleted. Remove the cause, and run the command again.".to_owned();
+    if !decision.sets_data_aside {
+        after_failure += " If the cluster has known this machine with other data, add --replace.";
     }
     Plan {
         found,
         warnings,
         units: vec![unit],
-        after_failure: "Nothing was deleted. Remove the cause, and run the command again. If the \
-                        cluster has known this machine with other data, add --replace."
-            .to_owned(),
+        after_failure,
         ..Plan::default()
+    }
+}
+
+/// What stops working when the value of `subject` is replaced.
+fn consequence_of(subject: Subject) -> Option<String> {
+    match subject {
+        Subject::Secret | Subject::AdminToken | Subject::Token => Some(format!(
+            "The former {subject} stops working on this node at once, and every member needs the same \
+             file. aspenctl rotate replaces it without a failed request."
+        )),
+        Subject::Ca => {
+            Some("Clients must trust the new CA, and every member needs the same file.".to_owned())
+        }
+        Subject::Http(id) => Some(format!("Clients of member {id} must use its new address.")),
+        Subject::Names | Subject::Peer(_) => None,
     }
 }
