@@ -176,11 +176,15 @@ fn a_join_that_changes_a_working_member_brings_its_settings_back() {
     let join = "join /root/cluster.toml";
     let settings = || host.snapshot("/etc/systemd /etc/aspen /etc/credstore /etc/aspen-api");
     let before = settings();
-    for step in 1..=steps_of(&host, join).len() {
+    let last = steps_of(&host, join).len();
+    for step in 1..last {
         fail_at(&host, join, step);
         host.ok("curl -sf localhost:8080/api/kv/one");
         assert_eq!(settings(), before);
     }
+    // The cluster has stored the new address by then, so the new settings stay.
+    assert!(fail_at(&host, join, last).contains("aspen-node.service is running."));
+    host.ok("aspenctl get one");
     host.ok(&format!(
         "aspenctl {join} --yes; aspenctl get one; ! curl -sf localhost:8080/api/kv/one"
     ));
