@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
+use super::credentials::{self, Credential, CredentialPair};
 use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::sections::Sections;
@@ -108,6 +109,23 @@ pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError
 /// A member's copy of its cluster file, if it has one. Its values may be out of date.
 pub(in crate::ctl::machine) fn copy_of(service: &PackagedService) -> Option<ClusterFile> {
     read(&service.cluster_file()).ok()
+}
+
+/// Gives `file` the tokens, the secret and the CA that `service` has stored.
+pub(in crate::ctl::machine) fn take_credentials_of(
+    service: &PackagedService,
+    file: &mut ClusterFile,
+) {
+    if let Some(copy) = copy_of(service) {
+        let members = std::mem::take(&mut file.members);
+        *file = ClusterFile { members, ..copy };
+    }
+    for credential in Credential::ALL {
+        if let Some(current) = credentials::stored(service, credential.key()) {
+            let second = credentials::stored(service, credential.second_key());
+            credential.set_in_file(file, CredentialPair::new(&current, second.as_ref()));
+        }
+    }
 }
 
 /// The fingerprints of all values that a member has had before its present ones.

@@ -185,7 +185,7 @@ fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
         steps.extend(discard_step(machines, &reports).map(Step::from));
     }
     // The cluster has its addresses already, and may no longer take the tokens in the file.
-    let arguments = upgrade_arguments(false);
+    let arguments = &format!("{} --keep-credentials", upgrade_arguments(false));
     let ids = members_with(
         &machines.dry_run::<serde::de::IgnoredAny>(arguments)?,
         has_steps,

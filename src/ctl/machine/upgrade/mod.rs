@@ -75,6 +75,9 @@ pub(crate) struct UpgradeOptions {
     /// --via has checked the members, and is going to store their addresses
     #[arg(long, hide = true)]
     with_others: bool,
+    /// --via undoes a rollback, with a cluster file whose credentials may have been revoked since
+    #[arg(long, hide = true)]
+    keep_credentials: bool,
     /// The trial of a service's sandbox runs this in it
     #[arg(long, hide = true, value_name = "JSON")]
     check_sandbox: Option<String>,
@@ -119,7 +122,10 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         }
         [Upgradable::Legacy(found)] => {
             let mut node = legacy_node::of(found, &machine)?;
-            if let Some(file) = cluster {
+            if let Some(mut file) = cluster {
+                if options.keep_credentials {
+                    file::take_credentials_of(&node.note.service, &mut file);
+                }
                 let may_be_behind = options.missed_change || options.with_others;
                 member::note(&mut node.note, file, may_be_behind)?;
             }
