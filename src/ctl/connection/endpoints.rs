@@ -1,6 +1,7 @@
 //! Which nodes are asked, and with which token: from the command line, the environment, or the
 //! configuration of the node on this machine.
 
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -56,7 +57,10 @@ impl Endpoints {
         let token = connection.token_file.as_deref().map(BearerToken::from_file);
         let token = token.transpose()?;
         let mut found = match lists.is_empty() {
-            true => local_node(Path::new(config::DEFAULT_FILE))?,
+            true => local_node(
+                Path::new(config::DEFAULT_FILE),
+                &Vec::from_iter(std::env::vars_os()),
+            )?,
             false => Self::default(),
         };
         for list in &lists {
@@ -125,8 +129,8 @@ fn is_url(text: &str) -> bool {
 
 /// The node that the configuration `file` on this machine describes. An ordinary user may not read
 /// that file, but may well use the node, which most often has the default address.
-fn local_node(file: &Path) -> Result<Endpoints, CtlError> {
-    let load = |file| config::LoadedConfig::of_local_node(std::env::vars_os(), file);
+fn local_node(file: &Path, variables: &[(OsString, OsString)]) -> Result<Endpoints, CtlError> {
+    let load = |file| config::LoadedConfig::of_local_node(variables.iter().cloned(), file);
     let loaded = match load(file) {
         // A file that $ASPEN_CONFIG names takes precedence, and so fails again.
         Err(ConfigError::Read { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
@@ -184,12 +188,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("config.toml");
         std::fs::write(&file, "[http]\nlisten = \"127.0.0.1:9\"\n").unwrap();
-        assert_eq!(local_node(&file).unwrap().urls, ["http://127.0.0.1:9"]);
+        assert_eq!(local_node(&file, &[]).unwrap().urls, ["http://127.0.0.1:9"]);
 
         std::fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
         // Permissions do not restrict root. This concerns only the present thread.
         let own = setfsuid(Uid::from_raw(65534));
-        let found = local_node(&file);
+        let found = local_node(&file, &[]);
         setfsuid(own);
         assert_eq!(found.unwrap().urls, ["http://127.0.0.1:8080"]);
     }
