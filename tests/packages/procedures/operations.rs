@@ -96,6 +96,19 @@ fn change_members(machines: &[Machine]) {
     assert_eq!(members(first), voters([1, 2, 6]));
 }
 
+/// The undo leaves the replaced member with the id of its legacy node, and all with the rotated secret.
+fn fail_a_rollback(first: &Machine) {
+    first.write("/root/failing", FAILING_SSH);
+    let failing = r#"HOSTS=10.0.0.2,10.0.0.3 IN=finish AT="step 7" sh /root/failing {host}"#;
+    let printed = refused(
+        first,
+        &format!("aspenctl rollback --via '{failing}' --yes"),
+        74,
+    );
+    assert!(printed.contains("was undone"), "{printed}");
+    assert_eq!(members(first), voters([1, 2, 3]));
+}
+
 #[test]
 fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
     on_machines(4, |all| {
@@ -171,17 +184,7 @@ fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
         run(first, &format!("aspenctl join {COPY} --replace {VIA}"));
         assert_eq!(members(first), voters([1, 2, 6]));
 
-        // A rollback that is undone leaves the replaced member with the id of its legacy node.
-        first.write("/root/failing", FAILING_SSH);
-        let failing = r#"HOSTS=10.0.0.2,10.0.0.3 IN=finish AT="step 7" sh /root/failing {host}"#;
-        let printed = refused(
-            first,
-            &format!("aspenctl rollback --via '{failing}' --yes"),
-            74,
-        );
-        assert!(printed.contains("was undone"), "{printed}");
-        assert_eq!(members(first), voters([1, 2, 3]));
-
+        fail_a_rollback(first);
         print_outage(machines, &format!("aspenctl rollback {VIA}"));
         assert_same_legacy_data(machines, &nodes);
     });
