@@ -12,6 +12,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::ctl::error::CtlError;
+use crate::fs::durable;
 
 const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,User,WorkingDirectory,EnvironmentFiles,\
@@ -172,31 +173,45 @@ fn journal(matches: &str, priority: &str) -> Option<String> {
 
 /// Whether systemd manages this machine.
 pub(super) fn is_running() -> bool {
-    crate::fs::durable::is_dir(Path::new("/run/systemd/system"))
+    durable::is_dir(Path::new("/run/systemd/system"))
 }
 
-/// The names of all services that are loaded or have a file, apart from templates and trial units.
+/// The names of all services that are loaded or have a file, apart from templates, trial units and
+/// systemd's own. Those are half of a small server's, and systemd loads each one that is asked about.
 pub(super) fn service_names() -> Result<Vec<String>, CtlError> {
-    let mut names = Vec::new();
-    for verb in ["list-units", "list-unit-files"] {
-        let text = query(&[
-            verb,
-            "--all",
-            "--type=service",
-            "--plain",
-            "--no-legend",
-            "--full",
-        ])?;
-        let first_words = text
-            .lines()
-            .filter_map(|line| line.split_whitespace().next());
-        names.extend(first_words.map(str::to_owned));
+    let loaded = query(&[
+        "list-units",
+        "--all",
+        "--type=service",
+        "--plain",
+        "--no-legend",
+        "--full",
+    ])?;
+    let first_words = loaded
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
+    let mut names: Vec<String> = first_words.map(str::to_owned).collect();
+    // `systemctl list-unit-files` has the same names, but searches all directories again for the
+    // state of each file, and systemd does nothing else meanwhile.
+    let search_path = query(&["show", "--property=UnitPath", "--value"])?;
+    for dir in shlex::split(&search_path).unwrap_or_default() {
+        // Most of these directories do not exist.
+        let files = durable::list(Path::new(&dir)).unwrap_or_default();
+        names.extend(files.into_iter().filter_map(|it| it.into_string().ok()));
     }
-    names.retain(|name| name.ends_with(".service") && !name.ends_with("@.service"));
-    names.retain(|name| !name.starts_with(trial::PREFIX));
+    names.retain(|name| is_service_name(name));
+    names.retain(|name| !name.starts_with(trial::PREFIX) && !name.starts_with("systemd-"));
     names.sort();
     names.dedup();
     Ok(names)
+}
+
+/// Whether systemd would load a file of this name as a service that is no template.
+fn is_service_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
+    name.strip_suffix(".service").is_some_and(|stem| {
+        !name.starts_with(['.', '@']) && !stem.ends_with('@') && stem.chars().all(is_allowed)
+    })
 }
 
 /// A program of systemd. It gets no signal from the terminal, so it outlives a lost connection.
@@ -234,4 +249,28 @@ fn query(arguments: &[&str]) -> Result<String, CtlError> {
         std::thread::sleep(QUERY_PAUSE);
     }
     systemctl(arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_service_name;
+
+    #[test]
+    fn other_files_in_the_directories_of_units_are_no_services() {
+        for name in ["kv.service", "kv@1.service", r"my\x20kv.service"] {
+            assert!(is_service_name(name), "{name}");
+        }
+        for name in [
+            "kv@.service",
+            "kv.service.d",
+            "kv.service~",
+            "kv.socket",
+            ".#kv.service",
+            ".service",
+            "kv (copy).service",
+            "*.service",
+        ] {
+            assert!(!is_service_name(name), "{name}");
+        }
+    }
 }
