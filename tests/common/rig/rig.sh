@@ -30,8 +30,7 @@
 # other target directories differ.
 set -euo pipefail
 
-top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
-target=${CARGO_TARGET_DIR:-$top/target}
+target=${CARGO_TARGET_DIR:-$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)/target}
 base=$target/systemd-root${ASPEN_TEST_SUITE:+-$ASPEN_TEST_SUITE}
 # Each test has machines of its own.
 rig=$target/systemd-rig/${ASPEN_TEST_SITE:-by-hand}
@@ -67,7 +66,7 @@ root() {
   # shellcheck disable=SC1091
   [ "$(. /etc/os-release; echo "$ID")" != debian ] || suite=$(. /etc/os-release; echo "$VERSION_CODENAME")
   suite=${ASPEN_TEST_SUITE:-$suite}
-  made="$suite $packages"
+  made="$suite $packages, one generator"
   mkdir -p "$target"
   exec 9>"$base.lock"
   flock 9
@@ -78,6 +77,8 @@ root() {
     die "debootstrap failed; see $base.log"
   # Makes each machine choose its own identity when it boots.
   : >"$new/etc/machine-id"
+  # Each generator runs at every daemon-reload, and the others have no work in a container.
+  find "$new/lib/systemd/system-generators/" -type f ! -name systemd-fstab-generator -delete
   echo "$made" >"$new/made"
   mv "$new" "$base"
 }
@@ -177,7 +178,7 @@ address() {
 # exec NAME COMMAND...: runs it in the machine, with nothing of our environment.
 run() {
   local leader
-  leader=$(cat "$rig/$1/leader") || die "$1 is not running"
+  read -r leader <"$rig/$1/leader" || die "$1 is not running"
   shift
   nsenter -t "$leader" -m -u -i -n -p -r -w -- env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root \
     LANG=C.UTF-8 TERM=dumb SYSTEMD_PAGER=cat "$@"
