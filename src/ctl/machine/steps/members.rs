@@ -110,14 +110,15 @@ fn add_member(
     let added = access.add(settings.node.id, peer, role);
     patiently(|| {
         let status = own_status()?;
-        let has_data =
-            status.leader.is_some() && status.behind.is_none() && status.last_applied.is_some();
-        if added.is_ok() && !has_data {
-            return Err(CtlError::Transient(
-                "this node has not caught up yet".to_owned(),
-            ));
-        }
-        Ok(())
+        let why = match status.leader {
+            _ if added.is_err() => return Ok(()),
+            None => format!("the leader has not reached this node. Is {peer} open to the others?"),
+            Some(_) if status.behind.is_some() || status.last_applied.is_none() => {
+                "this node has not caught up yet".to_owned()
+            }
+            Some(_) => return Ok(()),
+        };
+        Err(CtlError::Transient(why))
     })?;
     added
 }
