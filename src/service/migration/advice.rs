@@ -9,7 +9,6 @@ use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
-use crate::service::preflight;
 use crate::storage::StorageError;
 use crate::telemetry::{Chain, events};
 
@@ -41,8 +40,10 @@ pub(in crate::service) fn for_ended_node(
 ) -> String {
     let text = match error {
         NodeError::Migration(error) => damage::explain(error),
-        NodeError::Raft(StartError::Log(error)) => {
-            preflight::explain_log_error(error, &dir.raft_log())
+        NodeError::Raft(StartError::Log(_) | StartError::Identity { .. })
+            if error.exit() == Exit::Data =>
+        {
+            damage::with_next_step(&Chain(error).to_string(), &dir.raft_log())
         }
         NodeError::Storage(error) | NodeError::Raft(StartError::Storage(error)) => {
             explain_storage_error(error, dir, settings)

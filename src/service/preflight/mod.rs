@@ -11,7 +11,6 @@ pub(super) mod check_manual_start;
 pub(super) mod dry_run;
 pub(super) mod forecast;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -25,12 +24,12 @@ use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
 use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
 use crate::migration::planner::stored_log::StoredLog;
-use crate::migration::planner::wording::{self, damage};
+use crate::migration::planner::wording;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rehearsal::Rehearsal;
 use crate::os::exit::Exit;
 use crate::raft::{self, StartError};
-use crate::storage::log::{self, LogError};
+use crate::storage::log;
 use crate::telemetry::Chain;
 
 /// Returns the plan, and its obstacles as errors. Those that concern the data come first, then those
@@ -91,15 +90,6 @@ fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartObstacle> {
     let entries = log::entries_in_wal(stored.path(), &stored.records, stored.last);
     entries.map_err(|error| StartObstacle::LogFailed {
         exit: error.exit(),
-        text: explain_log_error(&error, stored.path()),
+        text: Chain(&error).to_string(),
     })
-}
-
-/// The message of an error of the Raft log `path`, with the next step if the log is corrupt.
-pub(super) fn explain_log_error(error: &LogError, path: &Path) -> String {
-    let text = Chain(error).to_string();
-    if error.exit() != Exit::Data {
-        return text;
-    }
-    damage::with_next_step(&text, path)
 }

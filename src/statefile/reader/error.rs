@@ -234,6 +234,8 @@ pub(crate) fn drop_commit_command(path: &Path) -> Option<String> {
 
 /// What a file of a later legacy version is not.
 const SUPPORTED: &str = "file of a supported version";
+/// What a SQLite database under the name of a redb file is not.
+const REDB_FILE: &str = "redb file";
 
 impl SourceError {
     /// Damage of a state machine of either engine, which `complaint` describes.
@@ -255,6 +257,19 @@ impl SourceError {
 
     pub(crate) fn is_later_legacy(&self) -> bool {
         matches!(self, Self::WrongContent { wanted, .. } if *wanted == SUPPORTED)
+    }
+
+    /// `path` has the name of a redb file, and the content of a SQLite database.
+    pub(crate) fn sqlite_for_redb(path: &Path) -> Self {
+        Self::WrongContent {
+            path: path.to_owned(),
+            wanted: REDB_FILE,
+            why: "it is a SQLite database".to_owned(),
+        }
+    }
+
+    pub(crate) fn is_sqlite_for_redb(&self) -> bool {
+        matches!(self, Self::WrongContent { wanted, .. } if *wanted == REDB_FILE)
     }
 
     /// Adds the file to an I/O error.

@@ -35,11 +35,7 @@ impl Source {
     fn redb(&self) -> Result<&RedbReader, SourceError> {
         match &self.engine {
             Engine::Redb(engine) => Ok(engine),
-            Engine::Sqlite(_) => Err(SourceError::WrongContent {
-                path: self.path.clone(),
-                wanted: "Raft log",
-                why: "it is a SQLite database; restore it from a backup".to_owned(),
-            }),
+            Engine::Sqlite(_) => Err(SourceError::sqlite_for_redb(&self.path)),
         }
     }
 }

@@ -105,15 +105,9 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
     }
 }
 
-/// The message of `error` and of its causes, each without its advice, in one line.
+/// The message of `error` and of its causes, in one line: SQLite's complaints may have several.
 fn finding_in(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut findings = Vec::new();
-    for cause in std::iter::successors(Some(error), |&it| it.source()) {
-        let message = cause.to_string().replace('\n', " ");
-        let end = ["; ", ". "].iter().filter_map(|it| message.find(it)).min();
-        findings.push(message[..end.unwrap_or(message.len())].to_owned());
-    }
-    findings.join(": ")
+    Vec::from_iter(Chain(error).to_string().lines()).join(" ")
 }
 
 /// The newest intact backup that `log` continues.

@@ -215,11 +215,7 @@ fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     let (_, identity) = identify(path)?;
     match identity.kind {
         Kind::Redb => Ok(identity),
-        _ => Err(InspectError::Redb(SourceError::WrongContent {
-            path: path.to_owned(),
-            wanted: "redb file",
-            why: "it is a SQLite database; restore it from a backup".to_owned(),
-        })),
+        _ => Err(InspectError::Redb(SourceError::sqlite_for_redb(path))),
     }
 }
 

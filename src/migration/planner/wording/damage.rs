@@ -106,7 +106,9 @@ fn damaged_file(error: &MigrationError) -> Option<&Path> {
     }
     match error {
         MigrationError::RaftLog(error) => return Some(error.path()),
-        MigrationError::Inspect(InspectError::Sqlite(SqliteError::Read { path, .. })) => {
+        MigrationError::Inspect(InspectError::Sqlite(
+            SqliteError::Read { path, .. } | SqliteError::Row { path, .. },
+        )) => {
             return Some(path);
         }
         MigrationError::Inspect(InspectError::Open(error)) | MigrationError::Open(error) => {
@@ -121,12 +123,13 @@ fn damaged_file(error: &MigrationError) -> Option<&Path> {
 pub(crate) fn damaged_source(error: &SourceError) -> Option<&Path> {
     match error {
         SourceError::SqliteOpen(error) => damaged_database(error),
+        SourceError::WrongContent { path, .. } if error.is_sqlite_for_redb() => Some(path),
         SourceError::NotADatabase { path, .. }
         | SourceError::Header { path, .. }
         | SourceError::Damaged { path, .. }
         | SourceError::LastCommitDamaged { path, .. }
         | SourceError::SqliteDamaged { path, .. }
-        | SourceError::Sqlite(SqliteError::Read { path, .. })
+        | SourceError::Sqlite(SqliteError::Read { path, .. } | SqliteError::Row { path, .. })
         | SourceError::Record {
             path,
             source: RecordError::Damaged { .. },

@@ -58,6 +58,9 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         StartObstacle::LastCommitNeeded(path) => {
             return explain_failure(&last_commit_damaged(path));
         }
+        StartObstacle::LogFailed { text, .. } if exit == Exit::Data => {
+            damage::with_next_step(&text, &dir.raft_log())
+        }
         StartObstacle::LogFailed { text, .. } => text,
         StartObstacle::Unwritable { paths, database } => {
             files::unwritable(dir, &paths, database.as_deref())
