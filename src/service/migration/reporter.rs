@@ -114,6 +114,7 @@ impl Reporter {
             redb.display()
         );
         let mut progress = self.progress.lock();
+        progress.stays_in_redb = to == Kind::Redb;
         progress.redb_bytes = bytes;
         progress.files.push(kept_file(&redb, bytes));
         self.report(&mut progress);

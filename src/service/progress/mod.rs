@@ -63,6 +63,8 @@ impl PhaseWork {
 pub(super) struct StartProgress {
     /// Whether the node serves meanwhile.
     pub(super) is_live: bool,
+    /// Whether the data stays in redb, and only its file format changes.
+    pub(super) stays_in_redb: bool,
     /// The size of the state machine's redb file; 0 if that file is not being migrated.
     pub(super) redb_bytes: u64,
     /// The size of the Raft log; 0 if the Raft log is not being migrated.

@@ -91,8 +91,13 @@ impl StartProgress {
         if let Some(index) = self.replayed {
             return format!("Applying the Raft log: at entry {index}");
         }
+        let verb = if self.stays_in_redb {
+            "Converting"
+        } else {
+            "Migrating"
+        };
         let (StartStage::Convert(phase), Some(work)) = self.shown() else {
-            return "Migrating: inspecting the data".to_owned();
+            return format!("{verb}: inspecting the data");
         };
         let (unit, size) = match phase.unit() {
             Unit::Keys => ("keys", 1),
@@ -104,7 +109,7 @@ impl StartProgress {
         let amount = format!("{} of {} {unit}", work.done / size, work.total / size);
         let percent = self.percent();
         format!(
-            "Migrating {percent} %: {}, {amount}, {rate:.0} {unit}/s",
+            "{verb} {percent} %: {}, {amount}, {rate:.0} {unit}/s",
             phase.name()
         )
     }

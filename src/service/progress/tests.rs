@@ -71,6 +71,9 @@ fn a_start_has_no_figure_at_first_and_then_always() {
 #[test]
 fn all_forms_show_the_same_stage_and_amount() {
     let mut progress = migration(false);
+    progress.stays_in_redb = true;
+    assert_eq!(progress.for_systemd(), "Converting: inspecting the data");
+    progress.stays_in_redb = false;
     assert_eq!(progress.for_systemd(), "Migrating: inspecting the data");
     let inspecting = crate::http::Progress {
         phase: "inspect",
