@@ -323,7 +323,7 @@ fn problem_of_silent_node(
     let member = member?;
     match (member.reachable, member.last_heard_ms) {
         (Some(false), Some(ms)) => Some(format!("has not answered the leader for {}", seconds(ms))),
-        (Some(false), None) => Some("has never answered the leader".to_owned()),
+        (Some(false), None) => Some("has not answered since the leader was elected".to_owned()),
         (None, _) if leader.is_none() => Some("does not answer".to_owned()),
         _ => None,
     }

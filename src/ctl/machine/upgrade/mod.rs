@@ -197,6 +197,6 @@ fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
     if note.listed_members() > 1 {
         "aspenctl rollback --via 'ssh {host}'".clone_into(&mut rollback);
     }
-    sheet.add("way back", &rollback, json!({"rollback": rollback}));
+    sheet.add("rollback", &rollback, json!({"rollback": rollback}));
     sheet
 }

@@ -49,7 +49,7 @@ pub(super) fn plan(
     if has_handed_over(&facts) {
         write_config(&mut plan, &facts);
     } else {
-        let purpose = format!("Note the way back in {}", note.file().display());
+        let purpose = format!("Save the facts for a rollback in {}", note.file().display());
         plan.add(FileStep::save(&note, false, &purpose));
         plan.add(FileStep::guard(&note.legacy.unit));
         if let Some(pid) = facts.process_with_program {
@@ -228,7 +228,7 @@ fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
     }
     match &config.origin {
         ConfigOrigin::Note => {
-            let purpose = format!("Write the same settings to {}", file.display());
+            let purpose = format!("Write the legacy node's settings to {}", file.display());
             plan.add(FileStep::write_with_mode(
                 file,
                 config.text.clone(),

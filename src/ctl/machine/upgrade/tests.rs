@@ -73,10 +73,10 @@ fn the_legacy_unit_is_guarded_from_before_its_stop_until_its_file_is_aside() {
     assert_steps(
         &plan("aspen-node-upgraded", |_| {}).unwrap(),
         &[
-            "Note the way back",
+            "Save the facts for a rollback",
             "Keep aspen-node.service from starting",
             "Rename /etc/aspen/config.toml",
-            "Write the same settings",
+            "Write the legacy node's settings",
             "Stop aspen-node.service",
             "Rename /etc/systemd/system/aspen-node.service",
             "Give the data to the user aspen",
@@ -187,7 +187,7 @@ fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
         (
             "cluster-upgraded-1",
             |_| {},
-            Some("Write the same settings"),
+            Some("Write the legacy node's settings"),
         ),
         ("kv-upgraded", |facts| facts.running_units.clear(), None),
         ("kv-upgraded", |facts| facts.is_service_up = true, None),

@@ -184,7 +184,7 @@ pub(super) fn summary(node: &FoundNode) -> FactSheet {
     summary::add_migration(&mut sheet, &DataDir::new(&node.data_dir));
     let page = "/usr/share/doc/aspen/docs/migrate/manual.md";
     sheet.add(
-        "way back",
+        "rollback",
         page,
         json!({"service": node.unit.name, "rollback": page}),
     );
