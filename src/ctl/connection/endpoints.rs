@@ -56,13 +56,11 @@ impl Endpoints {
         }
         let token = connection.token_file.as_deref().map(BearerToken::from_file);
         let token = token.transpose()?;
-        let mut found = match lists.is_empty() {
-            true => local_node(
-                Path::new(config::DEFAULT_FILE),
-                &Vec::from_iter(std::env::vars_os()),
-            )?,
-            false => Self::default(),
-        };
+        let mut found = Self::default();
+        if lists.is_empty() {
+            let variables = Vec::from_iter(std::env::vars_os());
+            found = local_node(Path::new(config::DEFAULT_FILE), &variables)?;
+        }
         for list in &lists {
             let mut named = address::split_list(list);
             // An empty option is an error: it must not select the node on this machine.

@@ -16,7 +16,6 @@ use serde_json::json;
 use self::member::RotatingMember;
 use self::plan::{Fingerprints, Round};
 use super::cluster::credentials::{Credential, CredentialPair};
-use super::cluster::file::random_secret;
 use super::cluster::host_of;
 use super::cluster::via::{MemberReports, RemoteMachines, parse_template};
 use super::facts::nodes::MachineFacts;
@@ -95,13 +94,7 @@ fn plan_for_one(member: &RotatingMember, is_finish: bool) -> Result<Plan, CtlErr
     let states = BTreeMap::from([(member.id, Fingerprints::of(credential, &member.pair))]);
     let mut plan = describe(member, is_finish);
     let mut former = member.pair.clone();
-    for round in plan::rounds(
-        credential,
-        is_finish,
-        &member.pair,
-        &states,
-        &random_secret(),
-    )? {
+    for round in member.rounds(is_finish, &states)? {
         plan.add_all(member.steps(&former, &round.pair));
         former = round.pair;
     }
@@ -130,13 +123,7 @@ fn plan_for_all(
         .map(|(id, report)| (id, report.found))
         .collect();
     let mut plan = describe(member, is_finish);
-    for Round { pair, purpose } in plan::rounds(
-        credential,
-        is_finish,
-        &member.pair,
-        &states,
-        &random_secret(),
-    )? {
+    for Round { pair, purpose } in member.rounds(is_finish, &states)? {
         machines.input =
             Secret::new(&json!(Vec::from_iter(pair.values().map(Secret::reveal))).to_string());
         plan.add_all(remote_step(&machines, machines.ids(), &arguments, purpose));
