@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub use aspen_test_attribute::test;
 pub use clients::*;
 pub use data::*;
-pub use needs::{all_tests_required, find, has, has_next_release, skip};
+pub use needs::{all_tests_required, faketime_library, find, has, has_next_release, skip};
 use paths::migrate_program;
 pub use programs::*;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Names the file in which a test lists what it lacks, for the harness.
 pub(crate) const REPORT_FILE: &str = "ASPEN_TEST_NEEDS_FILE";
@@ -37,6 +37,19 @@ pub fn has_next_release() -> bool {
 pub fn has(programs: &[&str]) -> bool {
     let missing = programs.iter().filter(|program| find(program).is_none());
     missing.map(|program| skip(program)).count() == 0
+}
+
+/// The preload library of Debian's faketime; [`skip`]s if it is missing.
+pub fn faketime_library() -> Option<&'static Path> {
+    let places = [
+        "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
+        "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
+    ];
+    let found = places.map(Path::new).into_iter().find(|it| it.exists());
+    if found.is_none() {
+        skip("faketime");
+    }
+    found
 }
 
 /// Where a program is, by the search path.

@@ -23,7 +23,6 @@ mod namespaces;
 mod run;
 mod testbed;
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -52,11 +51,6 @@ use common::paths::ctl_program;
 
 /// Room for a node and for what is written to it while a test runs.
 const DISK: u64 = 192 << 20;
-/// Where Debian's faketime installs its preload library.
-const LIBRARIES: [&str; 2] = [
-    "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
-    "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
-];
 
 #[test]
 fn three_nodes_that_are_killed_stopped_and_paused_stay_linearizable() {
@@ -198,12 +192,7 @@ fn three_nodes_whose_disks_hang_or_are_slow_or_locked_stay_linearizable() {
 
 #[test]
 fn three_nodes_whose_clocks_are_wrong_stay_linearizable() {
-    let Some(library) = LIBRARIES
-        .map(Path::new)
-        .into_iter()
-        .find(|file| file.exists())
-    else {
-        common::skip("faketime");
+    let Some(library) = common::faketime_library() else {
         return;
     };
     let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).with_clocks(library);

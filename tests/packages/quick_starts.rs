@@ -38,6 +38,8 @@ fn a_new_node_is_installed_and_takes_keys() {
         .split_once('\n')
         .unwrap();
     assert!(output.ends_with(shown), "{output}");
+    host.ok("if runuser -u nobody -- cat /etc/aspen/config.toml; then false; fi");
+    host.ok("runuser -u nobody -- aspenctl get greeting");
     // A start from a shell must not create an empty node in place of this one.
     host.ok("cd /tmp; if aspen-node; then false; else test $? = 78; fi; test ! -e data");
 }

@@ -120,6 +120,13 @@ impl Machine {
         ok(&mut rig(&["address", &self.name, address]));
     }
 
+    /// Runs `test` while a firewall drops what other machines send to `port`. Needs `nft`.
+    pub fn with_closed_port(&self, port: u16, test: impl FnOnce()) {
+        ok(&mut rig(&["close", &self.name, &port.to_string()]));
+        test();
+        ok(&mut rig(&["close", &self.name]));
+    }
+
     /// Shuts down in order and boots again.
     pub fn reboot(&self) {
         ok(&mut rig(&["off", &self.name]));

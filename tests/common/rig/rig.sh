@@ -175,6 +175,13 @@ address() {
   nsenter -t "$(cat "$rig/$1/leader")" -n ip address add "$2" dev host0 "${options[@]}"
 }
 
+# close NAME [PORT]: a firewall drops what other machines send to this TCP port, and to no other.
+close() {
+  local rules='flush ruleset'
+  [ $# = 1 ] || rules+="; table inet firewall { chain input { type filter hook input priority 0; iif host0 tcp dport $2 drop; }; }"
+  nsenter -t "$(cat "$rig/$1/leader")" -n nft "$rules"
+}
+
 # exec NAME COMMAND...: runs it in the machine, with nothing of our environment.
 run() {
   local leader
@@ -226,8 +233,8 @@ guard() {
 
 verb=${1:-}
 case $verb in
-  need | root | bridge | address | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
+  need | root | bridge | address | close | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
   exec) shift; run "$@" ;;
   cut) shift; power_cut "$@" ;;
-  *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | address NAME IP/PREFIX | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
+  *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | address NAME IP/PREFIX | close NAME [PORT] | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
 esac

@@ -141,14 +141,14 @@ fn a_rotation_that_is_killed_before_any_step_ends_when_it_is_run_again() {
 }
 
 /// Signs the node's certificate again with the cluster's CA, so that it expires in so many `days`.
-fn let_expire_in(machine: &Machine, days: u32) {
+/// `variables` are for the signing program.
+pub(super) fn let_expire_in(machine: &Machine, days: u32, variables: &str) {
     machine.ok(&format!(
         r#"cd /root; sed -n 's/^ca_key = "\(.*\)"/\1/p' cluster.toml | base64 -d | openssl pkey -inform der -out ca.key
-           openssl req -x509 -key /etc/aspen-api/node.key -CA /etc/aspen-api/ca.crt -CAkey ca.key -days {days} -out short.crt \
+           {variables} openssl req -x509 -key /etc/aspen-api/node.key -CA /etc/aspen-api/ca.crt -CAkey ca.key -days {days} -out short.crt \
              -subj '/CN=Aspen member' -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db1
            cat short.crt /etc/aspen-api/ca.crt >{CERTIFICATE}; systemctl reload aspen-node"#
     ));
-    machine.wait_until("aspenctl status");
 }
 
 #[test]
@@ -185,7 +185,8 @@ fn certificates_cover_the_machine_and_renew_themselves_unless_they_are_the_opera
         let former = certificate();
         renew();
         assert_eq!(certificate(), former);
-        let_expire_in(first, 30);
+        let_expire_in(first, 30, "");
+        first.wait_until("aspenctl status");
         renew();
         first.wait_until("openssl s_client -connect 127.0.0.1:8080 </dev/null 2>&1 | openssl x509 -checkend 50000000");
         first.add_address("10.0.1.1/32");

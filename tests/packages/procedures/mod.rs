@@ -6,6 +6,7 @@ mod credentials;
 mod failures;
 mod interruptions;
 mod legacy_node;
+mod obstacles;
 mod operations;
 mod packages;
 mod refusals;

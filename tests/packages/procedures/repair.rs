@@ -29,4 +29,10 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
     ));
     host.ok("eval \"$(journalctl -u aspen-node -o cat | grep -o 'aspenctl repair --data-dir [^ ]* --yes' | tail -n 1)\"");
     node.assert_upgraded();
+
+    // A restore takes the same directory, and names the backup that it has chosen.
+    host.ok("aspenctl backup /var/backups/aspen/a-later-one.db");
+    let printed = node.ctl("restore --from /var/backups/aspen --replace");
+    assert!(printed.contains("/var/backups/aspen/a-later-one.db"));
+    node.assert_upgraded();
 }
