@@ -81,7 +81,7 @@ fi
 if [ "$1" -eq 1 ]; then
   # For %%posttrans, which is not told.
   touch /run/aspen-first-installation || :
-  echo "aspen-node is installed, and not started. To replace a legacy node: aspenctl upgrade"
+  echo "Aspen is installed, and no node was started. To replace a legacy node: aspenctl upgrade"
   echo "For a new node, look at /etc/aspen/config.toml, then: systemctl enable --now aspen-node"
 fi
 

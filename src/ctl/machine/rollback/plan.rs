@@ -79,7 +79,7 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts, undo: Option<PlanUn
         return;
     }
     let outcome = format!(
-        "the packaged {} runs again with every write",
+        "the packaged {} comes back, and no write is lost",
         facts.note.service.unit()
     );
     let unit = facts.note.legacy.unit.clone();

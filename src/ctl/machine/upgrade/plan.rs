@@ -111,7 +111,7 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
         return;
     }
     let outcome = format!(
-        "the legacy node {unit} runs again with every write, on SQLite once it was stopped"
+        "the legacy node {unit} comes back, and no write is lost. Once it was stopped, it comes back on SQLite"
     );
     let undo = Undo::Opposite(Box::new(move || rollback::after_failed_upgrade(&unit)));
     plan.undo_steps_so_far(undo, outcome);
