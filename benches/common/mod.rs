@@ -59,6 +59,16 @@ pub(crate) fn drop_caches() -> Result<()> {
     Ok(std::fs::write("/proc/sys/vm/drop_caches", "3")?)
 }
 
+/// The bytes that all disks have read and written since the boot. Other work on the machine counts too.
+pub(crate) fn disk_bytes() -> Result<[u64; 2]> {
+    let counters = std::fs::read_to_string("/proc/vmstat")?;
+    let bytes = |name: &str| -> Result<u64> {
+        let kib = counters.lines().find_map(|line| line.strip_prefix(name));
+        Ok(kib.ok_or("/proc/vmstat lacks a counter")?.parse::<u64>()? << 10)
+    };
+    Ok([bytes("pgpgin ")?, bytes("pgpgout ")?])
+}
+
 /// Reads a file from end to end, as `cat` does.
 pub(crate) fn read_through(path: &Path) -> Result<()> {
     use std::io::Read as _;

@@ -77,9 +77,9 @@ pub(crate) fn measure(
     let mib = memory_bytes >> 20;
     println!("From a cold page cache, {mib} MiB for process and files; medians of {runs}:\n");
     println!(
-        "| case | source | took | check, copy, verify | read from disk | peak memory | warm | source read | copy written | times the limit |"
+        "| case | source | took | check, copy, verify | read from disk | written | peak memory | warm | source read | copy written | times the limit |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|---|---|---|---|");
     for case in cases {
         let source = (case.source)(legacy)?;
         let mut measured = Measured::default();
@@ -90,7 +90,7 @@ pub(crate) fn measure(
         let warm = measured.parts.get("warm");
         let (least, most) = measured.parts["ratio"].spread();
         println!(
-            "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {} | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
+            "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MB | {:.0} MiB | {} | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
             case.name,
             source.metadata()?.len() / 1_000_000,
             measured.seconds.median(),
@@ -98,6 +98,7 @@ pub(crate) fn measure(
             part("copy"),
             part("verify"),
             part("read MB"),
+            part("written MB"),
             measured.peak_mib.most(),
             warm.map_or("does not fit".to_owned(), |warm| format!(
                 "{:.1} s",
@@ -144,6 +145,7 @@ fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
     #[allow(clippy::cast_precision_loss)]
     let parts = [
         ("read MB", cold.read_bytes as f64 / 1e6),
+        ("written MB", cold.written_bytes as f64 / 1e6),
         ("source read", read),
         ("copy written", written),
         ("ratio", cold.seconds / limit),

@@ -69,6 +69,8 @@ pub(crate) struct Sample {
     pub(crate) peak_mib: f64,
     /// Bytes that the kernel read from the disk for the process, including read-ahead.
     pub(crate) read_bytes: u64,
+    /// Bytes that the process has given the kernel to write. Some may be deleted before they reach the disk.
+    pub(crate) written_bytes: u64,
     /// Disk space of the files in the measurement's directory, without backups.
     pub(crate) copy_bytes: u64,
     /// Further figures by name, such as the seconds of each step.
@@ -150,7 +152,8 @@ impl Work {
             seconds,
             cpu_seconds: cpu_seconds()?,
             peak_mib: peak_mib()?,
-            read_bytes: bytes_read()?,
+            read_bytes: io_counter("read_bytes: ")?,
+            written_bytes: io_counter("write_bytes: ")?,
             copy_bytes: bytes_made(dir)?,
             parts,
         })
@@ -190,12 +193,10 @@ fn cpu_seconds() -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-fn bytes_read() -> Result<u64> {
+fn io_counter(name: &str) -> Result<u64> {
     let io = std::fs::read_to_string("/proc/self/io")?;
-    let bytes = io
-        .lines()
-        .find_map(|line| line.strip_prefix("read_bytes: "));
-    Ok(bytes.ok_or("no read_bytes")?.parse()?)
+    let bytes = io.lines().find_map(|line| line.strip_prefix(name));
+    Ok(bytes.ok_or("/proc/self/io lacks a counter")?.parse()?)
 }
 
 fn peak_mib() -> Result<f64> {

@@ -14,7 +14,7 @@ use hyper::Method;
 use crate::client::{Client, Failure, aspen};
 use crate::cluster::{Cluster, dir_of};
 use crate::common::cgroup::Group;
-use crate::common::{Result, drop_caches, sync_disks};
+use crate::common::{Result, disk_bytes, drop_caches, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill_by_steps};
 use crate::server::{Peer, Place, Server, Wrapping};
@@ -38,8 +38,10 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     for (order, step) in ORDERS {
         let (keys, mib) = (table::thousands(shape.keys), MEMORY_BYTES >> 20);
         println!("\n## {keys} keys in {mib} MiB, loaded {order}\n");
-        println!("| | took | reading and writing the file once | ratio | p99 of puts | failed |");
-        println!("|---|---|---|---|---|---|");
+        println!(
+            "| | took | reading and writing the file once | ratio | read, written | p99 of puts | failed |"
+        );
+        println!("|---|---|---|---|---|---|---|");
         measure(bench, shape, step).await?;
     }
     Ok(std::fs::remove_dir_all(bench.dir.join("cluster"))?)
@@ -158,13 +160,16 @@ impl Rows<'_> {
         let (windows, targets) = (Arc::new(Windows::new(1)), [self.leader]);
         let shared = Arc::clone(&windows);
         let mut load = Load::start(&targets, self.shape, Request::Put, CONNECTIONS, shared).await?;
-        let began = Instant::now();
+        let (began, before) = (Instant::now(), disk_bytes()?);
         let done = work.await.map_err(|error| self.leader.with_output(error))?;
         let took = began.elapsed().as_secs_f64();
         windows.end();
+        sync_disks();
+        let after = disk_bytes()?;
+        let [read, written] = [0, 1].map(|n| (after[n] - before[n]) as f64 / 1e9);
         let puts = load.join(self.leader).await?.swap_remove(0);
         println!(
-            "| {what} | {} | {} | {:.1} | {} | {} |",
+            "| {what} | {} | {} | {:.1} | {read:.1}, {written:.1} GB | {} | {} |",
             table::time(took),
             table::time(in_sequence),
             took / in_sequence,

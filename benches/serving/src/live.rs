@@ -1,9 +1,11 @@
 //! A live migration of a legacy directory, beside the offline start on the same files. Every start
 //! begins with an empty page cache.
 
+use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
@@ -135,6 +137,8 @@ impl Case<'_> {
             server.stop()?;
         }
 
+        self.print_stall(half).await?;
+
         let dir = self.fresh_dir()?;
         let (server, _) = self.start(&dir, "live").await?;
         let time = LOAD_TIME.min(Duration::from_secs_f64(offline / 2.0));
@@ -149,6 +153,40 @@ impl Case<'_> {
         Ok(())
     }
 
+    /// Starts without waiting for a calm disk. A loop of syncs beside the node tells whether a long time
+    /// without an answer is the node's or the disk's.
+    async fn print_stall(&self, rate: Option<f64>) -> Result<()> {
+        let dir = self.fresh_dir()?;
+        // As after a legacy node has run on it.
+        read_through(&self.legacy.join(FILES[0]))?;
+        let (server, _) = self.start(&dir, "live").await?;
+        let (probe, is_over) = (
+            File::create(dir.join("probe"))?,
+            Arc::new(AtomicBool::new(false)),
+        );
+        let shared = Arc::clone(&is_over);
+        let syncs = std::thread::spawn(move || {
+            let mut longest = Duration::ZERO;
+            while !shared.load(Ordering::Relaxed) {
+                longest = longest.max(time_a_sync(&probe)?);
+            }
+            std::io::Result::Ok(longest.as_secs_f64())
+        });
+        let (_, gap) = self.put(&server, rate, None).await?;
+        is_over.store(true, Ordering::Relaxed);
+        let longest = syncs
+            .join()
+            .map_err(|_| "the loop of syncs has panicked")??;
+        let what = "half load, right after the cache was emptied";
+        for (which, seconds) in [
+            ("time without an answer", gap),
+            ("sync of another file", longest),
+        ] {
+            println!("| {what}: longest {which} | {} | |", table::time(seconds));
+        }
+        server.stop()
+    }
+
     fn fresh_dir(&self) -> Result<PathBuf> {
         legacy::install(self.bench, &self.legacy, "live")
     }
@@ -159,13 +197,7 @@ impl Case<'_> {
         let source = dir.join("data").join(FILES[0]);
         std::fs::remove_file(&source)?;
         std::fs::copy(self.legacy.join(FILES[0]), &source)?;
-        let (file, mut flags) = (
-            std::fs::File::options()
-                .read(true)
-                .write(true)
-                .open(source)?,
-            [0],
-        );
+        let (file, mut flags) = (File::options().read(true).write(true).open(source)?, [0]);
         file.read_exact_at(&mut flags, 9)?;
         file.write_all_at(&[flags[0] & !2], 9)?;
         Ok(dir)
@@ -234,19 +266,25 @@ fn until_disk_is_calm(dir: &Path) -> Result<f64> {
     const PATIENCE: Duration = Duration::from_secs(60);
     sync_disks();
     drop_caches()?;
-    let (probe, began) = (std::fs::File::create(dir.join("probe"))?, Instant::now());
+    let (probe, began) = (File::create(dir.join("probe"))?, Instant::now());
     let (mut calm_since, mut longest) = (began, Duration::ZERO);
     while calm_since.elapsed() < CALM && began.elapsed() < PATIENCE {
-        let at = Instant::now();
-        probe.write_all_at(&[1; 4096], 0)?;
-        probe.sync_data()?;
-        longest = longest.max(at.elapsed());
-        if at.elapsed() > SLOW_SYNC {
+        let took = time_a_sync(&probe)?;
+        longest = longest.max(took);
+        if took > SLOW_SYNC {
             calm_since = Instant::now();
         }
-        std::thread::sleep(Duration::from_millis(5));
     }
     Ok(longest.as_secs_f64())
+}
+
+/// Overwrites a page and syncs it, after a pause.
+fn time_a_sync(probe: &File) -> std::io::Result<Duration> {
+    std::thread::sleep(Duration::from_millis(5));
+    let began = Instant::now();
+    probe.write_all_at(&[1; 4096], 0)?;
+    probe.sync_data()?;
+    Ok(began.elapsed())
 }
 
 async fn until_switched(server: &Server) -> std::result::Result<(), Failure> {
