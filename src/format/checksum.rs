@@ -20,13 +20,17 @@ pub(crate) const CHECKSUM: &str = "aspen_checksum";
 pub(crate) struct RowSum(u128);
 
 impl RowSum {
-    fn of(table: u64, key: &str, value: &[u8]) -> Self {
-        let seed = xxh3_64_with_seed(key.as_bytes(), table);
+    fn of(table: u64, key: impl AsRef<[u8]>, value: &[u8]) -> Self {
+        let seed = xxh3_64_with_seed(key.as_ref(), table);
         Self(xxh3_128_with_seed(value, seed))
     }
 
     pub(crate) fn pair(key: &str, value: &str) -> Self {
-        Self::of(1, key, value.as_bytes())
+        Self::pair_of_bytes(key.as_bytes(), value.as_bytes())
+    }
+
+    pub(crate) fn pair_of_bytes(key: &[u8], value: &[u8]) -> Self {
+        Self::of(1, key, value)
     }
 
     pub(crate) fn expiry(key: &str, (index, ttl): Expiry) -> Self {

@@ -28,7 +28,7 @@ use nix::libc::{self, off_t};
 use rusqlite::ffi;
 
 pub use self::large_reads::with_large_reads;
-pub(crate) use self::large_reads::with_large_scan;
+pub(crate) use self::large_reads::{ScanRole, with_large_scan};
 pub use self::large_writes::with_large_writes;
 use super::directory_handle::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};

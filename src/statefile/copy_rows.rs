@@ -48,7 +48,14 @@ pub struct Feed {
     row: usize,
     pairs_only: bool,
     /// Set before the last batch's channel closes.
-    sum: Arc<OnceLock<RowSum>>,
+    sums: Arc<OnceLock<Sums>>,
+}
+
+/// The sums of what a source has sent.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Sums {
+    pub(crate) pairs: RowSum,
+    idempotency: RowSum,
 }
 
 impl Feed {
@@ -61,7 +68,13 @@ impl Feed {
     /// The sum of all pairs and idempotent writes, once all were taken. `None` if the source has
     /// failed, and for [`pairs_only`](Self::pairs_only).
     pub(crate) fn sum(&self) -> Option<RowSum> {
-        self.sum.get().copied().filter(|_| !self.pairs_only)
+        let sums = self.sums.get().filter(|_| !self.pairs_only)?;
+        Some(sums.pairs + sums.idempotency)
+    }
+
+    /// They are set once the source has sent everything, and so outlast the feed.
+    pub(crate) fn sums(&self) -> Arc<OnceLock<Sums>> {
+        Arc::clone(&self.sums)
     }
 
     /// Moves to the next row; false when there is none.
@@ -169,9 +182,9 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
 ) -> Result<(T, ReadSummary), E> {
     let (full_sender, full) = sync_channel(MAX_WAITING_BATCHES);
     let (empty, empty_receiver) = channel();
-    let sum = Arc::new(OnceLock::new());
+    let sums = Arc::new(OnceLock::new());
     let feed = Feed {
-        sum: Arc::clone(&sum),
+        sums: Arc::clone(&sums),
         full,
         empty,
         table: BatchContents::Pairs,
@@ -195,12 +208,12 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
                 keys: Digester::default(),
                 idempotency: Digester::default(),
                 sample: Vec::new(),
-                sum: RowSum::default(),
+                sums: Sums::default(),
                 has_ended: false,
             };
             scan(&mut sender)?;
-            if let Some(whole) = sender.sum() {
-                sum.get_or_init(|| whole);
+            if !sender.has_ended {
+                sums.get_or_init(|| sender.sums);
             }
             Ok(sender.finish())
         });
@@ -227,7 +240,7 @@ pub(crate) struct RowSender<'a> {
     keys: Digester,
     idempotency: Digester,
     sample: Vec<(u64, String)>,
-    sum: RowSum,
+    sums: Sums,
     /// Whether the scan was told to end.
     has_ended: bool,
 }
@@ -235,7 +248,7 @@ pub(crate) struct RowSender<'a> {
 impl RowSender<'_> {
     /// The sum of the rows so far; `None` if the scan was told to end, and so may lack some.
     pub(crate) fn sum(&self) -> Option<RowSum> {
-        (!self.has_ended).then_some(self.sum)
+        (!self.has_ended).then_some(self.sums.pairs + self.sums.idempotency)
     }
 
     /// Adds the next row in key order. May fail once the writer has ended or a stop is requested.
@@ -248,7 +261,7 @@ impl RowSender<'_> {
         self.key_batch.push(key.as_bytes(), b"");
         self.keys.drain_if_full(&mut self.key_batch);
         self.done += 1;
-        self.sum += RowSum::pair(key, value);
+        self.sums.pairs += RowSum::pair(key, value);
         #[cfg(debug_assertions)]
         test_delay(self.done, self.rows, self.control);
         self.send_if_full()
@@ -268,7 +281,7 @@ impl RowSender<'_> {
             self.table = BatchContents::Idempotency;
         }
         idempotency::digest(&mut self.idempotency, index, key, record);
-        self.sum += RowSum::idempotent(index, key, record);
+        self.sums.idempotency += RowSum::idempotent(index, key, record);
         let value = [&index.to_le_bytes(), record].concat();
         self.batch.push(key.as_bytes(), &value);
         self.send_if_full()

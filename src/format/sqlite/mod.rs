@@ -13,6 +13,7 @@ pub mod backup;
 pub(crate) mod expiry;
 pub(crate) mod pages;
 pub mod schema;
+pub(crate) mod tree_check;
 pub(crate) mod trees;
 pub mod wal_matches_database;
 

@@ -10,6 +10,7 @@ use std::ffi::c_int;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
+use std::sync::mpsc::{Receiver, Sender, channel};
 
 use nix::libc;
 
@@ -20,8 +21,9 @@ use crate::os::buffer;
 const PIECE_BYTES: usize = 1 << 20;
 /// How many pieces a backward scan asks for in advance, so that the disk has several to read.
 const READ_AHEAD_PIECES: i64 = 8;
-/// How many pieces behind its position a scan leaves in the page cache, for a scan that follows it.
-const KEPT_PIECES: i64 = 8;
+/// How many pieces a scan drops from the page cache at once. The kernel keeps a large page that a range
+/// covers only in part.
+const DROPPED_PIECES: i64 = 8;
 /// Maximum distance between two reads that count as a scan, in either direction. A thread that
 /// reads only scattered pages needs no pieces.
 const MAX_SCAN_GAP_BYTES: i64 = 64 << 10;
@@ -35,12 +37,60 @@ thread_local! {
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
 pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
-    with_large_scan(true, work)
+    with_large_scan(ScanRole::Alone, work)
 }
 
-/// Like [`with_large_reads`]. Unless the file `stays_cached`, what a scan has passed is dropped from
-/// the page cache. It would displace the pages with which the node serves meanwhile.
-pub(crate) fn with_large_scan<T>(stays_cached: bool, work: impl FnOnce() -> T) -> T {
+/// The part of a thread in a backward scan that two threads make of one file.
+#[derive(Default)]
+pub(crate) enum ScanRole {
+    #[default]
+    Alone,
+    /// Sends the start of each piece that it goes on to.
+    Leader(Sender<i64>),
+    /// Reads each piece after the leader, and so from the page cache.
+    Follower {
+        leader: Receiver<i64>,
+        leader_at: i64,
+    },
+}
+
+impl ScanRole {
+    /// A leader and its follower. The disk reads each piece once for both, however small the cache is.
+    pub(crate) fn pair() -> (Self, Self) {
+        let (sender, leader) = channel();
+        let leader_at = i64::MAX;
+        (Self::Leader(sender), Self::Follower { leader, leader_at })
+    }
+
+    /// How many pieces behind its position a scan leaves in the page cache. The others would displace the
+    /// pages with which the node serves meanwhile. The leader drops those that its follower skips.
+    fn kept_pieces(&self) -> Option<i64> {
+        match self {
+            Self::Alone => None,
+            Self::Leader(_) => Some(64),
+            Self::Follower { .. } => Some(8),
+        }
+    }
+
+    /// Comes before each step of a backward scan, to the piece at `start`.
+    fn step_to(&mut self, start: i64) {
+        match self {
+            Self::Alone => {}
+            // The follower may have ended.
+            Self::Leader(sender) => drop(sender.send(start)),
+            Self::Follower { leader, leader_at } => {
+                while *leader_at >= start
+                    && let Ok(next) = leader.recv()
+                {
+                    *leader_at = next;
+                }
+            }
+        }
+    }
+}
+
+/// Like [`with_large_reads`], in a `role`.
+pub(crate) fn with_large_scan<T>(role: ScanRole, work: impl FnOnce() -> T) -> T {
     /// Drops the piece also after a panic: later work on this thread must not get its old pages.
     struct End;
     impl Drop for End {
@@ -50,7 +100,7 @@ pub(crate) fn with_large_scan<T>(stays_cached: bool, work: impl FnOnce() -> T) -
     }
     let _end = End;
     PIECE.set(Some(Piece {
-        drops_passed: !stays_cached,
+        role,
         ..Piece::default()
     }));
     work()
@@ -92,7 +142,7 @@ struct Piece {
     filled: Range<usize>,
     /// The offset of SQLite's last aligned read.
     last_offset: i64,
-    drops_passed: bool,
+    role: ScanRole,
 }
 
 impl Piece {
@@ -127,6 +177,9 @@ impl Piece {
         };
         let length = PIECE_BYTES as i64;
         let previous_start = std::mem::replace(&mut self.start, at - at % length);
+        if previous_start - self.start == length {
+            self.role.step_to(self.start);
+        }
         // SAFETY: `room` has `PIECE_BYTES` bytes.
         let read = unsafe {
             let buffer = self.buffer[room.clone()].as_mut_ptr().cast();
@@ -140,13 +193,9 @@ impl Piece {
         if is_backward && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length) {
             durable::read_ahead(file, next, PIECE_BYTES as u64);
         }
-        // Several pieces, because the kernel keeps a large page that a range covers only in part.
-        let kept = KEPT_PIECES * length;
-        let passed = self.start + if is_backward { kept } else { -2 * kept };
-        if self.drops_passed
-            && let Ok(passed) = u64::try_from(passed)
-        {
-            durable::drop_cached_range_of(file, passed, kept.cast_unsigned());
+        if is_backward && let Some(kept) = self.role.kept_pieces() {
+            let passed = (self.start + kept * length).cast_unsigned();
+            durable::drop_cached_range_of(file, passed, (DROPPED_PIECES * length).cast_unsigned());
         }
     }
 }
@@ -188,6 +237,17 @@ mod tests {
             forget_piece_of(database);
             assert_eq!(cached(), None);
         });
+    }
+
+    #[test]
+    fn a_follower_waits_until_its_leader_has_passed_a_piece_or_has_ended() {
+        let (mut leader, mut follower) = ScanRole::pair();
+        [30, 20, 10].into_iter().for_each(|at| leader.step_to(at));
+        follower.step_to(30);
+        assert!(matches!(follower, ScanRole::Follower { leader_at: 20, .. }));
+        drop(leader);
+        follower.step_to(0);
+        assert!(matches!(follower, ScanRole::Follower { leader_at: 10, .. }));
     }
 
     #[test]

@@ -34,6 +34,7 @@ use super::original_file::Original;
 use super::planner::lone_file::SourceView;
 use super::progress::{Control, MigrationEvent, Phase};
 use crate::config::settings::BackupKind;
+use crate::format::checksum::RowSum;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
@@ -331,7 +332,7 @@ fn copy_and_verify(
     observer.work(Phase::Copy, 0, rows);
     observer.event(&MigrationEvent::Creating);
     let copy_started = Instant::now();
-    let (temporary, read) = copy(source, rows, &metadata, request, control)?;
+    let (temporary, read, pair_sum) = copy(source, rows, &metadata, request, control)?;
     let (wanted, found) = (rows, read.rows_digest.rows);
     if found != wanted {
         return Err(TargetError::Count { wanted, found }.into());
@@ -350,6 +351,7 @@ fn copy_and_verify(
     observer.event(&MigrationEvent::Verifying(request.verify != Verified::None));
     let expected = Expected {
         read: &read,
+        pair_sum,
         metadata: &metadata,
     };
     let sample = match request.verify {
@@ -367,14 +369,14 @@ fn copy_and_verify(
 }
 
 /// Makes the copy. If the sorted rows cannot be read, or differ from the rows that the source's
-/// engine reads, starts again and lets the engine read all rows.
+/// engine reads, starts again and lets the engine read all rows. Also returns the sum of the pairs.
 pub(super) fn copy(
     source: &mut Source,
     rows: u64,
     metadata: &Metadata,
     request: &Conversion<'_>,
     control: &Control<'_>,
-) -> Result<(TemporaryFile, ReadSummary), MigrationError> {
+) -> Result<(TemporaryFile, ReadSummary, RowSum), MigrationError> {
     loop {
         if let Some(why) = source.left_to_engine() {
             let source = source.path();
@@ -386,16 +388,22 @@ pub(super) fn copy(
         let (path, file, stop) = (&temporary.path, &temporary.file, &control.stop);
         let copy_control = control.copy_control();
         let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
-            match request.target_kind {
+            let sums = feed.sums();
+            let built = match request.target_kind {
                 kind if request.for_legacy => {
                     writer::for_legacy::build(kind, path, file, feed, metadata, stop)
                 }
                 Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
                 _ => writer::redb::build(path, file, feed, metadata, stop),
-            }
+            };
+            built.map(|()| sums)
         });
         match copied {
-            Ok(((), read)) => return Ok((temporary, read)),
+            Ok((sums, read)) => {
+                // Without them the copy is incomplete, and its verification fails.
+                let sums = sums.get().copied().unwrap_or_default();
+                return Ok((temporary, read, sums.pairs));
+            }
             Err(TargetError::Source(error)) => source.fall_back_to_engine(error)?,
             Err(error) => return Err(error.into()),
         }

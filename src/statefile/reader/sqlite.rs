@@ -27,6 +27,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{IdempotentSink, RowSink, StopScan};
 use crate::format::expiry::Expiries;
+use crate::format::sqlite::tree_check::TreeCheck;
 use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell_quote};
 use crate::os::exit::Exit;
@@ -92,6 +93,7 @@ impl SqliteError {
 pub(crate) struct SqliteReader {
     path: PathBuf,
     connection: Connection,
+    tree_check: TreeCheck,
     /// The number of rows, cached because counting them reads the whole index.
     rows: Cell<Option<u64>>,
 }
@@ -118,16 +120,22 @@ impl SqliteReader {
         let connection = opened.map_err(failed)?;
         require_matching_wal(&connection, path)?;
         schema::check(&connection, path)?;
-        Ok(Self::from_transaction(connection, path))
+        Self::from_transaction(connection, path, || false).map_err(failed)
     }
 
-    /// Reads through a `connection` to `path` that has begun a transaction.
-    pub(crate) fn from_transaction(connection: Connection, path: &Path) -> Self {
-        Self {
+    /// Reads through a `connection` to `path` that has begun a transaction. `should_stop` is asked
+    /// during each long statement, and interrupts it.
+    pub(crate) fn from_transaction(
+        mut connection: Connection,
+        path: &Path,
+        should_stop: impl FnMut() -> bool + Send + 'static,
+    ) -> rusqlite::Result<Self> {
+        Ok(Self {
             path: path.to_owned(),
+            tree_check: TreeCheck::install(&mut connection, should_stop)?,
             connection,
             rows: Cell::default(),
-        }
+        })
     }
 
     fn context<T>(&self, result: rusqlite::Result<T>) -> Result<T, SqliteError> {

@@ -61,6 +61,7 @@ pub(crate) fn verify(
             ..*source.read
         },
         metadata: &legacy_part(source.metadata),
+        ..source
     };
     match kind {
         Kind::Sqlite => sqlite::verify(path, expected, control),

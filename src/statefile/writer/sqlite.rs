@@ -45,7 +45,9 @@ pub(crate) fn build(
     let failed = |operation| error_or_stopped(operation, path, stop);
     let mut connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
     prepare(&connection).map_err(failed("create the tables of"))?;
-    interrupt_on_stop(&mut connection, stop).map_err(failed("watch"))?;
+    connection
+        .progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(rest_or_stop(stop)))
+        .map_err(failed("watch"))?;
     fill(&connection, feed, metadata, path).map_err(failed("write rows to"))?;
     // The file records that it is in WAL mode. It has no `-wal` file yet.
     connection
@@ -104,13 +106,13 @@ fn error_or_stopped(
     }
 }
 
-fn interrupt_on_stop(connection: &mut Connection, stop: &Arc<AtomicBool>) -> rusqlite::Result<()> {
+/// A progress handler.
+fn rest_or_stop(stop: &Arc<AtomicBool>) -> impl FnMut() -> bool + Send + 'static {
     let stop = Arc::clone(stop);
-    let should_stop = move || {
+    move || {
         throttle::rest();
         stop.load(Ordering::Relaxed)
-    };
-    connection.progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(should_stop))
+    }
 }
 
 fn fill(

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use rusqlite::Connection;
 
 use super::{Expected, TargetError, redb, sqlite};
+use crate::format::checksum::RowSum;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::fs::durable;
 use crate::statefile::copy_rows::{ReadSummary, SampledRow, stream_rows};
@@ -115,6 +116,11 @@ impl WrittenCopy {
     fn expected(&self) -> Expected<'_> {
         Expected {
             read: &self.read,
+            pair_sum: (1..=PAIRS)
+                .map(pair)
+                .fold(RowSum::default(), |sum, (key, value)| {
+                    sum + RowSum::pair(&key, &value)
+                }),
             metadata: &self.metadata,
         }
     }

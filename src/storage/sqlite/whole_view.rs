@@ -19,9 +19,6 @@ use crate::storage::digest::Digesting;
 use crate::storage::engine::WholeView;
 use crate::telemetry::Chain;
 
-/// SQLite instructions, or pages of its own check, between two rests.
-const INSTRUCTIONS_PER_REST: std::ffi::c_int = 1_000;
-
 impl SharedDatabase {
     pub(super) fn with_view<T>(
         &self,
@@ -34,7 +31,7 @@ impl SharedDatabase {
             return Err(StorageError::Closed);
         }
         let _copying = Copying::begin(&self.copying);
-        let mut connection = self.connect_and_check_schema()?;
+        let connection = self.connect_and_check_schema()?;
         let failed = |source| self.failed("read", source);
         let (stop, wal) = (Arc::clone(&self.stop), Arc::clone(&self.wal_monitor));
         let long = self.threshold.saturating_mul(super::THROTTLE_FACTOR);
@@ -44,12 +41,11 @@ impl SharedDatabase {
             }
             stop.load(Ordering::Relaxed)
         };
-        let watched = connection.progress_handler(INSTRUCTIONS_PER_REST, Some(on_progress));
-        watched.map_err(failed)?;
         connection.execute_batch("BEGIN").map_err(failed)?;
         // The first read fixes the view: from here on, all reads see the same commit.
         sqlite::metadata(&connection).map_err(failed)?;
-        let reader = SqliteReader::from_transaction(connection, &self.path);
+        let reader = SqliteReader::from_transaction(connection, &self.path, on_progress);
+        let reader = reader.map_err(failed)?;
         work(&SqliteView {
             reader,
             database: self,

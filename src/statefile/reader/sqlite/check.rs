@@ -4,7 +4,7 @@
 //! into memory, each search may wait for the disk. In that case the table of the pairs and its
 //! index are each read once, in their own order:
 //!
-//! - `PRAGMA quick_check` verifies the pages of all trees.
+//! - SQLite verifies the pages of all trees ([`tree_check`](crate::format::sqlite::tree_check)).
 //! - The keys of the index must ascend, so each key is unique.
 //! - A search in the index must find each key. A scan alone does not prove this, because SQLite
 //!   decodes an entry differently when it searches. In key order, the searches need only pages that
@@ -14,7 +14,7 @@
 //!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
 //! The first of these checks and the others run side by side, each on a connection of its own.
-//! `quick_check` begins with the table's last page. The table is scanned in the same direction, so
+//! SQLite begins with the table's last page. The table is scanned in the same direction, so
 //! that the disk reads each page once for both. The other tables are small, and get SQLite's complete check.
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -25,7 +25,8 @@ use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
 use crate::format::checksum::RowSum;
-use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
+use crate::format::sqlite::KV;
+use crate::format::sqlite::tree_check::first_defect;
 use crate::fs::sqlite_vfs::with_large_reads;
 use crate::os::system_resources::memory;
 use crate::os::threads;
@@ -47,7 +48,9 @@ impl SqliteReader {
         if !memory::can_hold(self.bytes()?) {
             return self.check_sequentially(stopped);
         }
-        if let Some(complaint) = self.run_check("integrity_check(1)")? {
+        if let Some(complaint) =
+            self.context(first_defect(&self.connection, "integrity_check(1)"))?
+        {
             return Ok(Err(complaint));
         }
         let mut pairs = RowSum::default();
@@ -99,37 +102,8 @@ impl SqliteReader {
         Ok(result)
     }
 
-    /// Checks the pages of all trees, and the small tables completely.
     fn check_structure(&self) -> Result<Option<String>, SqliteError> {
-        if let Some(complaint) = with_large_reads(|| self.run_check("quick_check(1)"))? {
-            return Ok(Some(complaint));
-        }
-        for table in [
-            META,
-            SNAPSHOTS,
-            MIGRATIONS,
-            IDEMPOTENCY,
-            sqlite::expiry::TABLE,
-        ] {
-            if self.context(sqlite::has_table(&self.connection, table))?
-                && let Some(complaint) = self.run_check(&format!("integrity_check({table})"))?
-            {
-                return Ok(Some(complaint));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Runs one of SQLite's own checks, and returns the first defect that it reports.
-    fn run_check(&self, check: &str) -> Result<Option<String>, SqliteError> {
-        let check = format!("PRAGMA {check}");
-        let verdict = self.connection.query_row(&check, [], |row| row.get(0));
-        let verdict: String = self.context(verdict)?;
-        if verdict == "ok" {
-            return Ok(None);
-        }
-        let finding = verdict.trim_start_matches("*** in database main ***\n");
-        Ok(Some(finding.to_owned()))
+        self.context(with_large_reads(|| self.tree_check.run(&self.connection)))
     }
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also

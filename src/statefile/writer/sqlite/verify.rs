@@ -1,17 +1,18 @@
 //! Verifying a SQLite copy, all of it or a sample.
 
 use std::path::Path;
-use std::sync::mpsc::channel;
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use super::{close, error_or_stopped, interrupt_on_stop};
+use super::{close, error_or_stopped, rest_or_stop};
+use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
+use crate::format::sqlite::tree_check::{TreeCheck, first_defect};
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
-use crate::fs::sqlite_vfs::with_large_scan;
+use crate::fs::sqlite_vfs::{ScanRole, with_large_scan};
 use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::statefile::copy_rows::SampledRow;
@@ -22,24 +23,21 @@ use crate::statefile::writer::{Expected, TargetError, compare_records, compare_s
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.
 const VERIFY_CACHE_KIB: i64 = 512;
-/// The scan of the table reports its progress after this many rows. The scan of the index may be at
-/// most this many rows ahead of it: see [`verify`].
-const ROWS_PER_REPORT: i64 = 1_000;
+/// The scan of the table reports its progress after this many rows.
+const ROWS_PER_REPORT: u64 = 1_000;
 
 /// Verifies the whole copy, opened as a node opens it: its structure, its table, its index and its
 /// metadata. Table and index are each compared with the source, so they also match each other.
 ///
 /// `PRAGMA integrity_check` is not used for the pairs: it looks up the index entry of every row,
-/// which takes longer than copying. Three parallel passes prove the same:
+/// which takes longer than copying. Three checks prove the same:
 ///
-/// - `quick_check` verifies the structure of all b-trees.
+/// - SQLite verifies the structure of all b-trees.
 /// - A scan of the table shows that row n is the source's n-th row.
 /// - A scan of the index shows that its n-th entry is the source's n-th key and points at row n.
 ///
-/// If the copy does not fit into memory, `quick_check` and the table scan each read the whole file
-/// from the disk. The index scan usually adds no reads: the pages of the index lie between those of
-/// the table. The index scan is usually faster, so it waits for the table scan every
-/// [`ROWS_PER_REPORT`] rows. It then finds its pages in the system's cache.
+/// SQLite begins with the table's last page. The table is scanned in the same direction, on another
+/// thread, so that the disk reads each page once for both.
 pub(crate) fn verify(
     path: &Path,
     expected: Expected<'_>,
@@ -48,46 +46,41 @@ pub(crate) fn verify(
     // Opened as the node will open it, so that a copy that the node would refuse fails here.
     let connection = sqlite::open(path, Access::Write)?;
     let fits = durable::metadata(path).is_ok_and(|copy| memory::can_hold(copy.len()));
-    let digests = std::thread::scope(|scope| -> Result<_, TargetError> {
-        let (table_progress, wait_for_table) = channel();
+    // SQLite's check is the quicker one, so it stays close behind.
+    let (leader, follower) = if fits {
+        Default::default()
+    } else {
+        ScanRole::pair()
+    };
+    let (has_same_rows, index) = std::thread::scope(|scope| -> Result<_, TargetError> {
         let structure = threads::start_in(scope, "structure", || {
-            with_large_scan(fits, || quick_check(path, control))
+            let trees = with_large_scan(follower, || check_trees(path, control));
+            (trees, digest_of(path, "index", INDEX, control))
         });
         let structure = structure.map_err(SourceError::from)?;
-        let index = threads::start_in(scope, "index", move || {
-            // `recv` fails once the table scan has ended. The index scan then no longer waits.
-            scan(path, "index", INDEX, control, |_| {
-                let _ = wait_for_table.recv();
-            })
-        });
-        let index = index.map_err(SourceError::from)?;
-        let report = move |done| {
-            // If the index scan has ended early, its error is returned below.
-            let _ = table_progress.send(());
-            let (observer, total) = (control.observer, expected.read.rows_digest.rows);
-            observer.verifying(done, total);
-        };
-        let table = with_large_scan(fits, || scan(path, "table", TABLE, control, report));
-        let index = index
+        let has_same_rows = with_large_scan(leader, || has_same_rows(path, expected, control));
+        let (trees, index) = structure
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let structure = structure
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let digests = (table?, index?);
-        structure?;
-        Ok(digests)
-    });
-    let (found, index) = digests?;
-    expected.compare_count(found.rows, control)?;
-    expected.compare_rows(found)?;
+        let found = (has_same_rows?, index?);
+        trees.map(|()| found)
+    })?;
+    let wanted = expected.read.rows_digest;
+    if !has_same_rows {
+        // The error names the count or the digest of the copy.
+        let found = digest_of(path, "table", TABLE, control)?;
+        expected.compare_count(found.rows, control)?;
+        expected.compare_rows(found)?;
+        return Err(TargetError::damaged(path, "two scans of the table differ"));
+    }
+    expected.compare_count(wanted.rows, control)?;
     if index != expected.read.keys_digest {
         return Err(TargetError::damaged(path, "table and index disagree"));
     }
     expected.report_rows(None, control);
     verify_metadata_and_idempotency(&connection, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
-    control.observer.verified(VerifiedPart::Digest(found));
+    control.observer.verified(VerifiedPart::Digest(wanted));
     close(connection, path)
 }
 
@@ -112,54 +105,82 @@ pub(crate) fn verify_sample(
 }
 
 /// Opens a connection as the node does, to read the copy once. The stop flag interrupts it.
-fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, TargetError> {
-    let mut connection = sqlite::open(path, Access::Read)?;
-    connection
-        .pragma_update(None, "cache_size", -VERIFY_CACHE_KIB)
-        .and_then(|()| interrupt_on_stop(&mut connection, &control.stop))
-        .map_err(TargetError::sqlite("prepare to check", path))?;
-    Ok(connection)
-}
-
-fn quick_check(path: &Path, control: &CopyControl<'_>) -> Result<(), TargetError> {
-    let connection = open_to_verify(path, control)?;
-    let failed = error_or_stopped("check", path, &control.stop);
-    require_ok(&connection, path, "PRAGMA quick_check(1)", failed)
-}
-
-/// Runs one of SQLite's own checks, which answers `ok` or its first complaint.
-fn require_ok(
-    connection: &Connection,
+fn open_to_verify(
     path: &Path,
-    check: &str,
-    failed: impl Fn(rusqlite::Error) -> TargetError,
-) -> Result<(), TargetError> {
-    let verdict = connection.query_row(check, [], |row| row.get::<_, String>(0));
-    match verdict.map_err(failed)? {
-        verdict if verdict == "ok" => Ok(()),
-        complaint => Err(TargetError::damaged(path, complaint)),
+    control: &CopyControl<'_>,
+) -> Result<(Connection, TreeCheck), TargetError> {
+    let mut connection = sqlite::open(path, Access::Read)?;
+    let tree_check = connection
+        .pragma_update(None, "cache_size", -VERIFY_CACHE_KIB)
+        .and_then(|()| TreeCheck::install(&mut connection, rest_or_stop(&control.stop)))
+        .map_err(TargetError::sqlite("prepare to check", path))?;
+    Ok((connection, tree_check))
+}
+
+fn check_trees(path: &Path, control: &CopyControl<'_>) -> Result<(), TargetError> {
+    let (connection, tree_check) = open_to_verify(path, control)?;
+    let defect = tree_check.run(&connection);
+    require_none(
+        defect.map_err(error_or_stopped("check", path, &control.stop))?,
+        path,
+    )
+}
+
+fn require_none(defect: Option<String>, path: &Path) -> Result<(), TargetError> {
+    defect.map_or(Ok(()), |defect| Err(TargetError::damaged(path, defect)))
+}
+
+/// Reads the table from its last row to its first. The sum shows that it has the source's pairs. If their
+/// keys descend, and their row ids count down to 1, then row n is the source's n-th row.
+fn has_same_rows(
+    path: &Path,
+    expected: Expected<'_>,
+    control: &CopyControl<'_>,
+) -> Result<bool, TargetError> {
+    let failed = error_or_stopped("read back", path, &control.stop);
+    let (connection, _) = open_to_verify(path, control)?;
+    let mut select = connection
+        .prepare(&format!("{TABLE} DESC"))
+        .map_err(failed)?;
+    let mut rows = select.query([]).map_err(failed)?;
+    let total = expected.read.rows_digest.rows;
+    let (mut done, mut sum, mut previous_key) = (0, RowSum::default(), Vec::new());
+    while let Some(row) = rows.next().map_err(failed)? {
+        let (key, value) = (text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
+        let row_id = ValueRef::Integer((total - done).cast_signed());
+        let descends = done == 0 || key < previous_key.as_slice();
+        if done == total || row.get_ref(0).map_err(failed)? != row_id || !descends {
+            return Ok(false);
+        }
+        key.clone_into(&mut previous_key);
+        sum += RowSum::pair_of_bytes(key, value);
+        done += 1;
+        if done.is_multiple_of(ROWS_PER_REPORT) {
+            control.observer.verifying(done, total);
+        }
     }
+    control.observer.verifying(done, total);
+    Ok(done == total && sum == expected.pair_sum)
 }
 
 /// The table's rows in the order in which they were written.
 const TABLE: &str = "SELECT rowid, key, value FROM state_machine_kv NOT INDEXED ORDER BY rowid";
 /// The index's entries in key order; SQLite need not read the table for them. The empty value lets
-/// [`scan`] treat both queries alike. The digest then covers only the keys.
+/// [`digest_of`] treat both queries alike. The digest then covers only the keys.
 const INDEX: &str = "SELECT rowid, key, '' FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
 
 /// Computes the digest of the rows that `select` yields. The copy was written in key order into an
-/// empty table, so the n-th row of either scan has row id n. `report` receives the number of rows
-/// done, periodically and at the end. `name` says in an error which b-tree was read.
-fn scan(
+/// empty table, so the n-th row of either scan has row id n. `name` says in an error which b-tree was
+/// read.
+fn digest_of(
     path: &Path,
     name: &str,
     select: &str,
     control: &CopyControl<'_>,
-    mut report: impl FnMut(u64),
 ) -> Result<RowsDigest, TargetError> {
     let failed = error_or_stopped("read back", path, &control.stop);
-    let connection = open_to_verify(path, control)?;
+    let (connection, _) = open_to_verify(path, control)?;
     let mut select = connection.prepare(select).map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
     let (mut digester, mut batch) = (Digester::default(), RowBatch::default());
@@ -172,11 +193,7 @@ fn scan(
         }
         batch.push(text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
         digester.drain_if_full(&mut batch);
-        if done % ROWS_PER_REPORT == 0 {
-            report(done.unsigned_abs());
-        }
     }
-    report(done.unsigned_abs());
     digester.batch(&batch);
     Ok(digester.finish())
 }
@@ -211,6 +228,6 @@ fn verify_metadata_and_idempotency(
     })
     .map_err(failed)?;
     expected.compare_idempotency(digester.finish())?;
-    let check = "PRAGMA integrity_check(aspen_idempotency)";
-    require_ok(connection, path, check, failed)
+    let defect = first_defect(connection, "integrity_check(aspen_idempotency)");
+    require_none(defect.map_err(failed)?, path)
 }
