@@ -204,6 +204,7 @@ fn a_row_that_is_not_text_is_named() {
             assert_eq!(refused.code, 65, "{}", refused.err);
             assert!(refused.err.contains(message), "{}", refused.err);
             assert!(refused.err.contains("WHERE rowid = 17'"), "{}", refused.err);
+            assert!(refused.err.contains("Check its disk"), "{}", refused.err);
             assert_eq!(listing(&work), ["data"]);
         }
     }
