@@ -2,7 +2,9 @@
 //! bit has flipped there, the node does not run on it, and names the repair.
 
 use std::path::Path;
+use std::process::Command;
 
+use aspen::storage::log::Log;
 use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill, flip_bit};
@@ -241,6 +243,31 @@ fn a_voter_without_an_address_is_damage_in_a_file_without_a_checksum() {
         .unwrap();
     flip(&file, FIRST_VOTER);
     assert_ends_well(&mut cluster, "kept");
+}
+
+#[test(slow)]
+fn a_missing_state_machine_is_repaired_if_the_log_goes_back_to_a_backup() {
+    let mut cluster = with_purged_log(1);
+    put(cluster.address(1), "last", "kept");
+    cluster.stop(1);
+    std::fs::remove_file(state_machine(&cluster, 1)).unwrap();
+    assert_ends_well(&mut cluster, "kept");
+}
+
+#[test(slow)]
+fn a_single_node_whose_log_has_a_damaged_identity_goes_on_with_the_printed_command() {
+    let mut cluster = Cluster::all(&["sqlite"]);
+    put(cluster.address(1), "last", "kept");
+    cluster.stop(1);
+    let log = Log::open(&cluster.data(1).join("raft-log.redb"), None).unwrap();
+    log.set_meta("identity", b"{").unwrap();
+    log.close().unwrap();
+    drop(log);
+    let refusal = launch(&cluster).start().end().with(65).log;
+    let (_, command) = refusal.split_once("node.id = 1: ").expect(&refusal);
+    let status = Command::new("sh").args(["-ec", command]).status();
+    assert!(status.unwrap().success(), "{command}");
+    assert_eq!(value(cluster.start(1), "last").as_deref(), Some("kept"));
 }
 
 /// A repair from that log would undo the write.

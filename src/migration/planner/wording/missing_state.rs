@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use super::commands::{restore_in_place_of, restore_into};
-use super::{damage, if_others_serve, listed};
+use super::{damage, listed, members_of};
 use crate::format::Kind;
-use crate::format::advice::NodeState;
+use crate::format::advice::{NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -54,7 +54,7 @@ pub(super) fn data_elsewhere(
         state.display(),
         listed(&signs.paths()),
         dir.start_empty().display(),
-        advice_without_log(&dir, signs, node)
+        next_step(&state_without_log(&dir, signs, node))
     )
 }
 
@@ -69,59 +69,56 @@ pub(super) fn purged_log(
     let signs = Signs::around(dir, node.id, &[]);
     let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let files = signs.state_files();
-    let replace = if_others_serve(dir.path());
-    let advice = match (files.iter().find(|file| fits(file)), files.first()) {
-        (Some(file), _) => format!(
-            "{} reaches the log, which has the later writes. To go on with it: {}",
-            file.path.display(),
-            put_back(file, dir)
-        ),
-        (None, Some(file)) => format!(
-            "Put the state machine back if you have it. {replace}. Only if no other node is \
-             left, begin a new cluster from your newest backup, {}: {}",
-            with_loss(file),
-            restore_in_place_of(dir.path(), &file.path, node)
-        ),
-        (None, None) => format!("{replace}. {NOTHING_TO_USE}"),
-    };
-    let repair = match damage::state_without(&dir.sqlite()) {
-        NodeState::CorruptState {
-            repair: Some(repair),
-            ..
-        } => {
-            format!(" With the last backup, `{repair}` loses no write.")
-        }
-        _ => String::new(),
+    let state = match (
+        files.iter().find(|file| fits(file)),
+        damage::state_without(&dir.sqlite()),
+    ) {
+        (Some(file), _) => NodeState::CopyFitsLog {
+            file: file.path.display().to_string(),
+            put_back: put_back(file, dir),
+        },
+        (
+            None,
+            repairable @ NodeState::CorruptState {
+                repair: Some(_), ..
+            },
+        ) => repairable,
+        (None, _) => NodeState::FilesDoNotFit {
+            wrong_file: WrongFile::MissingState,
+            members: members_of(dir.path()),
+            new_cluster: Some(match files.first() {
+                Some(file) => NewCluster {
+                    data: with_loss(file),
+                    restore: restore_in_place_of(dir.path(), &file.path, node),
+                },
+                None => NewCluster {
+                    data: "a backup of yours, whose path replaces BACKUP".to_owned(),
+                    restore: restore_in_place_of(dir.path(), Path::new("BACKUP"), node),
+                },
+            }),
+        },
     };
     format!(
-        "{problem}, but the log {} was purged up to {purged}, so it cannot be made again.{repair} \
-         Other signs of data: {}. To start empty on purpose, move the files in {} away. {advice}",
+        "{problem}, but the log {} was purged up to {purged}, so it cannot be made again from the log alone. \
+         Other signs of data: {}. To start empty on purpose, move the files in {} away. {}",
         dir.raft_log().display(),
         listed(&signs.paths()),
         dir.path().display(),
+        next_step(&state)
     )
 }
 
-const NOTHING_TO_USE: &str = "To get the data back, put its files back, correct node.data_dir, or \
-                              restore a backup with aspenctl";
-
-fn advice_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> String {
+fn state_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> NodeState {
     let files = signs.state_files();
     // A whole data directory comes before any single file.
-    let is_elsewhere = |file: &&StateFile| durable::parent(&file.path) != dir.path();
-    match (
-        files
-            .iter()
-            .filter(is_elsewhere)
-            .min_by_key(|file| file.rank),
-        files.first(),
-    ) {
-        (Some(file), _) => format!(
-            "To use the data in {}, set node.data_dir to that directory, or move the data here \
-             while no node uses it: {}",
-            durable::parent(&file.path).display(),
-            put_back(file, dir)
-        ),
+    let elsewhere = files
+        .iter()
+        .filter(|file| durable::parent(&file.path) != dir.path());
+    match (elsewhere.min_by_key(|file| file.rank), files.first()) {
+        (Some(file), _) => NodeState::DataElsewhere {
+            dir: durable::parent(&file.path).display().to_string(),
+            put_back: put_back(file, dir),
+        },
         (None, Some(file)) if file.is_backup => {
             let log = dir.raft_log();
             let restore = match durable::exists(&log) || durable::exists(&names::raft_log_wal(&log))
@@ -129,25 +126,23 @@ fn advice_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> St
                 true => restore_in_place_of,
                 false => restore_into,
             };
-            let command = restore(dir.path(), &file.path, node);
-            format!(
-                "To restore your newest backup, {}: {command}",
-                with_loss(file)
-            )
+            NodeState::BackupLeft(NewCluster {
+                data: with_loss(file),
+                restore: restore(dir.path(), &file.path, node),
+            })
         }
-        (None, Some(file)) => format!(
-            "If nothing newer is left, go on {}: {}",
-            with_loss(file),
-            put_back(file, dir)
-        ),
-        (None, None) => NOTHING_TO_USE.to_owned(),
+        (None, Some(file)) => NodeState::OlderCopyLeft {
+            data: with_loss(file),
+            put_back: put_back(file, dir),
+        },
+        (None, None) => NodeState::NothingLeft,
     }
 }
 
 fn with_loss(file: &StateFile) -> String {
     let applied = file.applied.map(|index| format!(" (entry {index})"));
     format!(
-        "here with {}{}, without what was written after it",
+        "{}{}, without what was written after it",
         file.path.display(),
         applied.unwrap_or_default()
     )

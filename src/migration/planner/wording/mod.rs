@@ -1,5 +1,6 @@
 //! The text of all obstacles, warnings and steps of a start. It decides nothing, but looks at the
-//! directory to fit its advice and its commands to what is there.
+//! directory to fit its commands to what is there. How to recover corrupt or missing data is left to
+//! [`advice`](crate::format::advice).
 //!
 //! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of obstacles.
 //! - `damage`: the state in which a corrupt file leaves its node.
@@ -19,7 +20,7 @@ use std::path::{Path, PathBuf};
 use super::obstacle::{Misfit, NodeFiles, StartObstacle};
 use super::request::ConfiguredNode;
 use super::signs_of_data::is_legacy_node;
-use crate::format::advice::{NodeState, next_step};
+use crate::format::advice::Members;
 use crate::format::redb::header::Header;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -154,16 +155,11 @@ pub(crate) fn restore_command(files: &NodeFiles, node: &ConfiguredNode) -> Strin
     commands::restore(files, node)
 }
 
-/// Advice for the node in `dir`, whose data is unusable, in case it has other members.
-fn if_others_serve(dir: &Path) -> String {
-    // A legacy cluster has no cluster file.
-    if is_legacy_node(dir) {
-        return "If other nodes serve, start a node with an empty data directory and a new ID as a \
-                new member"
-            .to_owned();
+fn members_of(dir: &Path) -> Members {
+    match is_legacy_node(dir) {
+        true => Members::Legacy,
+        false => Members::Aspen,
     }
-    let replace = next_step(&NodeState::LostMember);
-    format!("If other members serve, they have the data. {replace}")
 }
 
 fn last_commit_damaged(path: PathBuf) -> MigrationError {

@@ -1,0 +1,153 @@
+use super::NodeState::*;
+use super::*;
+
+/// The commands of `aspenctl` that `text` names, in their order.
+fn commands_in(text: &str) -> String {
+    let commands = text.split("aspenctl ").skip(1);
+    let names = commands.filter_map(|rest| rest.split([' ', '`']).next());
+    Vec::from_iter(names).join(" ")
+}
+
+#[test]
+fn each_state_gets_only_the_commands_that_work_in_it() {
+    let repair = || Some("aspenctl repair --data-dir /data".to_owned());
+    let shell = || "mv a b".to_owned();
+    let stopped = |repair, has_other_members| CorruptState {
+        repair,
+        has_other_members,
+    };
+    let single = CorruptLogOfSingleNode {
+        id: 1,
+        applied: "7".to_owned(),
+        set_aside: shell(),
+    };
+    let legacy_member = LostLegacyMember {
+        id: Some(3),
+        set_aside: shell(),
+    };
+    let backup = || NewCluster {
+        data: "it".to_owned(),
+        restore: "aspenctl restore --from it".to_owned(),
+    };
+    let misfit = |wrong_file, members, new_cluster| FilesDoNotFit {
+        wrong_file,
+        members,
+        new_cluster,
+    };
+    let out_of_order = LegacyLogOutOfOrder {
+        id: 3,
+        peer: "c:7000".to_owned(),
+        applied: 7,
+        set_aside: shell(),
+        restore: backup().restore,
+    };
+    let table = [
+        (NoRecentBackup, "", "Back it up"),
+        (
+            ServingCorruptData { repair: repair() },
+            "repair scrub",
+            "loses no write",
+        ),
+        (
+            ServingCorruptData { repair: None },
+            "restore salvage scrub",
+            "No known backup",
+        ),
+        (
+            WaitingForCopy { repair: repair() },
+            "repair",
+            "If no member",
+        ),
+        (
+            WaitingForCopy { repair: None },
+            "restore salvage",
+            "If no member",
+        ),
+        (CorruptAgain, "", "disk and memory"),
+        (stopped(repair(), false), "repair", "/data --yes"),
+        (stopped(repair(), true), "repair", "/data --yes"),
+        (stopped(None, false), "restore salvage", "No known backup"),
+        (
+            stopped(None, true),
+            "join cluster-file restore salvage",
+            "Only if no other",
+        ),
+        (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),
+        (CorruptLiveSource, "", "If the source is damaged"),
+        (single, "", "node.id = 1: mv a b"),
+        (CorruptLog, "join cluster-file", "If this is the only node"),
+        (CorruptFile, "", "restore it from a backup"),
+        (EmptyFile, "", "or remove it"),
+        (
+            TornCommit {
+                drop_commit: shell(),
+            },
+            "",
+            "drop the commit: mv a b",
+        ),
+        (CorruptBackup, "", "use another backup"),
+        (
+            LostMember,
+            "join cluster-file",
+            "/etc/credstore/aspen-node.cluster.toml --replace",
+        ),
+        (legacy_member, "members members", "members remove 3"),
+        (
+            out_of_order,
+            "members members verify restore",
+            "members add 3 c:7000",
+        ),
+        (
+            misfit(WrongFile::OlderLog, Members::Aspen, Some(backup())),
+            "join cluster-file restore",
+            "the newer log back",
+        ),
+        (
+            misfit(WrongFile::Unknown, Members::Legacy, Some(backup())),
+            "restore",
+            "as a new member",
+        ),
+        (
+            misfit(WrongFile::OlderMemorySnapshot, Members::Aspen, None),
+            "join cluster-file",
+            "cluster.storage_backend",
+        ),
+        (
+            CopyFitsLog {
+                file: "a".to_owned(),
+                put_back: shell(),
+            },
+            "",
+            "with it: mv a b",
+        ),
+        (
+            DataElsewhere {
+                dir: "a".to_owned(),
+                put_back: shell(),
+            },
+            "",
+            "set node.data_dir",
+        ),
+        (
+            OlderCopyLeft {
+                data: "a".to_owned(),
+                put_back: shell(),
+            },
+            "",
+            "with a: mv a b",
+        ),
+        (BackupLeft(backup()), "restore", "If nothing newer"),
+        (NothingLeft, "restore", "correct node.data_dir"),
+    ];
+    for (state, commands, words) in table {
+        let advice = next_step(&state);
+        assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
+        assert!(advice.contains(words), "{state:?}: {advice}");
+        // A corrupt node refuses to make a backup.
+        assert_eq!(
+            advice.contains("Back it up"),
+            state == NoRecentBackup,
+            "{advice}"
+        );
+    }
+}
