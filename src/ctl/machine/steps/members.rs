@@ -109,9 +109,12 @@ fn add_member(
     patiently(own_status)?;
     let added = access.add(settings.node.id, peer, role);
     patiently(|| {
+        // If this node has stopped or is barred, that explains a failure better than `added` does.
         let status = own_status()?;
+        if added.is_err() {
+            return Ok(());
+        }
         let why = match status.leader {
-            _ if added.is_err() => return Ok(()),
             None => format!("the leader has not reached this node. Is {peer} open to the others?"),
             Some(_) if status.behind.is_some() || status.last_applied.is_none() => {
                 "this node has not caught up yet".to_owned()
