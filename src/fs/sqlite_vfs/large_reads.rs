@@ -37,12 +37,44 @@ thread_local! {
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
 pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
-    with_large_scan(ScanRole::Alone, work)
+    with_large_scan(ScanRole::default(), work)
 }
 
 /// The part of a thread in a backward scan that two threads make of one file.
 #[derive(Default)]
-pub(crate) enum ScanRole {
+pub(crate) struct ScanRole {
+    pace: Pace,
+    /// How many pieces behind its position the scan leaves in the page cache; `None` for all.
+    kept_pieces: Option<i64>,
+}
+
+impl ScanRole {
+    /// A leader and its follower. The disk reads each piece once for both, however small the cache is.
+    /// The start of the file stays in the cache for the next pass.
+    pub(crate) fn pair() -> (Self, Self) {
+        let (sender, leader) = channel();
+        let leader_at = i64::MAX;
+        let role = |pace| Self {
+            pace,
+            kept_pieces: None,
+        };
+        (
+            role(Pace::Leader(sender)),
+            role(Pace::Follower { leader, leader_at }),
+        )
+    }
+
+    /// A pair for the last pass over a file. It drops what it has read from the page cache, so that the
+    /// pages with which the node serves stay there. The leader drops those that its follower skips.
+    pub(crate) fn pair_for_last_pass() -> (Self, Self) {
+        let (mut leader, mut follower) = Self::pair();
+        (leader.kept_pieces, follower.kept_pieces) = (Some(64), Some(8));
+        (leader, follower)
+    }
+}
+
+#[derive(Default)]
+enum Pace {
     #[default]
     Alone,
     /// Sends the start of each piece that it goes on to.
@@ -54,24 +86,7 @@ pub(crate) enum ScanRole {
     },
 }
 
-impl ScanRole {
-    /// A leader and its follower. The disk reads each piece once for both, however small the cache is.
-    pub(crate) fn pair() -> (Self, Self) {
-        let (sender, leader) = channel();
-        let leader_at = i64::MAX;
-        (Self::Leader(sender), Self::Follower { leader, leader_at })
-    }
-
-    /// How many pieces behind its position a scan leaves in the page cache. The others would displace the
-    /// pages with which the node serves meanwhile. The leader drops those that its follower skips.
-    fn kept_pieces(&self) -> Option<i64> {
-        match self {
-            Self::Alone => None,
-            Self::Leader(_) => Some(64),
-            Self::Follower { .. } => Some(8),
-        }
-    }
-
+impl Pace {
     /// Comes before each step of a backward scan, to the piece at `start`.
     fn step_to(&mut self, start: i64) {
         match self {
@@ -178,7 +193,7 @@ impl Piece {
         let length = PIECE_BYTES as i64;
         let previous_start = std::mem::replace(&mut self.start, at - at % length);
         if previous_start - self.start == length {
-            self.role.step_to(self.start);
+            self.role.pace.step_to(self.start);
         }
         // SAFETY: `room` has `PIECE_BYTES` bytes.
         let read = unsafe {
@@ -193,7 +208,7 @@ impl Piece {
         if is_backward && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length) {
             durable::read_ahead(file, next, PIECE_BYTES as u64);
         }
-        if is_backward && let Some(kept) = self.role.kept_pieces() {
+        if is_backward && let Some(kept) = self.role.kept_pieces {
             let passed = (self.start + kept * length).cast_unsigned();
             durable::drop_cached_range_of(file, passed, (DROPPED_PIECES * length).cast_unsigned());
         }
@@ -241,13 +256,14 @@ mod tests {
 
     #[test]
     fn a_follower_waits_until_its_leader_has_passed_a_piece_or_has_ended() {
-        let (mut leader, mut follower) = ScanRole::pair();
+        let (leader, follower) = ScanRole::pair();
+        let (mut leader, mut follower) = (leader.pace, follower.pace);
         [30, 20, 10].into_iter().for_each(|at| leader.step_to(at));
         follower.step_to(30);
-        assert!(matches!(follower, ScanRole::Follower { leader_at: 20, .. }));
+        assert!(matches!(follower, Pace::Follower { leader_at: 20, .. }));
         drop(leader);
         follower.step_to(0);
-        assert!(matches!(follower, ScanRole::Follower { leader_at: 10, .. }));
+        assert!(matches!(follower, Pace::Follower { leader_at: 10, .. }));
     }
 
     #[test]

@@ -14,12 +14,12 @@
 //!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
 //! The first of these checks and the others run side by side, each on a connection of its own.
-//! SQLite begins with the table's last page. The table is scanned in the same direction, so
-//! that the disk reads each page once for both. The other tables are small, and get SQLite's complete check.
+//! SQLite begins with the table's last page. The table is scanned in the same direction, and SQLite
+//! stays just behind that scan, so that the disk reads each page once for both. The other tables are
+//! small, and get SQLite's complete check.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::OptionalExtension as _;
 
@@ -27,7 +27,7 @@ use super::{SqliteError, SqliteReader};
 use crate::format::checksum::RowSum;
 use crate::format::sqlite::KV;
 use crate::format::sqlite::tree_check::first_defect;
-use crate::fs::sqlite_vfs::with_large_reads;
+use crate::fs::sqlite_vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::statefile::reader::StopScan;
@@ -67,9 +67,9 @@ impl SqliteReader {
         &self,
         stopped: &dyn Fn() -> bool,
     ) -> Result<SumOrDefect, SqliteError> {
-        match self.check_structure()? {
+        match self.check_structure(ScanRole::default())? {
             Some(complaint) => Ok(Err(complaint)),
-            None => Ok(with_large_reads(|| self.index_matches_table(stopped))?.0),
+            None => Ok(self.index_matches_table(ScanRole::default(), stopped)?.0),
         }
     }
 
@@ -78,19 +78,17 @@ impl SqliteReader {
         &self,
         stopped: &(dyn Fn() -> bool + Sync),
     ) -> Result<SumOrDefect, SqliteError> {
-        let is_damaged = AtomicBool::new(false);
-        // A scan of a damaged tree may be nearly endless.
-        let is_over = || stopped() || is_damaged.load(Ordering::Relaxed);
-        let compare = |reader: &Self| with_large_reads(|| reader.index_matches_table(&is_over));
+        let (leader, follower) = ScanRole::pair();
         let (complaint, compared) = std::thread::scope(|scope| {
-            let beside = Self::open(&self.path).ok().and_then(|second| {
-                threads::start_in(scope, "index", move || compare(&second)).ok()
+            // Without the thread, `leader` is dropped, and nothing waits for it.
+            let beside = Self::open(&self.path).ok().and_then(move |second| {
+                let compare = move || second.index_matches_table(leader, stopped);
+                threads::start_in(scope, "index", compare).ok()
             });
-            let complaint = self.check_structure();
-            is_damaged.store(!matches!(complaint, Ok(None)), Ordering::Relaxed);
+            let complaint = self.check_structure(follower);
             let compared = match beside {
                 Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-                None => compare(self),
+                None => self.index_matches_table(ScanRole::default(), stopped),
             };
             (complaint, compared)
         });
@@ -102,36 +100,44 @@ impl SqliteReader {
         Ok(result)
     }
 
-    fn check_structure(&self) -> Result<Option<String>, SqliteError> {
-        self.context(with_large_reads(|| self.tree_check.run(&self.connection)))
+    fn check_structure(&self, role: ScanRole) -> Result<Option<String>, SqliteError> {
+        self.context(with_large_scan(role, || {
+            self.tree_check.run(&self.connection)
+        }))
     }
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also
-    /// returns the number of rows.
+    /// returns the number of rows. Each scan ends at the first entry that is out of order: a damaged
+    /// tree could otherwise repeat its pages nearly without end.
     fn index_matches_table(
         &self,
+        role: ScanRole,
         stopped: &dyn Fn() -> bool,
     ) -> Result<(SumOrDefect, u64), SqliteError> {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);
         let mut pairs = RowSum::default();
-        self.scan_table_backwards(&mut |row, key, value| {
+        let (mut descends, mut last_row) = (true, None);
+        let mut add_row = |row: i64, key: &str, value: &str| {
+            descends = last_row.replace(row).is_none_or(|last| row < last);
             rows += 1;
             pairs += RowSum::pair(key, value);
             difference = difference.wrapping_add(hasher.hash_one((row, key)));
-            StopScan::when(stopped())
-        })?;
+            StopScan::when(!descends || stopped())
+        };
+        with_large_scan(role, || self.scan_table_backwards(&mut add_row))?;
         let mut search = self.context(self.connection.prepare(SEARCH))?;
         let (mut is_found, mut last) = (Ok(true), None::<String>);
-        self.scan_index(&mut |row, key, _| {
+        let mut remove_entry = |row: i64, key: &str, _: &str| {
             let ascends = last.as_deref().is_none_or(|last| last < key);
             let found = search.query_row([key], |found| found.get::<_, i64>(0));
             is_found = found.optional().map(|found| ascends && found == Some(row));
             key.clone_into(last.get_or_insert_default());
             difference = difference.wrapping_sub(hasher.hash_one((row, key)));
             StopScan::when(!matches!(is_found, Ok(true)) || stopped())
-        })?;
-        let agree = (self.context(is_found)? && difference == 0).then_some(pairs);
+        };
+        with_large_reads(|| self.scan_index(&mut remove_entry))?;
+        let agree = (self.context(is_found)? && descends && difference == 0).then_some(pairs);
         let disagree = || format!("table {KV} and its index disagree");
         Ok((agree.ok_or_else(disagree), rows))
     }

@@ -50,7 +50,7 @@ pub(crate) fn verify(
     let (leader, follower) = if fits {
         Default::default()
     } else {
-        ScanRole::pair()
+        ScanRole::pair_for_last_pass()
     };
     let (has_same_rows, index) = std::thread::scope(|scope| -> Result<_, TargetError> {
         let structure = threads::start_in(scope, "structure", || {
