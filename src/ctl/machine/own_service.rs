@@ -24,6 +24,7 @@ pub(super) struct OwnService {
     pub(super) launch: Launch,
     /// `None` if it has no configuration file yet.
     pub(super) loaded: Option<LoadedConfig>,
+    /// Whether its program runs. One that has failed, and waits for its restart, does not.
     pub(super) is_up: bool,
     /// The running units that its stop takes along.
     pub(super) bound_units: Vec<String>,
@@ -68,7 +69,7 @@ impl OwnService {
                 .map(|node| node.bound_units.clone())
                 .unwrap_or_default(),
             is_guarded: durable::exists(&drop_ins::guard_file(&unit)),
-            is_up: node.is_some_and(|it| it.unit.is_up()),
+            is_up: node.is_some_and(|it| !it.unit.has_ended()),
             service,
             launch,
             loaded,

@@ -190,6 +190,31 @@ fn a_join_that_changes_a_working_member_brings_its_settings_back() {
     ));
 }
 
+/// systemd cannot reload a unit that waits for its restart.
+#[test]
+fn a_join_whose_node_had_no_room_to_start_is_repeated_at_once() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let long_pause = "[Service]\nRestartSec=1h\n";
+    host.write(
+        "/etc/systemd/system/aspen-node.service.d/pause.conf",
+        long_pause,
+    );
+    host.ok("aspenctl cluster-file /root/cluster.toml 1=127.0.0.1");
+    // Root may use the reserve of the file system, so only the node runs out of space.
+    host.ok("fallocate -l $(df -B1 --output=avail /var/lib/aspen | tail -1) /var/lib/aspen/filler");
+    let join = "aspenctl join /root/cluster.toml --yes";
+    let printed = refused(&host, join, 74);
+    assert!(
+        printed.contains("the disk is full") && !printed.contains("--replace"),
+        "{printed}"
+    );
+    host.ok(&format!(
+        "rm /var/lib/aspen/filler; {join}; aspenctl put one 1"
+    ));
+}
+
 #[test]
 fn an_undone_rollback_does_not_revive_a_token_that_was_rotated() {
     let Some(host) = legacy_node::machine(Kind::Deb) else {

@@ -191,16 +191,12 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
     {
         warnings.extend(consequence_of(change.subject));
     }
-    let mut after_failure =
-        "Nothing was deleted. Remove the cause, and run the command again.".to_owned();
-    if !decision.sets_data_aside {
-        after_failure += " If the cluster has known this machine with other data, add --replace.";
-    }
     Plan {
         found,
         warnings,
         units: vec![unit],
-        after_failure,
+        after_failure: "Nothing was deleted. Remove the cause, and run the command again."
+            .to_owned(),
         ..Plan::default()
     }
 }
