@@ -270,12 +270,12 @@ fn fit_files(wrong_file: &WrongFile, members: Members, new_cluster: Option<&NewC
             .to_owned(),
     };
     let replace = match members {
-        Members::Aspen => format!("To replace the member, {REPLACE_MEMBER}"),
+        Members::Aspen => format!("replace this member: {REPLACE_MEMBER}"),
         Members::Legacy => {
-            "Start a node with an empty data directory and a new ID as a new member".to_owned()
+            "start a node with an empty data directory and a new ID as a new member".to_owned()
         }
     };
-    let advice = format!("{put_back}. If other members serve, they have the data. {replace}");
+    let advice = format!("{put_back}. Otherwise, if other members serve, {replace}");
     match new_cluster {
         Some(NewCluster { data, restore }) => format!(
             "{advice}. Only if no other node is left, begin a new cluster with {data}: {restore}"

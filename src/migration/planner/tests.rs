@@ -142,6 +142,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     ] {
         let command = command(listen, member);
         assert!(command.starts_with(&expected(peer)), "{command}");
+        assert!(!command.contains('\\'), "systemd drops it: {command}");
     }
 }
 

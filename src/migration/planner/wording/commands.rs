@@ -43,7 +43,8 @@ pub(super) fn restore_into(dir: &Path, from: &Path, node: &ConfiguredNode) -> St
 
 /// The commands that move the files of the node in `dir` into a new directory.
 pub(super) fn set_node_aside(dir: &Path) -> String {
-    const OWN_FILES: &str = "\\( -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name metadata.redb -o -name recoveries.jsonl \\)";
+    // The status line of `systemctl status` may lose backslashes.
+    const OWN_FILES: &str = "'(' -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name metadata.redb -o -name recoveries.jsonl ')'";
     let dir = DataDir::new(dir).absolute();
     let to = new_directory(dir.path());
     let dir = shell_quote::path(dir.path());
