@@ -12,12 +12,13 @@ pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
 /// The prefix of the variables that control this crate's tests. In debug builds the configuration
 /// ignores them; in release builds it reports them as unknown.
 const TEST_PREFIX: &str = "ASPEN_TEST_";
+/// The one such variable that release builds obey too. The tests give it to every node.
+const OTHER_HOSTS: &str = "ASPEN_TEST_OTHER_HOSTS";
 
 /// Whether a variable is named like one of the configuration, and is not empty. It may still belong
 /// to other software: see [`is_service_link`].
 pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
     let text = name.to_string_lossy();
-    let is_for_tests = cfg!(debug_assertions) && text.starts_with(TEST_PREFIX);
     // A name in lower case may be a script's own, so it counts only if it is known.
     let is_our_name = words::trim(&text).starts_with(ENV_PREFIX)
         || is_config_variable(name)
@@ -28,7 +29,11 @@ pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
         let is_blank = words::unquoted(&value.to_string_lossy()).is_empty();
         value.is_empty() || is_blank && !durable::exists(value.as_ref())
     };
-    is_our_name && !is_for_tests && !is_empty()
+    is_our_name && !is_for_tests(&text, cfg!(debug_assertions)) && !is_empty()
+}
+
+fn is_for_tests(name: &str, is_debug_build: bool) -> bool {
+    name == OTHER_HOSTS || is_debug_build && name.starts_with(TEST_PREFIX)
 }
 
 pub(super) fn is_config_variable(name: &OsStr) -> bool {
@@ -65,6 +70,14 @@ pub(super) fn is_service_link(name: &OsStr, value: &OsStr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `just soak` runs release builds, and no other test does.
+    #[test]
+    fn a_release_build_takes_only_the_test_variable_that_it_obeys() {
+        assert!(is_for_tests("ASPEN_TEST_OTHER_HOSTS", false));
+        assert!(!is_for_tests("ASPEN_TEST_FAIL_AT", false));
+        assert!(is_for_tests("ASPEN_TEST_FAIL_AT", true));
+    }
 
     #[test]
     fn kubernetes_variables_are_distinguished_from_an_operators() {
