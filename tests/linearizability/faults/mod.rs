@@ -399,10 +399,13 @@ pub(crate) const MIGRATE_LIVE: Fault = Fault {
             testbed.change_engine(victim);
         }
         let hold = Hold::at([COPY, PUBLISH][rng.random_range(0..2)]);
-        let live = hold
-            .environment()
-            .map(|(name, value)| (name.to_owned(), value));
-        testbed.slots.get_mut(&victim).unwrap().environment = live.into();
+        let mut live = Vec::from(
+            hold.environment()
+                .map(|(name, value)| (name.to_owned(), value)),
+        );
+        // A release build, as in a soak, cannot be held. The kill then comes at any step.
+        live.retain(|(name, _)| cfg!(debug_assertions) || !name.starts_with("ASPEN_TEST_"));
+        testbed.slots.get_mut(&victim).unwrap().environment = live;
         testbed.start(victim);
         std::thread::sleep(random_duration(rng));
         testbed.kill(victim);
