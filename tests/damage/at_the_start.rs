@@ -156,6 +156,19 @@ fn a_redb_file_whose_header_counts_no_page_is_repaired() {
     assert_ends_well(&mut cluster, "kept");
 }
 
+/// Regression: the start passed on redb's advice to upgrade the file.
+#[test(slow)]
+fn a_redb_file_with_a_wrong_version_in_either_commit_slot_is_repaired() {
+    let mut cluster = Cluster::all(&["redb"]);
+    fill(cluster.address(1));
+    put(cluster.address(1), "last", "kept");
+    for slot in [64, 192] {
+        cluster.stop(1);
+        flip_near(&state_machine(&cluster, 1), "redb", slot, 1);
+        assert_ends_well(&mut cluster, "kept");
+    }
+}
+
 /// Regression: the start failed with "another program has overwritten" the file.
 #[test(slow)]
 fn a_member_whose_index_has_lost_the_position_repairs_itself() {

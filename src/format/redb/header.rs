@@ -392,6 +392,18 @@ impl Header {
         full_regions > 0 || last_pages > 0
     }
 
+    /// Fails if the version in a commit slot of format 3 is damaged. A reader needs only the current
+    /// slot, but redb opens no file unless it knows the version of both.
+    pub(crate) fn check_slot_versions(&self) -> Result<(), HeaderError> {
+        let other = self.primary() ^ 1;
+        let [own_version, other_version] =
+            [self.primary(), other].map(|n| self.bytes[SLOT_OFFSETS[n]]);
+        if own_version == 3 && other_version != 3 {
+            self.slot(other)?;
+        }
+        Ok(())
+    }
+
     fn layout_fields(&self) -> [u64; 5] {
         [0, 1, 2, 3, 4].map(|n| u64::from(u32::from_le_bytes(self.field(LAYOUT_OFFSET + 4 * n))))
     }

@@ -21,7 +21,7 @@ pub(crate) fn require_usable(state: &Source, metadata: &Metadata) -> Result<(), 
     if state.identity().kind == Kind::Sqlite {
         require_write_version(state)?;
     } else {
-        require_pages(state)?;
+        require_redb_header(state)?;
     }
     require_all_voters(state, metadata)
 }
@@ -40,9 +40,13 @@ fn require_write_version(state: &Source) -> Result<(), SourceError> {
     }
 }
 
-/// Aspen's own reader of redb files goes by their length.
-fn require_pages(state: &Source) -> Result<(), SourceError> {
-    let header = Header::read(state.file()).map_err(SourceError::header(state.path()))?;
+/// Aspen's own reader of redb files needs less of the header than redb does.
+fn require_redb_header(state: &Source) -> Result<(), SourceError> {
+    let header = Header::read(state.file()).and_then(|header| {
+        header.check_slot_versions()?;
+        Ok(header)
+    });
+    let header = header.map_err(SourceError::header(state.path()))?;
     if header.counts_pages() {
         return Ok(());
     }

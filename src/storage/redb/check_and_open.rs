@@ -193,6 +193,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
             // redb itself reports that the file needs an upgrade.
             return Ok(());
         }
+        header.check_slot_versions()?;
         header.check_length()?;
         let mut read = |at, page: &mut [u8]| file.read(at, page);
         tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)?;

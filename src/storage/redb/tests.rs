@@ -3,6 +3,8 @@
 use super::*;
 use crate::format::entry::Request;
 use crate::format::redb::header::Header;
+use crate::migration::planner::damaged_records::require_usable;
+use crate::statefile::reader::{FileRole, Source};
 use crate::statefile::writer;
 use crate::storage::StateMachine as _;
 
@@ -195,4 +197,28 @@ fn an_empty_file_is_no_new_database_and_stays_as_it_is() {
         "{refused}"
     );
     assert_eq!(path.metadata().unwrap().len(), 0);
+}
+
+/// Only the plan of a start names the repair, and only what it finds is repaired.
+#[test]
+fn a_flipped_bit_in_the_header_that_stops_redb_is_found_beforehand() {
+    let (_dir, path) = empty();
+    let intact = std::fs::read(&path).unwrap();
+    let mut missed = Vec::new();
+    // No checksum covers the first 64 bytes, and redb reads the version of each slot before its checksum.
+    for at in (0..=64).chain([192]) {
+        for bit in 0..8 {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1 << bit;
+            std::fs::write(&path, bytes).unwrap();
+            let planned = Source::peek(&path, FileRole::StateMachine)
+                .and_then(|state| require_usable(&state, &state.metadata()?));
+            if planned.is_ok()
+                && let Err(error) = RedbEngine::open(&path)
+            {
+                missed.push(format!("{at}.{bit}: {}", crate::telemetry::Chain(&error)));
+            }
+        }
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
 }
