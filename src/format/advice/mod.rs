@@ -7,6 +7,10 @@
 //! Where the advice ends with a command that is made for one directory, nothing may follow it:
 //! operators copy the rest of the line.
 
+mod missing_data;
+
+pub(crate) use self::missing_data::{Members, MissingData, NewCluster, WrongFile};
+
 /// What the next step depends on. A `repair` is the command line of `aspenctl repair`. It is `None`
 /// if the Raft log has lost entries and goes back to no known backup, because a repair then fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,60 +52,8 @@ pub(crate) enum NodeState {
     LostMember,
     /// The same for a member of a legacy cluster, which has no cluster file.
     LostLegacyMember { id: Option<u64>, set_aside: String },
-    /// The Raft log of a legacy member is out of order. `applied` is the index in its state machine.
-    LegacyLogOutOfOrder {
-        id: u64,
-        peer: String,
-        applied: u64,
-        set_aside: String,
-        restore: String,
-    },
-    /// The Raft log and the state machine do not belong together, or one of them is missing.
-    FilesDoNotFit {
-        wrong_file: WrongFile,
-        members: Members,
-        new_cluster: Option<NewCluster>,
-    },
-    /// The state machine is missing, and the Raft log goes back to its copy in `file`.
-    CopyFitsLog { file: String, put_back: String },
-    /// The data directory has no state machine, but `dir` has one.
-    DataElsewhere { dir: String, put_back: String },
-    /// The data directory has only an older state machine, which `data` describes.
-    OlderCopyLeft { data: String, put_back: String },
-    /// It has only a backup.
-    BackupLeft(NewCluster),
-    /// It had data, and no state machine was found.
-    NothingLeft,
-}
-
-/// Which file keeps a Raft log and a state machine from fitting together.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WrongFile {
-    Unknown,
-    MissingLog,
-    OlderLog,
-    MissingState,
-    ForeignState,
-    OlderSqlite,
-    /// `convert` replaces it with a conversion of a newer SQLite file.
-    OlderRedb {
-        convert: String,
-    },
-    OlderMemorySnapshot,
-}
-
-/// What the other members run, if there are any. A legacy cluster has no cluster file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Members {
-    Aspen,
-    Legacy,
-}
-
-/// The last resort: the command `restore` begins a new cluster with what `data` describes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NewCluster {
-    pub(crate) data: String,
-    pub(crate) restore: String,
+    /// A file is missing, or lacks writes.
+    Missing(MissingData),
 }
 
 /// It is short, because a barred node sends it to its peers, which cut off long texts.
@@ -194,48 +146,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         CorruptBackup => "It cannot be repaired, so use another backup".to_owned(),
         LostMember => format!("To replace the member, {REPLACE_MEMBER}"),
         LostLegacyMember { id, set_aside } => replace_legacy_member(*id, set_aside),
-        LegacyLogOutOfOrder {
-            id,
-            peer,
-            applied,
-            set_aside,
-            restore,
-        } => format!(
-            "If a majority of the members start without this message, they have all writes. Once \
-             they are ready, run this on one of them:\n    aspenctl members remove {id}\n\
-             Then move this node's files away:\n    {set_aside}\n\
-             Start this node with node.id = {id} and cluster.join = true \
-             (ASPEN_CLUSTER__JOIN=true), and run this on one of the others:\n    \
-             aspenctl members add {id} {peer}\n\
-             If no majority is intact, choose one member: of those without this message, or else of \
-             all, the one that has applied the highest index (`aspenctl verify` on its state \
-             machine; here {applied}). Stop all nodes, and begin a new cluster on that member \
-             alone. On this one, the command would be:\n    {restore}\n\
-             Start it, and bring each other member back as above, but without `members remove`"
-        ),
-        FilesDoNotFit {
-            wrong_file,
-            members,
-            new_cluster,
-        } => fit_files(wrong_file, *members, new_cluster.as_ref()),
-        CopyFitsLog { file, put_back } => format!(
-            "The log goes back to {file}, and has the later writes. To go on with it: {put_back}"
-        ),
-        DataElsewhere { dir, put_back } => format!(
-            "To use the data in {dir}, set node.data_dir to that directory, or move the data here \
-             while no node uses it: {put_back}"
-        ),
-        OlderCopyLeft { data, put_back } => {
-            format!("If nothing newer is left, go on with {data}: {put_back}")
-        }
-        BackupLeft(NewCluster { data, restore }) => {
-            format!("If nothing newer is left, restore {data}: {restore}")
-        }
-        NothingLeft => {
-            "To get the data back, put its files back, correct node.data_dir, or restore \
-            a backup (`aspenctl restore`)"
-                .to_owned()
-        }
+        Missing(data) => missing_data::next_step(data),
     }
 }
 
@@ -247,41 +158,6 @@ fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {
          away with the command below, start it with an ID that was never used and cluster.join = \
          true, and add it with `aspenctl members add`. To move the files away: {set_aside}"
     )
-}
-
-fn fit_files(wrong_file: &WrongFile, members: Members, new_cluster: Option<&NewCluster>) -> String {
-    let put_back = match wrong_file {
-        WrongFile::Unknown => {
-            "Put back the two files that this node had when it stopped".to_owned()
-        }
-        WrongFile::MissingLog => "Put the log back if you have it".to_owned(),
-        WrongFile::OlderLog => "Put the newer log back".to_owned(),
-        WrongFile::MissingState => "Put the state machine back if you have it".to_owned(),
-        WrongFile::ForeignState => "Put this node's own state machine back".to_owned(),
-        WrongFile::OlderSqlite => {
-            "This is an older copy of state-machine.db: put the newer one back".to_owned()
-        }
-        WrongFile::OlderRedb { convert } => {
-            format!("If you have newer data in SQLite, convert it with `{convert}`")
-        }
-        WrongFile::OlderMemorySnapshot => "A state machine in memory begins with \
-            memory-snapshot.db, which is missing or older: set cluster.storage_backend to the \
-            engine that this node had before"
-            .to_owned(),
-    };
-    let replace = match members {
-        Members::Aspen => format!("replace this member: {REPLACE_MEMBER}"),
-        Members::Legacy => {
-            "start a node with an empty data directory and a new ID as a new member".to_owned()
-        }
-    };
-    let advice = format!("{put_back}. Otherwise, if other members serve, {replace}");
-    match new_cluster {
-        Some(NewCluster { data, restore }) => format!(
-            "{advice}. Only if no other node is left, begin a new cluster with {data}: {restore}"
-        ),
-        None => advice,
-    }
 }
 
 #[cfg(test)]

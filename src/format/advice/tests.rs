@@ -1,3 +1,4 @@
+use super::MissingData::*;
 use super::NodeState::*;
 use super::*;
 
@@ -6,6 +7,18 @@ fn commands_in(text: &str) -> String {
     let commands = text.split("aspenctl ").skip(1);
     let names = commands.filter_map(|rest| rest.split([' ', '`']).next());
     Vec::from_iter(names).join(" ")
+}
+
+fn assert_advice((state, commands, words): (NodeState, &str, &str)) {
+    let advice = next_step(&state);
+    assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
+    assert!(advice.contains(words), "{state:?}: {advice}");
+    // A corrupt node refuses to make a backup.
+    assert_eq!(
+        advice.contains("Back it up"),
+        state == NoRecentBackup,
+        "{advice}"
+    );
 }
 
 #[test]
@@ -24,22 +37,6 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
     let legacy_member = LostLegacyMember {
         id: Some(3),
         set_aside: shell(),
-    };
-    let backup = || NewCluster {
-        data: "it".to_owned(),
-        restore: "aspenctl restore --from it".to_owned(),
-    };
-    let misfit = |wrong_file, members, new_cluster| FilesDoNotFit {
-        wrong_file,
-        members,
-        new_cluster,
-    };
-    let out_of_order = LegacyLogOutOfOrder {
-        id: 3,
-        peer: "c:7000".to_owned(),
-        applied: 7,
-        set_aside: shell(),
-        restore: backup().restore,
     };
     let table = [
         (NoRecentBackup, "", "Back it up"),
@@ -92,6 +89,31 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
             "/etc/credstore/aspen-node.cluster.toml --replace",
         ),
         (legacy_member, "members members", "members remove 3"),
+    ];
+
+    table.into_iter().for_each(assert_advice);
+}
+
+#[test]
+fn so_does_each_state_of_missing_data() {
+    let shell = || "mv a b".to_owned();
+    let backup = || NewCluster {
+        data: "it".to_owned(),
+        restore: "aspenctl restore --from it".to_owned(),
+    };
+    let misfit = |wrong_file, members, new_cluster| FilesDoNotFit {
+        wrong_file,
+        members,
+        new_cluster,
+    };
+    let out_of_order = LegacyLogOutOfOrder {
+        id: 3,
+        peer: "c:7000".to_owned(),
+        applied: 7,
+        set_aside: shell(),
+        restore: backup().restore,
+    };
+    let table = [
         (
             out_of_order,
             "members members verify restore",
@@ -109,7 +131,7 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
         ),
         (
             misfit(WrongFile::OlderMemorySnapshot, Members::Aspen, None),
-            "join cluster-file",
+            "join cluster-file restore",
             "cluster.storage_backend",
         ),
         (
@@ -139,15 +161,7 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
         (BackupLeft(backup()), "restore", "If nothing newer"),
         (NothingLeft, "restore", "correct node.data_dir"),
     ];
-    for (state, commands, words) in table {
-        let advice = next_step(&state);
-        assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
-        assert!(advice.contains(words), "{state:?}: {advice}");
-        // A corrupt node refuses to make a backup.
-        assert_eq!(
-            advice.contains("Back it up"),
-            state == NoRecentBackup,
-            "{advice}"
-        );
+    for (data, commands, words) in table {
+        assert_advice((Missing(data), commands, words));
     }
 }

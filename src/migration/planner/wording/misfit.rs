@@ -5,7 +5,7 @@ use std::path::Path;
 use super::commands::{restore, set_node_aside};
 use super::{damage, ids, members_of, missing_state};
 use crate::config::settings::Backend;
-use crate::format::advice::{Members, NewCluster, NodeState, WrongFile, next_step};
+use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -19,7 +19,7 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
     let log = files.log.display();
     let describe = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
     let advice = |wrong_file, data: Option<&str>| {
-        next_step(&NodeState::FilesDoNotFit {
+        advice_for(MissingData::FilesDoNotFit {
             wrong_file,
             members: members_of(durable::parent(&files.log)),
             new_cluster: data.map(|data| NewCluster {
@@ -79,12 +79,16 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
 
 const THIS_STATE_MACHINE: &str = "this state machine";
 
+fn advice_for(data: MissingData) -> String {
+    next_step(&NodeState::Missing(data))
+}
+
 pub(crate) fn other_cluster(found: &str, recorded: &str, log: &Path, restore: &str) -> String {
     format!(
         "the state machine belongs to cluster {found}, but the Raft log {} belongs to cluster \
          {recorded}: a backup can only begin a new cluster, and cannot join an existing one. {}",
         log.display(),
-        next_step(&NodeState::FilesDoNotFit {
+        advice_for(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::ForeignState,
             members: Members::Aspen,
             new_cluster: Some(NewCluster {
@@ -121,7 +125,7 @@ pub(super) fn log_missing(members: &[u64], files: &NodeFiles, node: &ConfiguredN
          writes. {}",
         files.log.display(),
         ids(members),
-        next_step(&NodeState::FilesDoNotFit {
+        advice_for(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::MissingLog,
             members: Members::Aspen,
             new_cluster: Some(NewCluster {
@@ -145,7 +149,7 @@ pub(super) fn set_back(
     format!(
         "node {id} must neither serve nor vote with its data, because {}.\n{}",
         disorder.cause(),
-        next_step(&NodeState::LegacyLogOutOfOrder {
+        advice_for(MissingData::LegacyLogOutOfOrder {
             id,
             peer: peer.to_owned(),
             applied: disorder.applied.index,

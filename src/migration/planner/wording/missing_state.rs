@@ -5,7 +5,7 @@ use std::path::Path;
 use super::commands::{restore_in_place_of, restore_into};
 use super::{damage, listed, members_of};
 use crate::format::Kind;
-use crate::format::advice::{NewCluster, NodeState, WrongFile, next_step};
+use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -54,7 +54,7 @@ pub(super) fn data_elsewhere(
         state.display(),
         listed(&signs.paths()),
         dir.start_empty().display(),
-        next_step(&state_without_log(&dir, signs, node))
+        next_step(&NodeState::Missing(data_without_log(&dir, signs, node)))
     )
 }
 
@@ -73,30 +73,24 @@ pub(super) fn purged_log(
         files.iter().find(|file| fits(file)),
         damage::state_without(&dir.sqlite()),
     ) {
-        (Some(file), _) => NodeState::CopyFitsLog {
+        (Some(file), _) => NodeState::Missing(MissingData::CopyFitsLog {
             file: file.path.display().to_string(),
             put_back: put_back(file, dir),
-        },
+        }),
         (
             None,
             repairable @ NodeState::CorruptState {
                 repair: Some(_), ..
             },
         ) => repairable,
-        (None, _) => NodeState::FilesDoNotFit {
+        (None, _) => NodeState::Missing(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::MissingState,
             members: members_of(dir.path()),
-            new_cluster: Some(match files.first() {
-                Some(file) => NewCluster {
-                    data: with_loss(file),
-                    restore: restore_in_place_of(dir.path(), &file.path, node),
-                },
-                None => NewCluster {
-                    data: "a backup of yours, whose path replaces BACKUP".to_owned(),
-                    restore: restore_in_place_of(dir.path(), Path::new("BACKUP"), node),
-                },
+            new_cluster: files.first().map(|file| NewCluster {
+                data: with_loss(file),
+                restore: restore_in_place_of(dir.path(), &file.path, node),
             }),
-        },
+        }),
     };
     format!(
         "{problem}, but the log {} was purged up to {purged}, so it cannot be made again from the log alone. \
@@ -108,14 +102,14 @@ pub(super) fn purged_log(
     )
 }
 
-fn state_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> NodeState {
+fn data_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> MissingData {
     let files = signs.state_files();
     // A whole data directory comes before any single file.
     let elsewhere = files
         .iter()
         .filter(|file| durable::parent(&file.path) != dir.path());
     match (elsewhere.min_by_key(|file| file.rank), files.first()) {
-        (Some(file), _) => NodeState::DataElsewhere {
+        (Some(file), _) => MissingData::DataElsewhere {
             dir: durable::parent(&file.path).display().to_string(),
             put_back: put_back(file, dir),
         },
@@ -126,16 +120,16 @@ fn state_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> Nod
                 true => restore_in_place_of,
                 false => restore_into,
             };
-            NodeState::BackupLeft(NewCluster {
+            MissingData::BackupLeft(NewCluster {
                 data: with_loss(file),
                 restore: restore(dir.path(), &file.path, node),
             })
         }
-        (None, Some(file)) => NodeState::OlderCopyLeft {
+        (None, Some(file)) => MissingData::OlderCopyLeft {
             data: with_loss(file),
             put_back: put_back(file, dir),
         },
-        (None, None) => NodeState::NothingLeft,
+        (None, None) => MissingData::NothingLeft,
     }
 }
 
