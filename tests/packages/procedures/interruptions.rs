@@ -45,6 +45,8 @@ fn interrupt_each_step(unit: &str, command: &str) {
     let mut node = legacy_node::usual(&host, unit, "kill-tore-state-machine");
     let prepare = |node: &mut LegacyNode<'_>| {
         reset(&host, node);
+        // Starting it is a step only while it is inactive, and the steps must keep their numbers.
+        host.ok("systemctl stop network-online.target");
         if command == "rollback" {
             node.ctl("upgrade");
             node.write("later");
