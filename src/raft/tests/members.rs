@@ -35,10 +35,11 @@ impl Cluster {
 
     pub(super) async fn add(&self, on: u64, id: u64, voter: bool) -> Result<(), CommandError> {
         let address = self.addresses[&id].clone();
-        self.node(on)
-            .set_member(id, address, voter)
-            .await
-            .map(|_| ())
+        self.node(on).set_member(id, address, voter).await?;
+        // The leader answers before the new member has learned that it is one.
+        let is_member = || matches!(self.node(id).status().membership, "voter" | "learner");
+        eventually("a new member", || is_member().then_some(())).await;
+        Ok(())
     }
 
     /// Adds a voter and returns the result. Retries while the change is in progress.

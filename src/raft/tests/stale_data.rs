@@ -318,9 +318,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         cluster.dirs[usize::try_from(id).unwrap() - 1] = quick_dir();
         cluster.start_alone(id, true).await;
         cluster.add(3, id, true).await.unwrap();
-        // The leader answers before the new member has learned that it is one.
-        let is_voter = || (cluster.node(id).status().membership == "voter").then_some(());
-        eventually("a new voter", is_voter).await;
+        cluster.until_membership(id, "voter").await;
         let value = get(cluster.node(id), "key").await;
         assert_eq!(value.as_deref(), Some("value"));
     }
