@@ -19,11 +19,12 @@ use crate::telemetry::recent_events::{RecentEvent, recent};
 #[utoipa::path(get, path = "/status", tag = "node",
     responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
 pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let node = app.node()?;
+    node.recheck_differences().await;
     // In this order, an answer never has redb without the migration that is replacing it.
     let (live_migration, status) = (app.live_migration(), app.status().await?);
     let seconds = app.uptime().as_secs_f64();
     let mut body = body(status, VERSION, seconds, app.migration());
-    let node = app.node()?;
     for member in &mut body.members {
         member.http = app.address(&node, member);
     }

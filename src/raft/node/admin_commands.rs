@@ -105,6 +105,12 @@ impl Node {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// Keeps [`status`](Self::status) from reporting a difference in the protection of the members'
+    /// APIs that is gone.
+    pub(crate) async fn recheck_differences(&self) {
+        self.0.service.settings.recheck().await;
+    }
+
     /// Compares the protection of the members' APIs now, and notes in each how it differs.
     pub(crate) async fn note_differences(&self, members: &mut Members) {
         let addresses = members.members.iter().map(|it| (it.id, it.address.clone()));

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::differences::{Difference, UnreachedAddresses};
 use crate::format::wire::member_settings::{ApiProtection, MemberSettings};
@@ -25,6 +25,9 @@ use crate::telemetry::events;
 
 /// The pause between two rounds of questions, and so the time in which a reload is noticed.
 const ROUND_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long `/status` waits for the other members. `aspenctl` gives it 2.5 s in all.
+const RECHECK_TIME: Duration = Duration::from_secs(1);
 
 /// The comparison of this node with the other members; a cheap handle.
 #[derive(Clone)]
@@ -39,7 +42,14 @@ pub(crate) struct SettingsComparison {
 struct LastRound {
     number: u64,
     unreached: BTreeMap<u64, String>,
-    differences: BTreeSet<Difference>,
+    in_protection: BTreeSet<Difference>,
+    in_addresses: BTreeSet<Difference>,
+}
+
+impl LastRound {
+    fn differences(&self) -> BTreeSet<Difference> {
+        &self.in_protection | &self.in_addresses
+    }
 }
 
 /// The result of asking the members once.
@@ -85,7 +95,7 @@ impl SettingsComparison {
 
     /// How member `id` differed in the last round. Each text continues "node ID".
     pub(crate) fn differences_of(&self, id: u64) -> Vec<String> {
-        differences::texts_of(&self.last_round.lock().differences, id)
+        differences::texts_of(&self.last_round.lock().differences(), id)
     }
 
     /// Compares the protection of `members` now. They have their addresses with them, because this
@@ -101,12 +111,32 @@ impl SettingsComparison {
             .collect()
     }
 
+    /// Asks again if the last round found differences in protection, and forgets those that are gone.
+    /// That round may have come between the reloads of two members.
+    pub(crate) async fn recheck(&self) {
+        let unreached = match &*self.last_round.lock() {
+            round if round.in_protection.is_empty() => return,
+            round => round.unreached.clone(),
+        };
+        let mut members = self.members();
+        members.retain(|id, _| !unreached.contains_key(id));
+        if let Ok(answers) = timeout(RECHECK_TIME, self.ask(&members)).await {
+            let found = differences::in_protection(&answers.settings);
+            let mut last_round = self.last_round.lock();
+            last_round.in_protection.retain(|it| found.contains(it));
+        }
+    }
+
     async fn run_round(&self, addresses: &mut UnreachedAddresses) {
         let answers = self.ask(&self.members()).await;
-        let mut found = differences::in_protection(&answers.settings);
-        found.extend(addresses.confirm(&answers.settings));
         let mut last_round = self.last_round.lock();
-        for Difference { member, text } in found.difference(&last_round.differences) {
+        let round = LastRound {
+            number: last_round.number + 1,
+            in_protection: differences::in_protection(&answers.settings),
+            in_addresses: BTreeSet::from_iter(addresses.confirm(&answers.settings)),
+            unreached: answers.unreached,
+        };
+        for Difference { member, text } in &round.differences() - &last_round.differences() {
             tracing::warn!(
                 target: "aspen::raft::compare_settings",
                 MESSAGE_ID = events::MEMBER_SETTINGS_DIFFER,
@@ -114,9 +144,7 @@ impl SettingsComparison {
                 "Node {member} {text}"
             );
         }
-        last_round.number += 1;
-        last_round.unreached = answers.unreached;
-        last_round.differences = found;
+        *last_round = round;
     }
 
     /// The members and their addresses; none if this node is not one of them.

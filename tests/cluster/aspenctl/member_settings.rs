@@ -72,8 +72,10 @@ fn a_new_member_without_tokens_is_named_by_the_command_the_status_the_log_and_a_
     cluster.settings[1] = admin_and_app();
     cluster.configure(2, &[]);
     second.signal(nix::sys::signal::Signal::SIGHUP);
+    eventually("a reload", || cluster.logged(2, "Reloaded: ") > 0);
+    // At once, and not only after the members' next comparison.
     let status = [&*endpoint, "status"];
-    until_printed(|| ctl_as(ADMIN_TOKEN, &cluster, &[], &status), 0, "");
+    printed(&ctl_as(ADMIN_TOKEN, &cluster, &[], &status), 0);
 }
 
 #[test(slow)]

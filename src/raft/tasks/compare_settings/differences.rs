@@ -15,7 +15,7 @@ const MAX_NAMES: usize = 5;
 /// may have begun while the other member was still down.
 const CONFIRMING_ROUNDS: u64 = 2;
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Difference {
     /// The member to look at.
     pub(super) member: u64,
