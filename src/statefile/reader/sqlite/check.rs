@@ -142,3 +142,48 @@ impl SqliteReader {
         Ok((agree.ok_or_else(disagree), rows))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::format::sqlite::SCHEMA;
+
+    const PAGE: usize = 4096;
+    /// The first byte of a page that is an inner page or a leaf of a table, or a leaf of an index.
+    const PAGE_TYPES: [u8; 3] = [5, 13, 10];
+
+    /// The file has several pieces, so SQLite's check waits for a scan that may end at any point.
+    #[test]
+    fn a_lost_or_misplaced_page_is_found_in_each_part_of_a_large_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state-machine.db");
+        let rows = "WITH RECURSIVE numbers(n) AS (VALUES (1) UNION SELECT n + 1 FROM numbers LIMIT 4000) \
+             INSERT INTO state_machine_kv SELECT format('%05d', n), format('%01000d', n) FROM numbers";
+        let connection = rusqlite::Connection::open(&path).unwrap();
+        connection.execute_batch(&[SCHEMA, rows].concat()).unwrap();
+        drop(connection);
+        let intact = std::fs::read(&path).unwrap();
+        let passes = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            let reader = SqliteReader::open(&path).unwrap();
+            matches!(reader.check_sequentially(&|| false), Ok(Ok(_)))
+        };
+        assert!(passes(&intact));
+
+        for page_type in PAGE_TYPES {
+            // The first pages are the roots of the tables.
+            let starts = (8 * PAGE..intact.len()).step_by(PAGE);
+            let starts = Vec::from_iter(starts.filter(|start| intact[*start] == page_type));
+            let last = starts.len() - 1;
+            for (number, other) in [(0, last), (last / 2, last), (last, 0)] {
+                let (start, other) = (starts[number], starts[other]);
+                for page in [&[0; PAGE], &intact[other..other + PAGE]] {
+                    let mut bytes = intact.clone();
+                    bytes[start..start + PAGE].copy_from_slice(page);
+                    assert!(!passes(&bytes), "type {page_type}, at {start}");
+                }
+            }
+        }
+    }
+}
