@@ -250,6 +250,11 @@ fn problems_of_node(
              to begin without data"
                 .to_owned(),
         ),
+        // The node learns that it was added only with the data.
+        "joining" if is_member => problems.push(
+            "was added, but has no data yet. If that lasts, the leader's journal says why"
+                .to_owned(),
+        ),
         "joining" => problems.push(format!(
             "waits to be added: aspenctl members add {id} HOST:PORT"
         )),

@@ -162,6 +162,19 @@ fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing(
 }
 
 #[test(slow)]
+fn the_status_asks_to_add_an_empty_node_only_until_it_is_added() {
+    let machines = Machines::new();
+    let _nodes = [1, 2].map(|id| machines.start(id, id));
+    let second = format!("--endpoint=http://{}", machines.api(2));
+    let status = || machines.ctl(1, &[&second, "status"]);
+    until_printed(status, 1, "! node 2 waits to be added");
+    // Nothing listens there, so the node gets no data.
+    let learner = ["members", "add", "2", &machines.peer(3), "--learner"];
+    printed(&machines.ctl(1, &learner), 0);
+    until_printed(status, 1, "! node 2 was added, but has no data yet");
+}
+
+#[test(slow)]
 fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
     let machines = Machines::new();
     let [_first, _second, third] = machines.three();
