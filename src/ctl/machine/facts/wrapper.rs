@@ -12,8 +12,11 @@ use std::str::Chars;
 use super::programs;
 use crate::config::launch::Launch;
 use crate::ctl::machine::read_text;
+use crate::fs::durable;
 
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+/// Linux reads no more of a `#!` line.
+const SHEBANG_BYTES: u64 = 256;
 /// Words before a command that do not change what it gets.
 const PREFIXES: [&str; 9] = [
     "exec", "nohup", "command", "if", "then", "else", "do", "{", "env",
@@ -82,6 +85,15 @@ fn program_file(word: Option<&String>, launch: &Launch) -> PathBuf {
     }
 }
 
+/// Reads only the start of `program`, because this is asked for each service of the machine.
+fn is_shell_script(program: &Path) -> bool {
+    let start = durable::read_regular_following_links(program, SHEBANG_BYTES).unwrap_or_default();
+    let text = String::from_utf8_lossy(&start);
+    let interpreter = text.strip_prefix("#!").and_then(|it| it.lines().next());
+    let mut words = interpreter.unwrap_or_default().split_whitespace();
+    words.any(|word| SHELLS.contains(&file_name(word)))
+}
+
 fn assignment(word: &str) -> Option<(&str, &str)> {
     let (name, value) = word.split_once('=')?;
     (!name.is_empty() && name.chars().all(is_in_name)).then_some((name, value))
@@ -126,10 +138,7 @@ impl<'a> ShellReader<'a> {
         };
         if !SHELLS.contains(&file_name(program)) {
             let file = program_file(Some(program), launch);
-            let text = read_text(&file).unwrap_or_default();
-            let interpreter = text.strip_prefix("#!").and_then(|it| it.lines().next());
-            let mut words = interpreter.unwrap_or_default().split_whitespace();
-            if words.any(|word| SHELLS.contains(&file_name(word))) {
+            if is_shell_script(&file) {
                 self.parameters.clone_from(&launch.arguments);
                 self.source(file);
             }
