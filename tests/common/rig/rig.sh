@@ -66,7 +66,7 @@ root() {
   # shellcheck disable=SC1091
   [ "$(. /etc/os-release; echo "$ID")" != debian ] || suite=$(. /etc/os-release; echo "$VERSION_CODENAME")
   suite=${ASPEN_TEST_SUITE:-$suite}
-  made="$suite $packages, one generator"
+  made="$suite $packages, one generator, few units, curve25519"
   mkdir -p "$target"
   exec 9>"$base.lock"
   flock 9
@@ -77,10 +77,27 @@ root() {
     die "debootstrap failed; see $base.log"
   # Makes each machine choose its own identity when it boots.
   : >"$new/etc/machine-id"
-  # Each generator runs at every daemon-reload, and the others have no work in a container.
-  find "$new/lib/systemd/system-generators/" -type f ! -name systemd-fstab-generator -delete
+  lighten "$new"
   echo "$made" >"$new/made"
   mv "$new" "$base"
+}
+
+# lighten ROOT: removes work that each command in a machine pays for, and that no test is about.
+lighten() {
+  local unit
+  # Each generator runs at every daemon-reload, and the others have no work in a container.
+  find "$1/lib/systemd/system-generators/" -type f ! -name systemd-fstab-generator -delete
+  # A daemon-reload also reads the units again. These are for hardware, consoles and housekeeping.
+  # aspenctl still meets other services: running, stopped and masked ones, aliases and scripts.
+  for unit in '*initrd*' '*cryptsetup*' '*veritysetup*' 'integritysetup*' 'cryptdisks*' 'kmod*' 'modprobe@*' \
+    '*binfmt*' 'sys-*.mount' 'dev-hugepages.*' 'e2scrub*' 'fstrim.*' '*quota*' '*getty*' 'autovt@*' \
+    'debug-shell.*' 'system-update*' 'apt-daily-upgrade.*' apt-daily.timer 'dpkg-db-backup.*' \
+    dbus-org.freedesktop.{hostname1,locale1,timedate1}.service \
+    systemd-{ask-password,firstboot,fsck,initctl,modules-load,networkd,pcrphase,pstore,repart,sysext,update-utmp}'*'; do
+    find "$1"/{lib,etc}/systemd/system/ -name "$unit" -prune -exec rm -r {} +
+  done
+  # The default, post-quantum key exchange is most of the work of a short connection.
+  echo 'KexAlgorithms curve25519-sha256' >"$1/etc/ssh/ssh_config.d/quick.conf"
 }
 
 # A number that is unique to the machine on this host.
