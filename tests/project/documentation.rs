@@ -28,6 +28,7 @@ const FOREIGN: &[&str] = &[
     "--include-ignored",
     "--key",
     "--lib",
+    "--list",
     "--locked",
     "--manifest-path",
     "--memory",

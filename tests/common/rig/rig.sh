@@ -14,6 +14,9 @@
 #   rig.sh boot b --address=10.0.0.2
 #   curl http://10.0.0.1:8080/health
 #
+# To reboot a machine, use `off` (or `cut`, for a power cut), and then `boot` with the same
+# arguments. ASPEN_TEST_SUITE chooses the Debian release, and ASPEN_TEST_SITE a separate set of machines.
+#
 # A machine is one sparse disk image: ext4, in a loop device. It holds what the
 # machine changes of the shared root (an overlay) and, without an overlay in
 # between, /var/lib/aspen. So a power cut loses exactly what was not synced.
