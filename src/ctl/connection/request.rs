@@ -164,6 +164,9 @@ impl Sender {
             built = built.header("idempotency-key", key);
         }
         let sent = match request.body {
+            // Without a length, ureq sends an empty chunk after the headers. A node that answers
+            // before that arrives closes the connection, and the next request on it fails.
+            None if request.method == "POST" => self.run(built.body(""), wait),
             None => self.run(built.body(()), wait),
             Some(body) => {
                 let built = built.header("content-type", "application/json");
@@ -288,7 +291,32 @@ pub(crate) fn parse_answer<T: DeserializeOwned>(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::io::{BufRead as _, BufReader};
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    fn a_request_without_a_body_ends_with_its_headers() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let tls = ClientTls::new(None, None, None).unwrap();
+        let sender = Sender::new(tls, BearerToken::fixed(None), None);
+        for method in ["GET", "POST", "DELETE"] {
+            let request = HttpRequest {
+                method,
+                ..HttpRequest::get("/")
+            };
+            let head: String = std::thread::scope(|scope| {
+                scope.spawn(|| drop(sender.send(&endpoint, request, None, Wait::Normal)));
+                let connection = BufReader::new(listener.accept().unwrap().0);
+                let lines = connection.lines().map(Result::unwrap);
+                lines.take_while(|line| !line.is_empty()).collect()
+            });
+            assert!(head.starts_with(method), "{head}");
+            assert!(!head.contains("transfer-encoding"), "{head}");
+        }
+    }
 
     #[test]
     fn a_key_keeps_its_slashes_and_other_url_syntax_is_encoded() {
