@@ -228,6 +228,12 @@ fn answer(
             Ok(future) => future.await.unwrap_or_else(|never| match never {}),
             Err(refused) => refused,
         };
+        // If the route has left the body unread, and its rest has not arrived, hyper closes the
+        // connection. It must decide that before it writes the head, to say `Connection: close`.
+        let has_unread_input = activity.lock().has_unread_input;
+        if has_unread_input {
+            tokio::task::yield_now().await;
+        }
         guard.add_response_headers(response.headers_mut());
         let holds_memory = response.extensions().get::<HoldsMemory>().is_some();
         let timeouts = holds_memory.then_some(timeouts);

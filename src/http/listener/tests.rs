@@ -223,6 +223,37 @@ async fn an_unfinished_body_fails_in_its_route_and_closes_the_connection() {
     server.stop().await;
 }
 
+/// Without the header, a client would send its next request on the closed connection.
+#[tokio::test]
+async fn an_answer_before_the_end_of_the_body_says_that_the_connection_closes() {
+    let server = start(LONG_TIMEOUTS, &settings()).await;
+    for line in ["GET /", "POST /", "POST /unknown"] {
+        for unfinished in [
+            "Content-Length: 10\r\n\r\n",
+            "Content-Length: 10\r\n\r\n12345",
+            "Transfer-Encoding: chunked\r\n\r\n",
+        ] {
+            let request = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{unfinished}");
+            let answer = server.ask(&request).await;
+            let says_so = answer.contains("connection: close\r\n");
+            assert!(says_so, "{request:?}: {answer}");
+        }
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_unread_body_that_has_arrived_leaves_the_connection_open() {
+    let server = start(LONG_TIMEOUTS, &settings()).await;
+    let unread = POST.replace("/read", "/unknown");
+    let mut stream = server.send(&format!("{unread}1234567890")).await;
+    let answer = until(&mut stream, "\r\n\r\n").await;
+    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+    stream.write_all(GET.as_bytes()).await.unwrap();
+    until(&mut stream, "hello").await;
+    server.stop().await;
+}
+
 #[tokio::test]
 async fn a_client_that_does_not_read_its_answer_is_disconnected() {
     let times = Timeouts {
