@@ -113,11 +113,14 @@ pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)?;
+        let mut previous = format!(": {}", self.0);
         for source in std::iter::successors(self.0.source(), |&error| error.source()) {
             // rustls appends a link for programmers when a peer is killed.
             let text = source.to_string();
             let text = text.split(": https://docs.rs/").next().unwrap_or_default();
-            write!(f, ": {text}")?;
+            // rusqlite repeats its message after the error code.
+            write!(f, ": {}", text.strip_suffix(&previous).unwrap_or(text))?;
+            previous = format!(": {text}");
         }
         Ok(())
     }

@@ -275,3 +275,16 @@ fn a_standard_error_that_nobody_reads_stops_nothing() {
         ]
     );
 }
+
+#[test]
+fn an_error_of_sqlite_has_its_message_once_and_its_code() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("text.db");
+    fs::write(&file, "text ".repeat(200)).unwrap();
+    let connection = rusqlite::Connection::open(file).unwrap();
+    let error = connection.execute_batch("VACUUM").unwrap_err();
+    assert_eq!(
+        Chain(&error).to_string(),
+        "file is not a database: Error code 26"
+    );
+}
