@@ -38,7 +38,7 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let facts = read_facts(&own, from, &machine)?;
     plan::plan(&own, &facts)?.carry_out(consent, json, || {
         let mut sheet = FactSheet::new(format!(
-            "Done. {} serves the backup. Make a new one: no earlier one can serve a repair.",
+            "Done. {} serves the backup. Make a new backup now: a repair cannot use older ones.",
             own.service.unit()
         ));
         summary::add_result(&mut sheet, &own.data_dir());
