@@ -52,6 +52,7 @@ mutants *arguments:
 # The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --test integration linearizability::nodes_of_two_releases -- --nocapture
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --include-ignored --nocapture
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration migration::recorded::dry_run
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --lib -- storage::tests::faults storage::tests::salvage
