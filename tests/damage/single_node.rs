@@ -362,6 +362,30 @@ fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
 }
 
 #[test]
+fn a_restore_from_a_directory_warns_of_each_backup_without_a_time() {
+    let dir = filled("sqlite");
+    let backups = dir.join("backups");
+    let intact = backups.join(&listing(&backups)[0]);
+    let changes = [
+        ("downloaded.db", "DELETE FROM state_machine_meta"),
+        ("corrupt.db", "UPDATE state_machine_meta SET value = x'7b'"),
+    ];
+    for (name, change) in changes {
+        std::fs::copy(&intact, backups.join(name)).unwrap();
+        let connection = rusqlite::Connection::open(backups.join(name)).unwrap();
+        let sql = format!("{change} WHERE key = 'backup_contents'");
+        assert_eq!(connection.execute(&sql, []), Ok(1));
+    }
+    let restore = ["restore", "--data-dir=new", "--node-id=1", "--from=backups"];
+    let restored = offline(&dir, &restore);
+    assert_eq!(restored.code, 0, "{restored:?}");
+    for (name, _) in changes {
+        let warning = format!("{name} has no readable backup time");
+        assert!(restored.err.contains(&warning), "{restored:?}");
+    }
+}
+
+#[test]
 fn the_advice_for_a_damaged_backup_is_another_backup() {
     let dir = filled("sqlite");
     let backup = dir.join("backups").join(&listing(&dir.join("backups"))[0]);

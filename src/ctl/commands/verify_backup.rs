@@ -104,13 +104,20 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
         if name.contains(names::TEMPORARY) || durable::require_file(&file).is_err() {
             continue;
         }
-        match backed_up_at(&file) {
-            Ok(Some(at)) => backups.push((at, file)),
-            // It may be the newest backup.
-            Err(error) if name.ends_with(".db") => {
-                output::stderr_line(&format!("Warning: skipped, because {}", Chain(&error)));
+        let why = match backed_up_at(&file) {
+            Ok(Some(at)) => {
+                backups.push((at, file));
+                continue;
             }
-            _ => {}
+            Ok(None) => format!(
+                "{} has no readable backup time; to restore it, name the file",
+                file.display()
+            ),
+            Err(error) => Chain(&error).to_string(),
+        };
+        // It may be the newest backup.
+        if name.ends_with(".db") {
+            output::stderr_line(&format!("Warning: skipped, because {why}"));
         }
     }
     let none = || CtlError::Data(format!("{} holds no backup; name a file", dir.display()));
@@ -121,7 +128,7 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
         .ok_or_else(none)
 }
 
-/// `None` for a state machine that is no backup.
+/// `None` for a state machine that `aspenctl backup` did not save, or whose summary is corrupt.
 fn backed_up_at(path: &Path) -> Result<Option<OffsetDateTime>, SourceError> {
     let metadata = Source::peek(path, FileRole::StateMachine)?.metadata_without_ttls()?;
     Ok(metadata
