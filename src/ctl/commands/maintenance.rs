@@ -141,7 +141,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     if !json && !accept && !left.is_empty() {
         let left = output::nodes(&left);
         output::line(&format!(
-            "Not checked: {left}. With --all, every member is."
+            "Not checked: {left}. Use --all to check every member."
         ))?;
     }
     if !json && accept && damaged.is_empty() {
