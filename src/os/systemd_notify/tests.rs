@@ -229,11 +229,11 @@ fn a_service_manager_that_does_not_read_blocks_nobody_and_gets_the_last_message(
     );
 }
 
-/// Runs [`a_service`] in a child process, because all tests of a process share its environment.
+/// Runs the test below as a service, in a child process, because all tests of a process share its environment.
 fn service(manager: &Manager) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--exact", "os::systemd_notify::tests::a_service"])
+        .args(["--exact", "os::systemd_notify::tests::the_environment_says_where_the_service_manager_is_and_what_it_expects"])
         .env("ASPEN_TEST_SERVICE", "1")
         .env("NOTIFY_SOCKET", manager.address())
         .env("WATCHDOG_USEC", "60000000")
@@ -241,18 +241,13 @@ fn service(manager: &Manager) -> Command {
     command
 }
 
-/// Does its work only in the process that [`service`] starts.
-#[test]
-fn a_service() {
-    if std::env::var_os("ASPEN_TEST_SERVICE").is_none() {
-        return;
-    }
-    let notify = Notify::from_env();
-    notify.ready(&format!("{:?}", notify.watchdog()));
-}
-
 #[test]
 fn the_environment_says_where_the_service_manager_is_and_what_it_expects() {
+    if std::env::var_os("ASPEN_TEST_SERVICE").is_some() {
+        let notify = Notify::from_env();
+        notify.ready(&format!("{:?}", notify.watchdog()));
+        return;
+    }
     let manager = Manager::new();
     let run = |command: &mut Command| assert!(command.output().unwrap().status.success());
     run(&mut service(&manager));
