@@ -27,5 +27,11 @@ fn main() -> std::process::ExitCode {
             "packages",
         ],
         slow: &["linearizability", "systemd", "packages"],
+        weights: &[
+            ("cluster", 2),
+            ("linearizability", 3),
+            ("systemd", 3),
+            ("packages", 3),
+        ],
     })
 }

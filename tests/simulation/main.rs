@@ -55,6 +55,7 @@ fn main() -> ExitCode {
     harness::run(&harness::Suites {
         first: &[],
         slow: &[""],
+        weights: &[],
     })
 }
 
@@ -106,7 +107,11 @@ fn a_cluster_under_random_faults_is_linearizable() {
         };
         return run(seed, faults);
     }
-    let few = if common::seed::is_sampled() { 1 } else { 2 };
+    let few = if common::seed::is_sampled() && !common::all_tests_required() {
+        1
+    } else {
+        2
+    };
     let count = soak.map_or(times(few, 4).into(), |_| u64::MAX);
     let (first, began) = (seed(), Instant::now());
     let left = Mutex::new(first..first.saturating_add(count));

@@ -5,7 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The most tests at once. Each may hold some nodes, loop devices or machines.
+/// The most weight at once. Tests that wait can all wake up together, and idle processors say nothing
+/// about that. An ordinary test weighs 1.
 pub(super) const MOST: usize = 12;
 /// For how long the processors are watched before a decision.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -13,27 +14,33 @@ const WINDOW: Duration = Duration::from_millis(100);
 const IDLE_TICKS: u64 = 5;
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
+static WEIGHT: AtomicUsize = AtomicUsize::new(0);
 
 /// A test that runs, until this is dropped.
-pub(super) struct Admitted(());
+pub(super) struct Admitted {
+    weight: usize,
+}
 
-pub(super) fn wait() -> Admitted {
+pub(super) fn wait(weight: usize) -> Admitted {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     while RUNNING.load(Ordering::Relaxed) >= processors {
         let before = idle_ticks();
         std::thread::sleep(WINDOW);
-        if idle_ticks() >= before + IDLE_TICKS {
+        let fits = WEIGHT.load(Ordering::Relaxed) + weight <= MOST;
+        if fits && idle_ticks() >= before + IDLE_TICKS {
             break;
         }
     }
     RUNNING.fetch_add(1, Ordering::Relaxed);
-    Admitted(())
+    WEIGHT.fetch_add(weight, Ordering::Relaxed);
+    Admitted { weight }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
+        WEIGHT.fetch_sub(self.weight, Ordering::Relaxed);
         RUNNING.fetch_sub(1, Ordering::Relaxed);
     }
 }

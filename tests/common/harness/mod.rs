@@ -53,6 +53,8 @@ pub struct Suites {
     pub first: &'static [&'static str],
     /// All their tests are slow, without `#[test(slow)]`.
     pub slow: &'static [&'static str],
+    /// Their tests run several nodes or machines, and count as so many ordinary ones.
+    pub weights: &'static [(&'static str, usize)],
 }
 
 /// The `main` of a test program.
@@ -79,7 +81,10 @@ pub fn run(suites: &Suites) -> ExitCode {
     let trials = tests.iter().map(|test| {
         let name = test.name();
         let is_slow = test.is_slow || position_in(suites.slow, test).is_some();
-        Trial::ignorable_test(name, move || trial(name, capture)).with_ignored_flag(is_slow)
+        let mut weights = suites.weights.iter();
+        let weight = weights.find(|(suite, _)| name.starts_with(suite));
+        let weight = weight.map_or(1, |(_, weight)| *weight);
+        Trial::ignorable_test(name, move || trial(name, weight, capture)).with_ignored_flag(is_slow)
     });
     let conclusion = libtest_mimic::run(&arguments, trials.collect());
     let missing = MISSING.lock().unwrap();
@@ -89,15 +94,15 @@ pub fn run(suites: &Suites) -> ExitCode {
     }
     if !(arguments.ignored || arguments.include_ignored || arguments.list) {
         eprintln!(
-            "The slow tests were ignored. To run them too: cargo test -- --include-ignored; with every \
-             case, and all that they need: .ci/run"
+            "The slow tests were ignored. To run them too: cargo test -- --include-ignored; with all \
+             that they need: .ci/run"
         );
     }
     conclusion.exit_code()
 }
 
-fn trial(name: &str, capture: bool) -> Result<Completion, Failed> {
-    let _admitted = admission::wait();
+fn trial(name: &str, weight: usize, capture: bool) -> Result<Completion, Failed> {
+    let _admitted = admission::wait(weight);
     let missing = process::run(name, capture)?;
     if missing.is_empty() {
         return Ok(Completion::Completed);
