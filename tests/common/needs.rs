@@ -19,6 +19,19 @@ pub fn all_tests_required() -> bool {
 /// should list. Fails where all tests are required.
 pub fn skip(what: &str) {
     assert!(!all_tests_required(), "this needs {what}");
+    report(what);
+}
+
+/// Like [`skip`], for what only `.ci/run --release` provides.
+pub fn skip_until_release(what: &str) {
+    if crate::seed::is_sampled() {
+        report(what);
+    } else {
+        skip(what);
+    }
+}
+
+fn report(what: &str) {
     let report = std::env::var_os(REPORT_FILE);
     let report = report.unwrap_or_else(|| panic!("this needs {what}"));
     let mut report = std::fs::File::options().append(true).open(report).unwrap();
@@ -77,5 +90,5 @@ pub(crate) fn advice(missing: &BTreeSet<String>) -> String {
         format!("  apt-get install --no-install-recommends {packages}\n")
     });
     let steps: String = install.into_iter().chain(steps).collect();
-    steps + "Or run .ci/run as root, which provides everything.\n"
+    steps + "Or run .ci/run --release as root, which provides everything.\n"
 }

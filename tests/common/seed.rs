@@ -22,15 +22,41 @@ pub fn rng() -> MutexGuard<'static, StdRng> {
     RNG.lock().unwrap()
 }
 
-/// Whether a test may leave out some of its cases. In CI and in the long form, none may.
+/// Whether a test may leave out some of its cases. Before a release and in the long form, none may.
 pub fn is_sampled() -> bool {
-    !crate::all_tests_required() && std::env::var_os("ASPEN_TEST_EXHAUSTIVE").is_none()
+    let is_set = |name| std::env::var_os(name).is_some();
+    !is_set("ASPEN_TEST_ALL_CASES") && !is_set("ASPEN_TEST_EXHAUSTIVE")
+}
+
+/// The numbers, from 1, of the steps that a sweep breaks. A [sampled](is_sampled) run takes the first
+/// step, the last, and those around the turning point: the first step that begins with `turning_point`,
+/// and the one after it. That is where a service stops, or a file is published.
+pub fn steps(plan: &[String], turning_point: &str) -> Vec<usize> {
+    let turn = plan.iter().position(|step| step.starts_with(turning_point));
+    let mut fixed = vec![1, plan.len()];
+    fixed.extend(turn.iter().flat_map(|index| [index + 1, index + 2]));
+    (1..=plan.len())
+        .filter(|number| fixed.contains(number) || !is_sampled())
+        .collect()
 }
 
 /// `count` of the cases, in their order; all of them unless this run [is sampled](is_sampled). Each
-/// test gets a sample of its own, so that the tests together cover more.
+/// test gets cases of its own, so that the tests together cover more.
+pub fn choose<T>(count: usize, cases: impl IntoIterator<Item = T>) -> Vec<T> {
+    choose_with(&[], count, Vec::from_iter(cases))
+}
+
+/// Like [`choose`], but CI adds the first case and the last.
 pub fn sample<T>(count: usize, cases: impl IntoIterator<Item = T>) -> Vec<T> {
     let cases = Vec::from_iter(cases);
+    if crate::all_tests_required() {
+        choose_with(&[0, cases.len().saturating_sub(1)], count, cases)
+    } else {
+        choose(count, cases)
+    }
+}
+
+fn choose_with<T>(fixed: &[usize], count: usize, cases: Vec<T>) -> Vec<T> {
     if !is_sampled() || cases.len() <= count {
         return cases;
     }
@@ -42,7 +68,7 @@ pub fn sample<T>(count: usize, cases: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut rng = StdRng::seed_from_u64(hasher.finish());
     let chosen = index::sample(&mut rng, cases.len(), count).into_vec();
     let numbered = cases.into_iter().enumerate();
-    let kept = numbered.filter(|(at, _)| chosen.contains(at));
+    let kept = numbered.filter(|(at, _)| chosen.contains(at) || fixed.contains(at));
     kept.map(|(_, case)| case).collect()
 }
 

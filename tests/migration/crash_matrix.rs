@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use common::outcome::Outcome;
 use common::scenario::{Scenario, write_older_state};
-use common::seed::is_sampled;
+use common::seed::{self, is_sampled};
 use common::{convert, listing, read, some};
 
 /// A backup whose name the operator chose, by a clock that is behind.
@@ -42,10 +42,12 @@ struct CrashPair {
 pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
     let (expected, operations) = scenario.copy().complete_traced();
     assert!(operations.len() > 4, "{operations:#?}");
-    let firsts: Vec<usize> = (1..=operations.len()).collect();
+    let mut firsts = seed::steps(&operations, "rename state-machine");
+    firsts.extend(seed::choose(1, 1..=operations.len()));
+    firsts.sort_unstable();
+    firsts.dedup();
     let seconds = Mutex::new(Vec::new());
-    some(
-        3,
+    common::each(
         &firsts,
         |n| format!("died at {n}"),
         |&first| {

@@ -4,7 +4,7 @@ use crate::packages::artifacts::{self, Kind};
 use aspen::telemetry::events;
 use common::fixture;
 pub(crate) use common::rig::node::{HEALTH, SERVES};
-use common::rig::{Machine, text};
+use common::rig::{Machine, Part, text};
 use std::ops::Deref;
 
 /// The fixture of a single-node cluster, which can serve without peers.
@@ -26,18 +26,22 @@ impl Deref for Host {
 impl Host {
     /// `None` where there is no package or no machine.
     pub(crate) fn boot(kind: Kind) -> Option<Self> {
-        let (package, next) = (artifacts::package(kind)?, artifacts::next(kind)?);
-        let machine = Machine::boot(&[])?;
-        machine.write("/root/this", std::fs::read(package).unwrap());
-        machine.write("/root/next", std::fs::read(next).unwrap());
-        Some(Self(machine))
+        Self::boot_with(kind, None)
     }
 
     /// A machine on which this tree's Debian package is installed.
     pub(crate) fn installed() -> Option<Self> {
-        let host = Self::boot(Kind::Deb)?;
-        host.dpkg("-i /root/this");
-        Some(host)
+        let package = artifacts::package(Kind::Deb)?;
+        Self::boot_with(Kind::Deb, Some(Part::Package(&package)))
+    }
+
+    fn boot_with(kind: Kind, installed: Option<Part<'_>>) -> Option<Self> {
+        let package = artifacts::package(kind)?;
+        let next = artifacts::next(kind)?;
+        let mut parts = Vec::from_iter(installed);
+        parts.push(Part::File(&package, "/root/this".to_owned()));
+        parts.push(Part::File(&next, "/root/next".to_owned()));
+        Machine::boot_with(&parts).map(Self)
     }
 
     /// A machine with this tree's Debian package and a new node that is enabled and running.

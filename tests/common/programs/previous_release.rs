@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::needs::{skip, skip_until_release};
 use crate::paths::target_dir;
-use crate::skip;
 
 const RELEASES: &str = include_str!("../../fixtures/previous-release");
 
@@ -15,16 +15,26 @@ fn releases() -> impl Iterator<Item = (&'static str, &'static str)> {
 
 /// Where `aspen-node` of the release before is; [`skip`]s if it is not built. `aspenctl` is beside it.
 pub fn previous_release() -> Option<PathBuf> {
-    node_of_release(releases().next().unwrap().0)
+    let node = built_node(releases().next().unwrap().1);
+    if node.is_none() {
+        skip("the previous release");
+    }
+    node
 }
 
-/// The same for the release `version`.
+/// The same for the older release `version`, which only `.ci/run --release` builds.
 pub fn node_of_release(version: &str) -> Option<PathBuf> {
     let (_, commit) = releases().find(|(name, _)| *name == version).unwrap();
-    let dir = target_dir().join("previous-release").join(commit);
-    if !dir.join("aspenctl").exists() {
-        skip("the previous release");
-        return None;
+    let node = built_node(commit);
+    if node.is_none() {
+        skip_until_release("older releases");
     }
-    Some(dir.join("aspen-node"))
+    node
+}
+
+fn built_node(commit: &str) -> Option<PathBuf> {
+    let dir = target_dir().join("previous-release").join(commit);
+    dir.join("aspenctl")
+        .exists()
+        .then(|| dir.join("aspen-node"))
 }

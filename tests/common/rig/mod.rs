@@ -75,7 +75,34 @@ impl Network {
 
     /// Boots a machine that is reached at `address`, in 10.0.0.0/24.
     pub fn boot(&self, name: &str, address: Ipv4Addr, programs: &[&str]) -> Machine {
-        Machine::new(name, Some(address), programs, Arc::clone(&self.0))
+        self.boot_with(name, address, &Part::programs(programs))
+    }
+
+    pub fn boot_with(&self, name: &str, address: Ipv4Addr, parts: &[Part<'_>]) -> Machine {
+        Machine::new(name, Some(address), parts, Arc::clone(&self.0))
+    }
+}
+
+/// What a machine has from its first boot on.
+pub enum Part<'a> {
+    /// This Debian package is installed.
+    Package(&'a Path),
+    /// A file of the host, read-only, and its path in the machine.
+    File(&'a Path, String),
+}
+
+impl<'a> Part<'a> {
+    fn programs(programs: &[&'a str]) -> Vec<Self> {
+        let in_usr_bin = |path: &'a Path| {
+            let name = path.file_name().unwrap().display();
+            Self::File(path, format!("/usr/bin/{name}"))
+        };
+        programs
+            .iter()
+            .copied()
+            .map(Path::new)
+            .map(in_usr_bin)
+            .collect()
     }
 }
 
@@ -90,21 +117,28 @@ impl Machine {
     /// Boots a machine in which each of `programs` is `/usr/bin/` and its name;
     /// `None` where there can be none.
     pub fn boot(programs: &[&str]) -> Option<Self> {
-        Some(Self::new(NAME, None, programs, Site::open()?))
+        Self::boot_with(&Part::programs(programs))
     }
 
-    fn new(name: &str, address: Option<Ipv4Addr>, programs: &[&str], site: Arc<Site>) -> Self {
-        let bind = |program: &&str| {
-            let name = Path::new(program).file_name().unwrap().to_str().unwrap();
-            format!("--bind-ro={program}:/usr/bin/{name}")
-        };
-        let address = address.map(|address| format!("--address={address}"));
+    pub fn boot_with(parts: &[Part<'_>]) -> Option<Self> {
+        Some(Self::new(NAME, None, parts, Site::open()?))
+    }
+
+    fn new(name: &str, address: Option<Ipv4Addr>, parts: &[Part<'_>], site: Arc<Site>) -> Self {
+        let mut arguments = Vec::from_iter(address.map(|address| format!("--address={address}")));
+        for part in parts {
+            match part {
+                Part::Package(package) => {
+                    ok(rig(&["clone", name]).arg(package));
+                }
+                Part::File(file, to) => {
+                    arguments.push(format!("--bind-ro={}:{to}", file.display()))
+                }
+            }
+        }
         let machine = Self {
             name: name.to_owned(),
-            arguments: address
-                .into_iter()
-                .chain(programs.iter().map(bind))
-                .collect(),
+            arguments,
             _site: site,
         };
         machine.start();

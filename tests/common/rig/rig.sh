@@ -64,7 +64,7 @@ need() {
 # host, because it runs programs that were built here, or the later one that
 # ASPEN_TEST_SUITE names. `made` comes last and
 # names what it was made from, so that half a root, or another one, is not used.
-root() {
+root() (
   local suite=bookworm packages=systemd,systemd-sysv,dbus,curl,sqlite3,procps,logrotate,needrestart,rpm,dnf,openssl,openssh-server made new
   # shellcheck disable=SC1091
   [ "$(. /etc/os-release; echo "$ID")" != debian ] || suite=$(. /etc/os-release; echo "$VERSION_CODENAME")
@@ -83,7 +83,7 @@ root() {
   lighten "$new"
   echo "$made" >"$new/made"
   mv "$new" "$base"
-}
+)
 
 # lighten ROOT: removes work that each command in a machine pays for, and that no test is about.
 lighten() {
@@ -145,7 +145,7 @@ boot() {
   cgroup_dirs "$name" | xargs mkdir -p
   rm -f "$d/leader"
   unshare --mount --propagation private --net "$BASH" "${BASH_SOURCE[0]}" inside "$name" $$ "$address" "$@" \
-    </dev/null >"$d/console.log" 2>&1 9>&- &
+    </dev/null >"$d/console.log" 2>&1 &
   echo $! >"$d/nspawn"
   await booted "$name" || { cat "$d/console.log" >&2; die "$name did not boot"; }
   # A unit that failed makes this fail; whether that matters is for the test to say.
@@ -156,6 +156,25 @@ booted() {
   leader=$(pgrep -P "$(cat "$rig/$1/nspawn")") || return 1
   [ -S "/proc/$leader/root/run/systemd/private" ] || return 1
   echo "$leader" >"$rig/$1/leader"
+}
+
+# clone NAME PACKAGE: gives a new machine a disk on which this Debian package is installed. The first
+# caller installs it, and the others copy that disk.
+clone() {
+  local name=$1 package=$2 image=$base.installed.img
+  root
+  exec 8>"$image.lock"
+  flock 8
+  if [ ! "$image" -nt "$package" ] || [ ! "$image" -nt "$base/made" ]; then
+    boot "$name" "--bind-ro=$package:/run/package.deb" 8>&-
+    run "$name" sh -ec 'dpkg -i /run/package.deb; journalctl --relinquish-var; rm -rf /var/log/journal/*
+      mountpoint -q /etc/machine-id || : >/etc/machine-id' >&2
+    off "$name"
+    mv "$rig/$name/disk.img" "$image"
+  fi
+  flock -u 8
+  mkdir -p "$rig/$name"
+  cp --sparse=always "$image" "$rig/$name/disk.img"
 }
 
 # inside NAME PID ADDRESS ...: the part of boot that runs in the machine's own namespaces; PID is boot.
@@ -253,8 +272,8 @@ guard() {
 
 verb=${1:-}
 case $verb in
-  need | root | bridge | address | close | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
+  need | root | bridge | address | close | clone | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
   exec) shift; run "$@" ;;
   cut) shift; power_cut "$@" ;;
-  *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | address NAME IP/PREFIX | close NAME [PORT] | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
+  *) die "usage: rig.sh need | root | bridge | clone NAME PACKAGE | boot NAME [--address=IP] [ARG...] | address NAME IP/PREFIX | close NAME [PORT] | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;
 esac

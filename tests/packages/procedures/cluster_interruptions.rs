@@ -80,7 +80,8 @@ fn a_restore_that_is_killed_before_any_step_ends_when_it_is_run_again() {
             "Set cluster.storage_backend",
         ],
     );
-    let mut points = Vec::from_iter((1..=plan.len()).map(|number| format!("step {number}")));
+    let numbers = common::seed::steps(&plan, "Stop").into_iter();
+    let mut points = Vec::from_iter(numbers.map(|number| format!("step {number}")));
     // While the data is set aside.
     points.extend(["rename raft-log.redb", "rename state-machine.redb"].map(str::to_owned));
     let command = format!("{RESTORE} --yes");
@@ -144,8 +145,8 @@ fn the_upgrade_of_a_cluster_ends_after_a_break_before_each_step_of_a_member_and_
 
         let (replace_nodes, later_steps) = controller_plan.split_first().unwrap();
         kill_controller_before(controller, replace_nodes);
-        for step in &member_plan {
-            kill_member_before(controller, step);
+        for number in common::seed::steps(&member_plan, "Stop") {
+            kill_member_before(controller, &member_plan[number - 1]);
         }
         for step in later_steps {
             kill_controller_before(controller, step);

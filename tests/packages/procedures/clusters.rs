@@ -2,30 +2,32 @@
 
 use std::net::Ipv4Addr;
 
-use common::rig::{Machine, Network};
+use common::rig::{Machine, Network, Part};
 use serde_json::Value;
 
 use super::interruptions::steps_of;
 use super::legacy_node::{self, LegacyNode, UNITS, refused};
 use crate::packages::artifacts::{self, Kind};
-use crate::packages::quick_starts::{let_root_log_in, put_package};
+use crate::packages::quick_starts::let_root_log_in;
 
 pub(super) const VIA: &str = "--via 'ssh {host}' --yes";
 pub(super) const TOKEN: &str = "/etc/credstore/aspen-node.http.token";
 
 /// Runs `test` on so many machines, from 10.0.0.1 on, that have the package. The first logs in on all.
 pub(super) fn on_machines(count: u8, test: impl FnOnce(&[Machine]) + Send) {
-    if artifacts::package(Kind::Deb).is_none() {
+    let Some(package) = artifacts::package(Kind::Deb) else {
         return;
-    }
+    };
     Network::run(|network| {
-        let boot = |n| network.boot(&format!("node-{n}"), Ipv4Addr::new(10, 0, 0, n), &[]);
+        let boot = |n| {
+            network.boot_with(
+                &format!("node-{n}"),
+                Ipv4Addr::new(10, 0, 0, n),
+                &[Part::Package(&package)],
+            )
+        };
         let machines: Vec<_> = (1..=count).map(boot).collect();
         let_root_log_in(&machines);
-        for machine in &machines {
-            put_package(machine);
-            machine.ok("dpkg -i /root/aspen/target/packages/*.deb 2>&1");
-        }
         test(&machines);
     });
 }
@@ -371,7 +373,7 @@ fn new_machines_become_a_secure_cluster_that_grows_and_renews_its_certificates()
         assert!(
             refused(&machines[3], "aspenctl join /root/other.toml --yes", 78).contains("member 1")
         );
-        for step in 1..=10 {
+        for step in common::seed::sample(2, 1..=10) {
             let killed = format!(
                 "ASPEN_TEST_CRASH_AT='step {step}' aspenctl join /root/grown.toml --learner --yes || exit $?"
             );

@@ -116,7 +116,7 @@ fn a_rotation_that_is_killed_before_any_step_ends_when_it_is_run_again() {
         &host,
         "aspenctl cluster-file one.toml 1=127.0.0.1; aspenctl join one.toml --yes",
     );
-    for step in 1..=steps_of(&host, "rotate admin-token").len() {
+    for step in common::seed::sample(1, 1..=steps_of(&host, "rotate admin-token").len()) {
         let old = host.ok("cat /etc/credstore/aspen-node.http.admin_token");
         for command in [
             "rotate admin-token",

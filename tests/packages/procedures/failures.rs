@@ -1,7 +1,10 @@
 //! Each step of each command fails. A node then serves every confirmed write, and the same command
 //! succeeds when it is run again.
 
+use std::collections::BTreeSet;
+
 use common::rig::Machine;
+use common::seed;
 
 use super::clusters::{VIA, legacy_cluster, members, on_machines, run, voters};
 use super::interruptions::{reset, steps_of};
@@ -24,14 +27,22 @@ fn fail_each_step_of_upgrade_and_rollback(unit: &str) {
         return;
     };
     let mut node = legacy_node::usual(&host, unit, "kill-tore-state-machine");
+    let mut steps = BTreeSet::from_iter(seed::steps(&steps_of(&host, "upgrade"), "Stop"));
     node.ctl("upgrade");
     // The plan of a rollback is the longer one.
-    let last = steps_of(&host, "rollback").len();
+    let rollback = steps_of(&host, "rollback");
+    let last = rollback.len();
+    steps.extend(seed::steps(&rollback, "Stop"));
+    // This failure has the most to undo.
+    steps.insert(last - 1);
     let is_exhaustive = common::load::times(0, 1) == 1;
-    let parity = usize::try_from(common::seed::seed() % 2).unwrap() + usize::from(unit == "kv");
-    let is_chosen =
-        |step: &usize| (step + parity).is_multiple_of(2) || is_exhaustive || step + 1 >= last;
-    for step in (1..=last).filter(is_chosen) {
+    let parity = usize::try_from(seed::seed() % 2).unwrap() + usize::from(unit == "kv");
+    let is_chosen = |step: &usize| {
+        (step + parity).is_multiple_of(2)
+            || is_exhaustive
+            || (step + 1 >= last && !seed::is_sampled())
+    };
+    for step in steps.into_iter().filter(is_chosen) {
         reset(&host, &mut node);
         let starts = node.starts_on_redb();
         let upgrade = steps_of(&host, "upgrade");
@@ -134,10 +145,11 @@ fn a_restore_brings_the_former_data_and_settings_back() {
         "echo ASPEN_STORAGE_BACKEND=redb >/etc/default/aspen-node; systemctl start aspen-node
          aspenctl put one 1; aspenctl backup /root/backup.db",
     );
-    let steps = steps_of(&host, RESTORE).len();
+    let plan = steps_of(&host, RESTORE);
+    let last = plan.len();
     let settings = || host.snapshot("/etc/systemd /etc/aspen/config.toml /etc/default/aspen-node");
     let before = settings();
-    for step in 1..steps {
+    for step in seed::steps(&plan[..last - 1], "Stop") {
         host.ok(&format!("aspenctl put after-backup {step}"));
         fail_at(&host, RESTORE, step);
         assert_eq!(host.ok("aspenctl get after-backup"), step.to_string());
@@ -145,7 +157,7 @@ fn a_restore_brings_the_former_data_and_settings_back() {
         assert_eq!(host.property("aspen-node", "UnitFileState"), "disabled");
     }
     // A node that has served the backup may have confirmed writes, so it stays.
-    fail_at(&host, RESTORE, steps);
+    fail_at(&host, RESTORE, last);
     assert_eq!(host.ok("aspenctl list --keys-only"), "one");
     run(&host, &format!("aspenctl {RESTORE} --yes"));
 }
@@ -176,8 +188,9 @@ fn a_join_that_changes_a_working_member_brings_its_settings_back() {
     let join = "join /root/cluster.toml";
     let settings = || host.snapshot("/etc/systemd /etc/aspen /etc/credstore /etc/aspen-api");
     let before = settings();
-    let last = steps_of(&host, join).len();
-    for step in 1..last {
+    let plan = steps_of(&host, join);
+    let last = plan.len();
+    for step in seed::steps(&plan[..last - 1], "Stop") {
         fail_at(&host, join, step);
         host.ok("curl -sf localhost:8080/api/kv/one");
         assert_eq!(settings(), before);

@@ -1,7 +1,7 @@
 //! Each command is killed before each of its steps, or the machine loses its power there. Either
 //! command then ends with a serving node and every row.
 //!
-//! By default, each step gets one of the eight combinations of unit, mishap and next command.
+//! Except in the long form, a step gets one of the eight combinations of unit, mishap and next command.
 
 use common::rig::Machine;
 use serde_json::Value;
@@ -54,23 +54,25 @@ fn interrupt_each_step(unit: &str, command: &str) {
     };
     prepare(&mut node);
     let steps = steps_of(&host, command);
-    let mut points: Vec<_> = (1..=steps.len()).map(|n| format!("step {n}")).collect();
+    let numbers = common::seed::steps(&steps, "Stop").into_iter();
+    let mut points: Vec<_> = numbers.map(|n| (n - 1, format!("step {n}"))).collect();
     if command == "rollback" {
         // Within the swap of the files.
-        points.extend(["rename raft-log.redb", "remove directory new"].map(str::to_owned));
+        let within = ["rename raft-log.redb", "remove directory new"].map(str::to_owned);
+        points.extend((steps.len()..).zip(within));
     }
     let is_exhaustive = common::load::times(0, 1) == 1;
     let first_case = usize::try_from(common::seed::seed() % 8).unwrap();
-    for (at, point) in points.iter().enumerate() {
+    for (turn, (at, point)) in points.into_iter().enumerate() {
         for case in 0..8 {
-            let is_chosen = case == (first_case + 3 * at) % 8 || is_exhaustive;
+            let is_chosen = case == (first_case + 3 * turn) % 8 || is_exhaustive;
             if !is_chosen || (case & 1 == 0) != (unit == "aspen-node") {
                 continue;
             }
             let cuts_power = case & 2 != 0;
             let next = if case & 4 == 0 { "upgrade" } else { "rollback" };
             let starts = node.starts_on_redb();
-            interrupt(&host, command, point, cuts_power);
+            interrupt(&host, command, &point, cuts_power);
             // Before its guard, the legacy node has not been stopped, and a boot starts it as ever.
             let is_untouched = command == "upgrade" && at < 2;
             if is_untouched {

@@ -92,8 +92,20 @@ fn refuse_other_release(first: &Machine, second: &Machine, previous_node: &Path)
 }
 
 #[test]
-fn a_wrong_clock_an_expired_certificate_and_another_release_are_named() {
-    let (Some(library), Some(previous)) = (faketime_library(), node_of_release("0.5.0")) else {
+fn a_member_with_aspenctl_of_release_0_5_0_is_named() {
+    let Some(previous) = node_of_release("0.5.0") else {
+        return;
+    };
+    on_machines(2, |machines| {
+        found(&machines[0], &machines[1]);
+        run(&machines[1], JOIN);
+        refuse_other_release(&machines[0], &machines[1], &previous);
+    });
+}
+
+#[test]
+fn a_wrong_clock_and_an_expired_certificate_are_named() {
+    let Some(library) = faketime_library() else {
         return;
     };
     on_machines(2, |machines| {
@@ -102,8 +114,6 @@ fn a_wrong_clock_an_expired_certificate_and_another_release_are_named() {
         };
         found(first, second);
         run(second, JOIN);
-
-        refuse_other_release(first, second, &previous);
         second.ok("systemctl stop aspen-node");
 
         for machine in machines {
