@@ -51,13 +51,13 @@ mutants *arguments:
 
 # The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --profile soak --test integration linearizability:: -- --nocapture
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --test integration linearizability::nodes_of_two_releases -- --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --include-ignored --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration migration::recorded::dry_run
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --profile soak --test simulation -- --include-ignored --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration migration::recorded::dry_run
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --lib -- storage::tests::faults storage::tests::salvage
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration damage::seeded
-    ASPEN_TEST_EXHAUSTIVE=1 cargo test --release --test integration node::api::event_source
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration damage::seeded
+    ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration node::api::event_source
     packaging/build --profile dev && ASPEN_TEST_EXHAUSTIVE=1 cargo test --test integration packages::procedures::interruptions
 
 # A Debian package and an RPM, into target/packages

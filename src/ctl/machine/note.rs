@@ -294,7 +294,13 @@ mod tests {
 
     #[test]
     fn a_note_of_a_release_is_read_and_written_again_with_all_its_fields() {
-        let dir = common::paths::repository().join("tests/fixtures/release-0.5.0/machines");
+        for release in common::fixture::RELEASES_WITH_MACHINES {
+            assert_notes_keep_their_fields(release);
+        }
+    }
+
+    fn assert_notes_keep_their_fields(release: &str) {
+        let dir = common::paths::repository().join(format!("tests/fixtures/{release}/machines"));
         let mut names = common::listing(&dir);
         names.retain(|name| name.ends_with(".note.json"));
         assert_eq!(names.len(), 20);

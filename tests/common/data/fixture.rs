@@ -99,13 +99,16 @@ pub fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The sets that releases wrote, oldest first.
-pub const RELEASES: [&str; 5] = [
+pub const RELEASES: [&str; 6] = [
     "release-0.1.0",
     "release-0.2.0",
     "release-0.3.0",
     "release-0.4.0",
     "release-0.5.0",
+    "release-0.6.0",
 ];
+/// Those whose `aspenctl` changes a machine.
+pub const RELEASES_WITH_MACHINES: &[&str] = RELEASES.split_at(4).1;
 
 /// What all releases wrote.
 pub fn of_releases() -> Vec<Fixture> {

@@ -1,21 +1,24 @@
-//! The commands carry on from what those of release 0.5.0 have left on a machine, and the other way
+//! The commands carry on from what those of earlier releases have left on a machine, and the other way
 //! round. `fixtures/README.md` says what was recorded.
 
 use std::io::Read as _;
 
+use common::fixture::RELEASES_WITH_MACHINES;
 use common::paths::repository;
 use common::previous_release::previous_release;
 use common::rig::Machine;
+use common::seed;
 
 use super::clusters::{VIA, members, on_machines, run, voters};
 use super::legacy_node::{self, LegacyNode, USUAL_DIR, refused};
 use crate::packages::artifacts::Kind;
+use crate::packages::host::Host;
 
 const CLUSTER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
 
 /// Gives the machine the recorded files, in place of the node's. The next boot acts on them.
-fn put_recorded_files(machine: &Machine, name: &str) {
-    let path = format!("tests/fixtures/release-0.5.0/machines/{name}.tar.zst");
+fn put_recorded_files(machine: &Machine, release: &str, name: &str) {
+    let path = format!("tests/fixtures/{release}/machines/{name}.tar.zst");
     let file = std::fs::File::open(repository().join(path)).unwrap();
     let mut archive = Vec::new();
     let mut decoder = ruzstd::decoding::StreamingDecoder::new(file).unwrap();
@@ -46,29 +49,34 @@ fn expect_later_write(node: &mut LegacyNode<'_>, state: &str) {
 
 /// For both names of the legacy unit, runs either command first, and then the other.
 fn single_node_carries_on(state: &str) {
-    for unit in ["aspen-node", "kv"] {
-        for commands in [["upgrade", "rollback"], ["rollback", "upgrade"]] {
-            let Some(host) = legacy_node::machine(Kind::Deb) else {
-                return;
-            };
-            host.dpkg("-i /root/this");
-            let mut node = LegacyNode::new(&host, unit, USUAL_DIR, "young", "aspen");
-            expect_later_write(&mut node, state);
-            put_recorded_files(&host, &format!("{unit}-{state}"));
-            host.reboot();
-            if !state.ends_with("interrupted") {
-                host.wait_until("curl -sf localhost:8080/health");
-            }
-            for command in commands {
-                node.ctl(command);
-                if command == "upgrade" {
-                    node.assert_upgraded();
-                } else {
-                    node.assert_rolled_back();
-                }
-            }
-            assert_eq!(node.starts_on_redb(), 0);
+    let mut cases = Vec::new();
+    for release in RELEASES_WITH_MACHINES {
+        for unit in ["aspen-node", "kv"] {
+            cases.push((release, unit, ["upgrade", "rollback"]));
+            cases.push((release, unit, ["rollback", "upgrade"]));
         }
+    }
+    for (release, unit, commands) in seed::choose(2, cases) {
+        let Some(host) = Host::installed() else {
+            return;
+        };
+        legacy_node::prepare(&host);
+        let mut node = LegacyNode::new(&host, unit, USUAL_DIR, "young", "aspen");
+        expect_later_write(&mut node, state);
+        put_recorded_files(&host, release, &format!("{unit}-{state}"));
+        host.reboot();
+        if !state.ends_with("interrupted") {
+            host.wait_until("curl -sf localhost:8080/health");
+        }
+        for command in commands {
+            node.ctl(command);
+            if command == "upgrade" {
+                node.assert_upgraded();
+            } else {
+                node.assert_rolled_back();
+            }
+        }
+        assert_eq!(node.starts_on_redb(), 0);
     }
 }
 
@@ -94,6 +102,12 @@ fn a_node_that_was_rolled_back() {
 
 /// Runs `commands` on all members. Each must leave them serving every row.
 fn cluster_carries_on(state: &str, commands: &[&str]) {
+    for release in seed::choose(1, RELEASES_WITH_MACHINES) {
+        cluster_of_release_carries_on(release, state, commands);
+    }
+}
+
+fn cluster_of_release_carries_on(release: &str, state: &str, commands: &[&str]) {
     on_machines(3, |machines| {
         let mut nodes = Vec::new();
         for (machine, id) in machines.iter().zip(1..) {
@@ -104,7 +118,7 @@ fn cluster_carries_on(state: &str, commands: &[&str]) {
             node.port = 22000 + id;
             expect_later_write(&mut node, state);
             nodes.push(node);
-            put_recorded_files(machine, &format!("cluster-{state}-{id}"));
+            put_recorded_files(machine, release, &format!("cluster-{state}-{id}"));
             renew_certificate(machine, id);
             machine.reboot();
         }
