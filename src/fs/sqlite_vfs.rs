@@ -12,6 +12,8 @@
 
 mod large_reads;
 mod large_writes;
+#[allow(dead_code)]
+pub(crate) mod page_checksum;
 mod queued_writes;
 
 use std::cell::Cell;
