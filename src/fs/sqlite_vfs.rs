@@ -9,10 +9,11 @@
 //!   cannot create or resize a file, its error never shows a lack of space, so [`Exhausted`]
 //!   records that.
 //! - SQLite calls a file corrupt if the disk fails a read. `take_failed_read` tells the two apart.
+//! - SQLite trusts each page that it reads. `checked_pages` gives pages a checksum, and verifies it.
 
+pub(crate) mod checked_pages;
 mod large_reads;
 mod large_writes;
-#[allow(dead_code)]
 pub(crate) mod page_checksum;
 mod queued_writes;
 

@@ -39,9 +39,11 @@ fn read_whole(
     Ok(digesting.finish(metadata))
 }
 
-/// Compares `rows` with the checksum, unless the operator accepts them. Then makes the checksum whole.
+/// Compares `rows` with the checksum, unless the operator accepts them. Then renews the checksums of
+/// the pages, and makes that of the rows whole.
 fn settle_checksum(
     file: &dyn EngineFile,
+    view: &dyn WholeView,
     metadata: &Metadata,
     rows: RowSum,
     is_accepted: bool,
@@ -49,6 +51,7 @@ fn settle_checksum(
     if !is_accepted {
         metadata.require_checksum(file.path(), rows)?;
     }
+    view.renew_page_checksums(metadata)?;
     let stored = metadata.checksum();
     let found = metadata.sum_with(rows);
     if stored.coverage != Coverage::Whole || stored.sum != found {
@@ -130,6 +133,10 @@ impl<E: StorageEngine> StateMachine for E {
         Ok(metadata.is_none_or(|it| it.checksum().coverage == Coverage::Whole))
     }
 
+    fn has_page_checksums(&self) -> Option<bool> {
+        self.file()?.has_page_checksums()
+    }
+
     fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
         let metadata = self.file().map(EngineFile::metadata).transpose()?;
         Ok(metadata.and_then(|it| it.accepted_at()))
@@ -166,7 +173,7 @@ impl<E: StorageEngine> StateMachine for E {
             }
             let (digests, rows) = read?;
             if let Some(file) = self.file() {
-                settle_checksum(file, &metadata, rows, scrub.accept)?;
+                settle_checksum(file, view, &metadata, rows, scrub.accept)?;
             }
             Ok(digests)
         };

@@ -43,6 +43,7 @@ pub(super) trait EngineFile {
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
     /// Without the ttls.
     fn metadata(&self) -> Result<Metadata, StorageError>;
+    fn has_page_checksums(&self) -> Option<bool>;
     /// See [`correct`](super::running_checksum::correct).
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError>;
     fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError>;
@@ -72,6 +73,8 @@ pub(super) trait WholeView {
     fn steps(&self) -> Result<u64, StorageError>;
     /// Checks what a scan does not read. Calls `step` for each pair, and ends if that returns true.
     fn check_structure(&self, step: &dyn Fn() -> bool) -> Result<(), StorageError>;
+    /// Corrects the checksums of the pages that were read. Call it only if the rows are intact or accepted.
+    fn renew_page_checksums(&self, metadata: &Metadata) -> Result<(), StorageError>;
     /// Passes all pairs in key order, then all idempotent writes.
     fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError>;
 }

@@ -186,6 +186,10 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError
 }
 
 impl WholeView for MemoryState {
+    fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     fn metadata(&self) -> Result<Metadata, StorageError> {
         let (applied, mut records) = (&self.applied, BTreeMap::new());
         let mut add = |name: &str, record| records.insert(name.to_owned(), record);

@@ -289,6 +289,12 @@ pub trait StateMachine: Send + Sync {
         Ok(true)
     }
 
+    /// Whether each page of the SQLite database has a checksum; `None` for another engine. If not,
+    /// [`compact`](Self::compact) adds them. Does not access the disk.
+    fn has_page_checksums(&self) -> Option<bool> {
+        None
+    }
+
     /// The index of the last applied entry when an operator last accepted the rows, here or on the
     /// node whose copy this is. The entries up to it may lead to other rows.
     ///

@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
 use crate::format::sqlite::{self, OpenError};
+use crate::fs::sqlite_vfs::checked_pages;
 use crate::statefile::copy_rows::{self, RowSender};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
@@ -95,5 +96,6 @@ pub(super) fn open_exclusive(path: &Path) -> rusqlite::Result<Connection> {
     connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     connection.pragma_update(None, "synchronous", "OFF")?;
     connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
+    checked_pages::write_checksums(&connection)?;
     Ok(connection)
 }

@@ -79,6 +79,9 @@ fn the_power_of_all_nodes_is_cut_under_load_and_nothing_acknowledged_is_lost() {
         }
         let acknowledged: u64 = writers.iter().map(|writer| writer.acknowledged).sum();
         assert!(acknowledged > 0);
+        IDS.map(api)
+            .into_iter()
+            .for_each(common::damage::assert_no_alarm);
     });
 }
 

@@ -6,9 +6,8 @@
 //! (<https://sqlite.org/fileformat2.html#application_id>), which nothing else uses. A starting node
 //! refuses a marked file, and a restore makes a file without the mark.
 //!
-//! SQLite has no checksums: if a byte of a value changes on the disk, SQLite returns a different
-//! value. So the program that saves a backup also writes [a summary of the contents](Contents) into
-//! it.
+//! The program that saves a backup also writes [a summary of the contents](Contents) into it, which
+//! covers the metadata too, and the backups of nodes that keep no checksums.
 
 use std::fs::File;
 use std::io;
@@ -19,6 +18,7 @@ use rusqlite::OpenFlags;
 use serde::{Deserialize, Serialize};
 
 use super::OpenError;
+use crate::fs::sqlite_vfs::{checked_pages, page_checksum};
 
 /// The application id of a backup.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
@@ -32,7 +32,13 @@ const CONTENTS_KEY: &str = "backup_contents";
 /// # Errors
 /// When it cannot be written.
 pub fn mark(file: &File) -> io::Result<()> {
-    file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)
+    file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)?;
+    let mut page = [0; page_checksum::PAGE_BYTES];
+    if file.read_exact_at(&mut page, 0).is_ok() && page_checksum::is_kept(&page) {
+        page_checksum::seal(1, &mut page);
+        file.write_all_at(&page, 0)?;
+    }
+    Ok(())
 }
 
 /// Whether the database in `file` is a backup, regardless of its companion files.
@@ -74,6 +80,7 @@ pub struct Contents {
 pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError> {
     let written = (|| {
         let connection = super::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        checked_pages::write_checksums(&connection)?;
         super::without_journal(&connection)?;
         let text = serde_json::to_vec(contents)
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))?;

@@ -28,6 +28,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
 use super::raft_metadata::MetadataSize;
 use crate::fs::names::with_suffix;
+use crate::fs::sqlite_vfs::checked_pages;
 use crate::fs::{durable, shell_quote};
 use crate::os::exit::Exit;
 use crate::os::system_resources::{Exhausted, cure};
@@ -220,9 +221,10 @@ pub(crate) fn shows_damage(error: &rusqlite::Error) -> bool {
         error.sqlite_error_code(),
         Some(DatabaseCorrupt | NotADatabase | TooBig)
     );
+    let has_wrong_checksum = error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_DATA);
     let cause = error.to_string();
     let has_wrong_schema = COMPLAINTS_ABOUT_SCHEMA.iter().any(|it| cause.contains(it));
-    has_wrong_value || has_wrong_page || has_wrong_schema
+    has_wrong_value || has_wrong_page || has_wrong_checksum || has_wrong_schema
 }
 
 impl OpenError {
@@ -368,7 +370,9 @@ fn configure(connection: &Connection, access: Access) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
     connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
     if access == Access::Write {
+        checked_pages::write_checksums(connection)?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
+        checked_pages::write_checksums(connection)?;
         connection.pragma_update(None, "synchronous", "FULL")?;
     }
     Ok(())

@@ -19,7 +19,7 @@ const PAGE_BYTES_AT: usize = 16;
 const RESERVED_BYTES_AT: usize = 20;
 
 pub(super) type Page = [u8; PAGE_BYTES];
-pub(super) type Checksum = [u8; 8];
+pub(crate) type Checksum = [u8; 8];
 
 /// Whether the file that begins with `header` has page checksums.
 pub(crate) fn is_kept(header: &[u8]) -> bool {
@@ -101,6 +101,9 @@ mod tests {
 
     #[test]
     fn the_stored_bytes_never_change() {
-        assert_eq!(sealed(7)[CHECKSUM_AT..][..8], [68, 206, 157, 25, 160, 92, 23, 113]);
+        assert_eq!(
+            sealed(7)[CHECKSUM_AT..][..8],
+            [68, 206, 157, 25, 160, 92, 23, 113]
+        );
     }
 }

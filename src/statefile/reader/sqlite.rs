@@ -240,6 +240,10 @@ impl SqliteReader {
         self.context(sqlite::value_of(&self.connection, key))
     }
 
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
     pub(crate) fn interrupter(&self) -> rusqlite::InterruptHandle {
         self.connection.get_interrupt_handle()
     }

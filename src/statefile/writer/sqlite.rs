@@ -21,7 +21,7 @@ use super::TargetError;
 use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::sqlite;
 use crate::fs::durable;
-use crate::fs::sqlite_vfs::with_large_writes;
+use crate::fs::sqlite_vfs::{checked_pages, with_large_writes};
 use crate::os::throttle;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
@@ -77,6 +77,7 @@ fn flags() -> OpenFlags {
 /// Sets up the connection for fast writing without a journal, and creates the tables.
 pub(crate) fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
+    checked_pages::reserve(connection)?;
     connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     sqlite::without_journal(connection)?;
     connection.pragma_update(None, "synchronous", "OFF")?;

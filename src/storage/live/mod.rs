@@ -274,6 +274,10 @@ impl StateMachine for LiveEngine {
         self.sqlite().map_or(Ok(true), StateMachine::has_checksum)
     }
 
+    fn has_page_checksums(&self) -> Option<bool> {
+        self.sqlite().ok()?.has_page_checksums()
+    }
+
     fn accepted_at(&self) -> Result<Option<u64>, StorageError> {
         self.sqlite().map_or(Ok(None), StateMachine::accepted_at)
     }

@@ -426,6 +426,10 @@ impl engine::EngineFile for RedbEngine {
         Ok(Metadata::new(records)?)
     }
 
+    fn has_page_checksums(&self) -> Option<bool> {
+        None
+    }
+
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
         // As in `require_space`: a few pages are written anew.
         disk_reserve::require_room(&self.path, 64 << 10)?;

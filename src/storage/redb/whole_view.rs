@@ -75,6 +75,10 @@ impl RedbView<'_> {
 }
 
 impl WholeView for RedbView<'_> {
+    fn renew_page_checksums(&self, _: &Metadata) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     fn metadata(&self) -> Result<Metadata, StorageError> {
         let mut metadata = Metadata::new(self.read(|| metadata_records(&self.commit.read))?)?;
         metadata.expiries = self.read(|| redb_expiry::read_all(&self.commit.read))?;

@@ -12,13 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::SharedDatabase;
 use super::write::apply_rows;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, expiry, schema};
 use crate::fs::durable::{self, WriteBehind};
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::os::system_resources::memory;
 use crate::statefile::reader::SourceError;
@@ -32,6 +33,17 @@ const INSTRUCTIONS_PER_CHECK: std::ffi::c_int = 256;
 impl SharedDatabase {
     /// Copies the database into the empty file `to`. Returns what was applied to the copy.
     pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
+        let mut is_empty = true;
+        self.on_intact_pages(|| {
+            if !std::mem::take(&mut is_empty) {
+                let emptied = durable::open_to_write(to).and_then(|file| file.set_len(0));
+                emptied.map_err(|source| StorageError::file(to, source))?;
+            }
+            self.copy_once(to)
+        })
+    }
+
+    fn copy_once(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
@@ -83,7 +95,7 @@ impl SharedDatabase {
     /// [`compaction`](crate::storage::compaction).
     pub(super) fn compact(&self, to: &Path, log: ReadLog<'_>) -> Result<(), StorageError> {
         // The copy would lose a table that an operator has added.
-        self.pool.read(|it| Ok(schema::check(it, &self.path)))??;
+        self.on_intact_pages(|| Ok(self.pool.read(|it| Ok(schema::check(it, &self.path)))??))?;
         // A descriptor that is opened later would not learn of an error in the writeback. And one
         // that is closed after the exchange would drop SQLite's locks.
         let file = durable::open(to).map_err(|source| StorageError::file(to, source))?;
@@ -117,6 +129,7 @@ fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
     let source = sqlite::file_name(source);
     let source = ValueRef::Text(source.as_os_str().as_bytes());
     copy.execute("ATTACH ?1 AS source", [source])?;
+    let has_page_checksums = checked_pages::verify_reads(copy, c"source", OnMismatch::Fail)?;
     copy.execute_batch("BEGIN")?;
     // The first read fixes the view: from here on, all reads see the same commit.
     let tables: Vec<String> = copy
@@ -133,7 +146,30 @@ fn copy_tables(copy: &Connection, source: &Path) -> rusqlite::Result<()> {
             with_large_reads(|| with_large_writes(|| copy.execute_batch(&insert)))?;
         }
     }
+    if !has_page_checksums {
+        with_large_reads(|| require_ordered_index(copy))?;
+    }
     copy.execute_batch("COMMIT; DETACH source")
+}
+
+/// SQLite puts misplaced entries of an index back in order as it copies them, so the check of the copy
+/// cannot show that searches in the source go wrong.
+fn require_ordered_index(copy: &Connection) -> rusqlite::Result<()> {
+    let mut select = copy.prepare("SELECT key FROM source.state_machine_kv ORDER BY key")?;
+    let mut rows = select.query([])?;
+    let mut previous = String::new();
+    while let Some(row) = rows.next()? {
+        let key = row.get_ref(0)?.as_str()?;
+        if key < previous.as_str() {
+            let cause = "the index of its keys is out of order".to_owned();
+            return Err(rusqlite::Error::SqliteFailure(
+                ffi::Error::new(ffi::SQLITE_CORRUPT),
+                Some(cause),
+            ));
+        }
+        key.clone_into(&mut previous);
+    }
+    Ok(())
 }
 
 /// Applies the entries up to `last` to the copy at `path`, and syncs it. Returns their bytes.

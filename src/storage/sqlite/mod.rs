@@ -10,6 +10,7 @@
 //!   the database, and the writer's descriptor outlives the connections.
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
+//! - No read, write or copy uses a page whose checksum is wrong: see `failed_pages`.
 //! - The entry that [`persist`](super::StateMachine::persist) returns is durable: it is in the write-ahead
 //!   log, which is then synced, or a checkpoint has moved it into the database, which SQLite syncs
 //!   before it resets the write-ahead log.
@@ -17,6 +18,7 @@
 mod checkpoint;
 mod copy;
 mod detect_overwrite;
+mod failed_pages;
 mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
@@ -37,6 +39,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use self::checkpoint::Checkpointer;
+use self::failed_pages::RowCheck;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::{SqliteWriter, Statements, apply_rows};
@@ -49,8 +52,8 @@ use super::{
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
-use crate::format::raft_metadata::{LogId, RecordError};
-use crate::format::sqlite;
+use crate::format::raft_metadata::LogId;
+use crate::format::sqlite::{self, Access};
 use crate::fs::{durable, names};
 use crate::os::blocking_pool::{assert_may_wait, in_background};
 use crate::os::exit::Exit;
@@ -84,6 +87,9 @@ struct SharedDatabase {
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
+    /// As the writer has found it, for those who must not wait for the writer.
+    has_page_checksums: AtomicBool,
+    row_check: RowCheck,
     /// Locked for reading while a snapshot or a digest is made. Locked for writing while the file
     /// is exchanged or closed, and during the last step of a checkpoint.
     snapshots: RwLock<()>,
@@ -108,9 +114,11 @@ impl SqliteEngine {
         let writer = SqliteWriter::open(path, &wal_monitor)?;
         let checkpointer = Checkpointer::open(path, &writer)?;
         let pool = Pool::new(path, pool_size)?;
-        let applied = pool.read(read_applied)??;
+        let applied = Applied::from(&unverified_metadata(path)?);
         let database = Arc::new(SharedDatabase {
             path: path.to_owned(),
+            has_page_checksums: AtomicBool::new(writer.has_page_checksums),
+            row_check: RowCheck::default(),
             writer: Mutex::new(Some(writer)),
             checkpointer: Mutex::new(Some(checkpointer)),
             pool,
@@ -140,25 +148,30 @@ impl SharedDatabase {
     /// transaction can begin.
     fn write<T>(
         &self,
-        work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+        work: impl Fn(&Connection) -> rusqlite::Result<T>,
         then: impl FnOnce(&mut Applied),
     ) -> Result<T, StorageError> {
         assert_may_wait();
-        let writer = self.writer.lock();
-        let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
-        let last_applied = self.applied.read().last_applied;
-        let result =
-            open_writer
-                .transaction(last_applied, work)
-                .map_err(|source| match is_busy(&source) {
-                    true => StorageError::Locked {
-                        path: self.path.clone(),
-                        holder: lock_holders::writer(&self.path),
-                    },
-                    false => self.failed("write", source),
-                })??;
+        let (result, _writer) = self.on_intact_pages(|| {
+            let writer = self.writer.lock();
+            let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
+            let last_applied = self.applied.read().last_applied;
+            let committed = open_writer.transaction(last_applied, &work);
+            let result = committed.map_err(|source| self.write_failed(source))??;
+            Ok((result, writer))
+        })?;
         then(&mut self.applied.write());
         Ok(result)
+    }
+
+    fn write_failed(&self, source: rusqlite::Error) -> StorageError {
+        if !is_busy(&source) {
+            return self.failed("write", source);
+        }
+        StorageError::Locked {
+            path: self.path.clone(),
+            holder: lock_holders::writer(&self.path),
+        }
     }
 
     /// The error for a write-ahead log that cannot be reset because a reader pins it. The reader is
@@ -268,12 +281,11 @@ impl engine::StorageEngine for SqliteEngine {
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database
-            .pool
             .read(|connection| read::run(connection, query))
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {
-        self.database.pool.read(sqlite::expiry::read_all)
+        self.database.read(sqlite::expiry::read_all)
     }
 
     fn applied(&self) -> Applied {
@@ -300,7 +312,7 @@ impl engine::StorageEngine for SqliteEngine {
         &self,
         work: impl FnOnce(&dyn engine::WholeView) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        self.database.with_view(work)
+        self.database.with_view(|view| work(view))
     }
 
     fn install_verified_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
@@ -340,7 +352,17 @@ impl engine::EngineFile for SqliteEngine {
     }
 
     fn metadata(&self) -> Result<Metadata, StorageError> {
-        Ok(Metadata::new(self.database.pool.read(sqlite::metadata)?)?)
+        match self.database.read(sqlite::metadata) {
+            Err(error) if error.has_wrong_content() => {
+                let _blocks_install = self.database.snapshots.read_recursive();
+                unverified_metadata(&self.database.path)
+            }
+            records => Ok(Metadata::new(records?)?),
+        }
+    }
+
+    fn has_page_checksums(&self) -> Option<bool> {
+        Some(self.database.has_page_checksums.load(Ordering::Relaxed))
     }
 
     fn correct_checksum(&self, correction: Correction) -> Result<(), StorageError> {
@@ -433,9 +455,13 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     )
 }
 
-fn read_applied(connection: &Connection) -> rusqlite::Result<Result<Applied, RecordError>> {
-    let records = Metadata::new(sqlite::metadata(connection)?);
-    Ok(records.map(|metadata| Applied::from(&metadata)))
+/// A node must start and scrub even if these pages fail, or it could neither repair itself nor accept an
+/// operator's edit. The start compares the metadata with the Raft log, and a scrub with the rows' checksum.
+fn unverified_metadata(path: &Path) -> Result<Metadata, StorageError> {
+    let records = sqlite::metadata(&sqlite::open(path, Access::Read)?);
+    Ok(Metadata::new(records.map_err(|source| {
+        StorageError::sqlite("read", path, source)
+    })?)?)
 }
 
 #[cfg(test)]

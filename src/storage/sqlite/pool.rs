@@ -7,6 +7,7 @@ use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
 
 use crate::format::sqlite::{self, Access, OpenError};
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::os::blocking_pool::assert_may_wait;
 use crate::storage::StorageError;
 
@@ -137,6 +138,7 @@ fn open(path: &Path) -> Result<Connection, OpenError> {
     let connection = sqlite::open(path, Access::Read)?;
     connection
         .pragma_update(None, "cache_size", -CACHE_KIB)
+        .and_then(|()| checked_pages::verify_reads(&connection, c"main", OnMismatch::Fail))
         .map_err(|source| OpenError::Sqlite {
             path: path.to_owned(),
             source,

@@ -113,7 +113,7 @@ impl SharedDatabase {
     /// Replaces the migration records in the copy at `from` with this node's, and syncs the copy.
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
-        let records = match self.pool.read(migration_records) {
+        let records = match self.read(migration_records) {
             // The snapshot may be the cure for this damage.
             Err(error) if error.damage().is_some() => Vec::new(),
             records => records?,
@@ -198,6 +198,9 @@ impl SharedDatabase {
     ) -> Result<(), StorageError> {
         let opened = SqliteWriter::open(&self.path, &self.wal_monitor)?;
         *checkpointer = Some(Checkpointer::open(&self.path, &opened)?);
+        self.has_page_checksums
+            .store(opened.has_page_checksums, Ordering::Relaxed);
+        self.row_check.record_pass();
         *writer = Some(opened);
         Ok(())
     }

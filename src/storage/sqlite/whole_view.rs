@@ -1,6 +1,9 @@
 //! Reads the whole database in one read transaction, on a separate connection.
 //!
 //! While that transaction is open, the write-ahead log cannot be reset, and grows.
+//!
+//! A view also reads pages whose checksum is wrong, because each of its users checks the rows. No checkpoint
+//! overwrites a page that it has read from the database, so it can renew those checksums without a race.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,8 +12,11 @@ use rusqlite::Connection;
 
 use super::SharedDatabase;
 use super::copy::Copying;
+use crate::format::checksum::{Coverage, RowSum};
+use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, Access, schema};
 use crate::fs::page_cache;
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::os::throttle;
 use crate::statefile::reader::sqlite::SqliteReader;
 use crate::statefile::reader::{Metadata, SourceError};
@@ -22,11 +28,11 @@ use crate::telemetry::Chain;
 impl SharedDatabase {
     pub(super) fn with_view<T>(
         &self,
-        work: impl FnOnce(&dyn WholeView) -> Result<T, StorageError>,
+        work: impl FnOnce(&SqliteView<'_>) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         // While the connection is open, no other thread may exchange the file, or close a
-        // descriptor of it: that would drop SQLite's locks.
-        let _blocks_install = self.snapshots.read();
+        // descriptor of it: that would drop SQLite's locks. A write within a view may need a second one.
+        let _blocks_install = self.snapshots.read_recursive();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }
@@ -41,6 +47,8 @@ impl SharedDatabase {
             }
             stop.load(Ordering::Relaxed)
         };
+        checked_pages::verify_reads(&connection, c"main", OnMismatch::Record).map_err(failed)?;
+        let applied_before = self.applied.read().last_applied;
         connection.execute_batch("BEGIN").map_err(failed)?;
         // The first read fixes the view: from here on, all reads see the same commit.
         sqlite::metadata(&connection).map_err(failed)?;
@@ -49,6 +57,7 @@ impl SharedDatabase {
         work(&SqliteView {
             reader,
             database: self,
+            applied_before,
         })
     }
 
@@ -63,9 +72,10 @@ impl SharedDatabase {
     }
 }
 
-struct SqliteView<'a> {
+pub(super) struct SqliteView<'a> {
     reader: SqliteReader,
     database: &'a SharedDatabase,
+    applied_before: Option<LogId>,
 }
 
 impl WholeView for SqliteView<'_> {
@@ -98,6 +108,28 @@ impl WholeView for SqliteView<'_> {
         }
     }
 
+    fn renew_page_checksums(&self, metadata: &Metadata) -> Result<(), StorageError> {
+        let database = self.database;
+        let mismatches = checked_pages::take_mismatches(self.reader.connection());
+        if !mismatches.is_empty() {
+            self.require_own_position(metadata)?;
+            for (page, checksum) in &mismatches {
+                let writer = database.writer.lock();
+                let writer = writer.as_ref().ok_or(StorageError::Closed)?;
+                checked_pages::renew(&writer.connection, *page, *checksum)
+                    .map_err(|source| database.failed("write", source))?;
+            }
+            tracing::info!(
+                target: "aspen::storage::sqlite",
+                "Renewed the checksums of {} pages in {}, which another program may have written",
+                mismatches.len(),
+                database.path.display()
+            );
+        }
+        database.row_check.record_pass();
+        Ok(())
+    }
+
     fn scan(&self, digesting: &mut Digesting<'_>) -> Result<(), StorageError> {
         if !self.scan_sorted(digesting) {
             let scanned = self
@@ -114,6 +146,37 @@ impl WholeView for SqliteView<'_> {
 }
 
 impl SqliteView<'_> {
+    /// The checks of a scrub, without its digests, which need the rows in key order.
+    pub(super) fn check_rows_and_renew(&self) -> Result<(), StorageError> {
+        let path = &self.database.path;
+        let metadata = self.metadata()?;
+        let checked = self
+            .reader
+            .check_in_use(&|| false)
+            .map_err(SourceError::from)?;
+        let mut rows = checked.map_err(|complaint| SourceError::wrong_rows(path, complaint))?;
+        let scanned = self.reader.scan_idempotency(&mut |index, key, record| {
+            rows += RowSum::idempotent(index, key, record);
+            Ok(())
+        });
+        scanned.map_err(SourceError::from)?;
+        metadata.require_checksum(path, rows)?;
+        self.renew_page_checksums(&metadata)
+    }
+
+    /// With a corrupt position, the file looks like one that has no checksum of its rows, and any rows pass.
+    fn require_own_position(&self, metadata: &Metadata) -> Result<(), StorageError> {
+        // A commit and its update of `applied` happen under this lock.
+        let _writer = self.database.writer.lock();
+        let possible = self.applied_before..=self.database.applied.read().last_applied;
+        if metadata.checksum().coverage == Coverage::Whole
+            || possible.contains(&metadata.last_applied)
+        {
+            return Ok(());
+        }
+        Err(SourceError::wrong_rows(&self.database.path, "its last applied entry is wrong").into())
+    }
+
     /// Digests the pairs by reading them in file order and sorting them. Returns false if reading in
     /// key order is faster, or if the sort fails. After a stop request, the result is incomplete.
     fn scan_sorted(&self, digesting: &mut Digesting<'_>) -> bool {

@@ -24,6 +24,7 @@ use crate::format::idempotency::IdempotencyRecord;
 use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite::expiry::ExpiryTable;
 use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::fs::{durable, lock, names, page_cache};
 use crate::storage::StorageError;
 use crate::storage::apply::{Effect, Rows};
@@ -49,6 +50,7 @@ pub(super) struct SqliteWriter {
     pub(super) direct: Option<Arc<File>>,
     /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
+    pub(super) has_page_checksums: bool,
     wal_monitor: Arc<WalMonitor>,
 }
 
@@ -85,8 +87,12 @@ impl SqliteWriter {
                 source: error.into_io(),
             })?;
         }
+        let expected = Arc::new(ExpectedContents::new(path, &database, &connection));
+        // Only now, so that a file that another program has written can be opened, and then be checked.
+        let verified = checked_pages::verify_reads(&connection, c"main", OnMismatch::Fail);
         let mut writer = Self {
-            expected: Arc::new(ExpectedContents::new(path, &database, &connection)),
+            has_page_checksums: verified.map_err(sqlite_error)?,
+            expected,
             connection,
             database,
             direct: page_cache::open_direct(path).map(Arc::new),

@@ -143,10 +143,9 @@ fn a_flipped_value_fails_every_full_read_even_after_it_is_overwritten() {
             fixture.store.apply(&entries).unwrap();
             behind_its_back(&mut fixture, flip_balance);
             if is_overwritten {
-                fixture
-                    .store
-                    .apply(&[set(400, "permanent", "new")])
-                    .unwrap();
+                let written = fixture.store.apply(&[set(400, "permanent", "new")]);
+                // On SQLite, the checksum of the page stops the write.
+                assert_eq!(written.is_ok(), fixture.engine == Engine::Redb);
             }
             assert_no_full_read_succeeds(&fixture);
         }

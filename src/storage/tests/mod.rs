@@ -8,6 +8,7 @@ mod faults;
 mod idempotency;
 mod live;
 mod model;
+mod page_checksums;
 mod rollback_journals;
 mod salvage;
 mod snapshots;

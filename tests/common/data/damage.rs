@@ -12,11 +12,12 @@ pub const RIGHT: &str = "BALANCE-1000";
 /// So many keys are there after [`fill`].
 pub const KEYS: usize = 601;
 
-/// Writes [`KEY`], and keys for many pages around it.
+/// Writes [`KEY`], and keys for many pages around it. A start reads the keys of the last batch, so none of
+/// those shares a page with [`KEY`].
 pub fn fill(address: SocketAddr) {
-    for prefix in ["a", "z"] {
+    for (prefix, numbers) in [("a", 0..KEYS / 2), ("z", 0..40), ("z", 40..KEYS / 2)] {
         let pair = |n| json!({"key": format!("{prefix}{n:03}"), "value": "v".repeat(100)});
-        let body = json!({"set": Vec::from_iter((0..KEYS / 2).map(pair))});
+        let body = json!({"set": Vec::from_iter(numbers.map(pair))});
         assert_eq!(
             ask_with_retry(address, "POST", "/api/kv", Some(&body)).status,
             200
@@ -44,4 +45,12 @@ pub fn flip_bit(file: &Path) {
 /// Zeroes the page that holds the value.
 pub fn zero_page(file: &Path) {
     at_each_value(file, |bytes, at| bytes[at / 4096 * 4096..][..4096].fill(0));
+}
+
+/// Checks that a scrub passes, and that the node has never reported corruption.
+pub fn assert_no_alarm(address: SocketAddr) {
+    let scrubbed = ask_with_retry(address, "POST", "/admin/scrub", None);
+    assert_eq!(scrubbed.status, 200, "{scrubbed:?}");
+    let status = ask_with_retry(address, "GET", "/status", None).json();
+    assert_eq!(status["integrity"]["history"]["findings"], 0, "{status}");
 }

@@ -66,8 +66,10 @@ fn kill_repeatedly(backend: &str, kills: u32) {
         node.end().killed();
     }
     let mut node = start(&dir, backend);
-    check(&mut writers, node.ready(), &mut highest_applied);
-    node.stop().with(0);
+    let address = node.ready();
+    check(&mut writers, address, &mut highest_applied);
+    common::damage::assert_no_alarm(address);
+    assert!(!node.stop().with(0).log.contains("Renewed the checksums"));
 
     let sum = |count: fn(&Writer) -> u64| writers.iter().map(count).sum::<u64>();
     let acknowledged = sum(|writer| writer.acknowledged);

@@ -1,0 +1,394 @@
+//! Writes and verifies [page checksums](super::page_checksum) below a connection, by wrapping the methods
+//! of its open files. Nothing here has an effect on a database without page checksums.
+//!
+//! Invariants:
+//!
+//! - SQLite's own view of the header decides whether a file has the reserved bytes. So a checksum never
+//!   overwrites data, even if the header on the disk is corrupt or outdated.
+//! - A page gets its checksum once, when it leaves SQLite's cache. A checkpoint copies it unchanged, and so
+//!   never vouches for a page that the disk or another program has changed in the write-ahead log.
+//! - Only reads of the database are verified, not those of the write-ahead log.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ffi::{CStr, c_int, c_void};
+
+use rusqlite::{Connection, ffi};
+
+use super::page_checksum::{self, CHECKSUM_AT, Checksum, PAGE_BYTES, Page, RESERVED_BYTES};
+
+const MAIN: &CStr = c"main";
+/// The header of a frame in the write-ahead log. It begins with the number of the page that follows.
+const FRAME_HEADER_BYTES: i64 = 24;
+/// Asks a file for its [`Wrapper`]. SQLite leaves the numbers above 100 to applications.
+const FCNTL_WRAPPER: c_int = 0x4173_7000;
+
+thread_local! {
+    static FAILED_PAGE: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+/// The page whose checksum has failed a statement on this thread since the last call.
+pub(crate) fn take_failed_page() -> Option<u32> {
+    FAILED_PAGE.take()
+}
+
+/// What a read does with a page whose checksum is wrong.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnMismatch {
+    Ignore,
+    /// The statement fails with `SQLITE_IOERR_DATA`.
+    Fail,
+    /// The page is used, and noted for [`take_mismatches`].
+    Record,
+}
+
+/// Reserves the bytes for the checksums in an empty database, and starts [writing](write_checksums) them.
+pub(crate) fn reserve(connection: &Connection) -> rusqlite::Result<()> {
+    reserved_bytes(connection, MAIN, length(RESERVED_BYTES))?;
+    write_checksums(connection)
+}
+
+/// Gives each page that `connection` writes a checksum. Call it again after a switch to WAL mode.
+pub(crate) fn write_checksums(connection: &Connection) -> rusqlite::Result<()> {
+    if wrap_database(connection, MAIN)?.is_none() {
+        return Ok(());
+    }
+    let mode: String = connection.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
+    if mode == "wal" {
+        let wal = file_of(connection, MAIN, ffi::SQLITE_FCNTL_JOURNAL_POINTER)?;
+        // SAFETY: the file is of `connection`, which no other thread uses.
+        unsafe { wrap(wal, |methods| methods.xWrite = Some(write_frame)) };
+    }
+    Ok(())
+}
+
+/// Verifies each page that `connection` reads from now on, of the database with the name `schema`. Returns
+/// whether that has page checksums. No transaction may be open.
+pub(crate) fn verify_reads(
+    connection: &Connection,
+    schema: &CStr,
+    on_mismatch: OnMismatch,
+) -> rusqlite::Result<bool> {
+    let Some(wrapper) = wrap_database(connection, schema)? else {
+        return Ok(false);
+    };
+    wrapper.on_mismatch.set(on_mismatch);
+    // Drops the pages that were cached without a check.
+    connection.release_memory()?;
+    Ok(true)
+}
+
+/// The pages that [`OnMismatch::Record`] has noted, each with the checksum of the content that was read.
+pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<u32, Checksum> {
+    let file = file_of(connection, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER).ok();
+    // SAFETY: the file is of `connection`, which no other thread uses.
+    let wrapper = file.and_then(|file| unsafe { find_wrapper(file) });
+    wrapper.map_or_else(BTreeMap::new, |wrapper| wrapper.mismatches.take())
+}
+
+/// Stores one result of [`take_mismatches`], through a `writer` of the same file. It changes only bytes
+/// that SQLite ignores, so it needs no lock, and a crash can at worst leave the checksum wrong.
+pub(crate) fn renew(writer: &Connection, page: u32, checksum: Checksum) -> rusqlite::Result<()> {
+    let file = file_of(writer, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER)?;
+    let at = i64::from(page - 1) * PAGE_BYTES as i64 + CHECKSUM_AT as i64;
+    // SAFETY: the file is of `writer`, which no other thread uses.
+    result_of(unsafe {
+        find_wrapper(file).map_or(ffi::SQLITE_CORRUPT, |wrapper| {
+            wrapper.write(file, &checksum, at)
+        })
+    })
+}
+
+/// `None` if the database has no page checksums.
+fn wrap_database<'c>(
+    connection: &'c Connection,
+    schema: &CStr,
+) -> rusqlite::Result<Option<&'c Wrapper>> {
+    let pragma = |name| {
+        let sql = format!("PRAGMA {}.{name}", schema.to_string_lossy());
+        connection.query_row(&sql, [], |row| row.get::<_, c_int>(0))
+    };
+    // Makes SQLite read the header, and open the write-ahead log.
+    pragma("schema_version")?;
+    let file = file_of(connection, schema, ffi::SQLITE_FCNTL_FILE_POINTER)?;
+    if pragma("page_size")? != length(PAGE_BYTES)
+        || reserved_bytes(connection, schema, -1)? != length(RESERVED_BYTES)
+    {
+        // SAFETY: the file is of `connection`, which no other thread uses.
+        if page_checksum::is_hidden_by_corruption(unsafe { first_page(file) }) {
+            result_of(ffi::SQLITE_CORRUPT)?;
+        }
+        return Ok(None);
+    }
+    // SAFETY: as above. The file stays open while the connection has this database.
+    Ok(unsafe {
+        wrap(file, |methods| {
+            methods.xRead = Some(read_page);
+            methods.xWrite = Some(write_page);
+            methods.xDeviceCharacteristics = Some(device_characteristics);
+        })
+    })
+}
+
+/// Returns the number of reserved bytes, and then asks for `wanted` unless that is negative.
+fn reserved_bytes(
+    connection: &Connection,
+    schema: &CStr,
+    wanted: c_int,
+) -> rusqlite::Result<c_int> {
+    // SAFETY: this operation takes an integer.
+    unsafe { control(connection, schema, ffi::SQLITE_FCNTL_RESERVE_BYTES, wanted) }
+}
+
+fn file_of(connection: &Connection, schema: &CStr, which: c_int) -> rusqlite::Result<File> {
+    // SAFETY: both operations that find a file take a pointer.
+    unsafe { control(connection, schema, which, std::ptr::null_mut()) }
+}
+
+/// # Safety
+/// `T` is the type that SQLite expects for `operation`.
+unsafe fn control<T>(
+    connection: &Connection,
+    schema: &CStr,
+    operation: c_int,
+    mut value: T,
+) -> rusqlite::Result<T> {
+    let argument = (&raw mut value).cast();
+    // SAFETY: as above.
+    result_of(unsafe {
+        ffi::sqlite3_file_control(connection.handle(), schema.as_ptr(), operation, argument)
+    })?;
+    Ok(value)
+}
+
+fn result_of(code: c_int) -> rusqlite::Result<()> {
+    if code == ffi::SQLITE_OK {
+        return Ok(());
+    }
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None))
+}
+
+fn length(bytes: usize) -> c_int {
+    c_int::try_from(bytes).unwrap_or(c_int::MAX)
+}
+
+/// A file of a connection. Each unsafe function below requires that only this thread uses it.
+type File = *mut ffi::sqlite3_file;
+
+/// Takes the place of a file's methods until the file is closed.
+#[repr(C)]
+struct Wrapper {
+    /// Comes first, so that the file's pointer to its methods points to the wrapper.
+    methods: ffi::sqlite3_io_methods,
+    original: &'static ffi::sqlite3_io_methods,
+    on_mismatch: Cell<OnMismatch>,
+    mismatches: RefCell<BTreeMap<u32, Checksum>>,
+    is_in_checkpoint: Cell<bool>,
+    /// The offset of the frame whose header was written last.
+    last_frame: Cell<i64>,
+    /// The page that SQLite has written since, with the offset of its frame.
+    last_page: RefCell<Option<(i64, Page)>>,
+}
+
+impl Wrapper {
+    /// The wrapper of a file that has one.
+    unsafe fn of<'f>(file: File) -> &'f Self {
+        // SAFETY: see `methods`.
+        unsafe { &*(*file).pMethods.cast() }
+    }
+
+    unsafe fn read(&self, file: File, out: *mut c_void, bytes: c_int, at: i64) -> c_int {
+        let Some(read) = self.original.xRead else {
+            return ffi::SQLITE_IOERR_READ;
+        };
+        // SAFETY: the caller has room for `bytes` at `out`.
+        unsafe { read(file, out, bytes, at) }
+    }
+
+    unsafe fn write(&self, file: File, bytes: &[u8], at: i64) -> c_int {
+        let Some(write) = self.original.xWrite else {
+            return ffi::SQLITE_IOERR_WRITE;
+        };
+        // SAFETY: the file's own method, on a slice.
+        unsafe { write(file, bytes.as_ptr().cast(), length(bytes.len()), at) }
+    }
+}
+
+unsafe fn find_wrapper<'f>(file: File) -> Option<&'f Wrapper> {
+    // SAFETY: only `file_control` knows this operation, and it takes no argument.
+    unsafe {
+        let control = (*file).pMethods.as_ref()?.xFileControl?;
+        let answer = control(file, FCNTL_WRAPPER, std::ptr::null_mut());
+        (answer == ffi::SQLITE_OK).then(|| Wrapper::of(file))
+    }
+}
+
+/// Wraps `file`, unless it has a wrapper. `None` if it is not open.
+unsafe fn wrap<'f>(file: File, replace: fn(&mut ffi::sqlite3_io_methods)) -> Option<&'f Wrapper> {
+    // SAFETY: SQLite's tables of methods are static. `close` frees the wrapper.
+    unsafe {
+        if let Some(wrapper) = find_wrapper(file) {
+            return Some(wrapper);
+        }
+        let original = (*file).pMethods.as_ref()?;
+        let mut methods = *original;
+        methods.xClose = Some(close);
+        methods.xFileControl = Some(file_control);
+        replace(&mut methods);
+        let wrapper = Box::new(Wrapper {
+            methods,
+            original,
+            on_mismatch: Cell::new(OnMismatch::Ignore),
+            mismatches: RefCell::default(),
+            is_in_checkpoint: Cell::default(),
+            last_frame: Cell::default(),
+            last_page: RefCell::default(),
+        });
+        (*file).pMethods = Box::into_raw(wrapper).cast();
+        Some(Wrapper::of(file))
+    }
+}
+
+/// Zeros stand for what cannot be read.
+unsafe fn first_page(file: File) -> Page {
+    let mut page = [0; PAGE_BYTES];
+    // SAFETY: the file's own method, on a buffer of that length.
+    unsafe {
+        if let Some(read) = (*file).pMethods.as_ref().and_then(|methods| methods.xRead) {
+            read(file, page.as_mut_ptr().cast(), length(PAGE_BYTES), 0);
+        }
+    }
+    page
+}
+
+fn page_at(offset: i64) -> u32 {
+    u32::try_from(offset / PAGE_BYTES as i64 + 1).unwrap_or(u32::MAX)
+}
+
+unsafe extern "C" fn close(file: File) -> c_int {
+    // SAFETY: `wrap` has made this box, and SQLite closes a file once.
+    unsafe {
+        let original = Box::<Wrapper>::from_raw((*file).pMethods.cast_mut().cast()).original;
+        (*file).pMethods = original;
+        original.xClose.map_or(ffi::SQLITE_OK, |close| close(file))
+    }
+}
+
+unsafe extern "C" fn file_control(file: File, operation: c_int, argument: *mut c_void) -> c_int {
+    // SAFETY: only a wrapped file has this method. The arguments are passed on unchanged.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        match operation {
+            FCNTL_WRAPPER => return ffi::SQLITE_OK,
+            ffi::SQLITE_FCNTL_CKPT_START => wrapper.is_in_checkpoint.set(true),
+            ffi::SQLITE_FCNTL_CKPT_DONE => wrapper.is_in_checkpoint.set(false),
+            _ => {}
+        }
+        let control = wrapper.original.xFileControl;
+        control.map_or(ffi::SQLITE_NOTFOUND, |control| {
+            control(file, operation, argument)
+        })
+    }
+}
+
+/// SQLite would read only a part of each overflow page, which cannot be verified.
+unsafe extern "C" fn device_characteristics(file: File) -> c_int {
+    // SAFETY: only a wrapped file has this method.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        let characteristics = wrapper.original.xDeviceCharacteristics;
+        let flags = characteristics.map_or(0, |characteristics| characteristics(file));
+        if wrapper.on_mismatch.get() == OnMismatch::Ignore {
+            return flags;
+        }
+        flags & !ffi::SQLITE_IOCAP_SUBPAGE_READ
+    }
+}
+
+unsafe extern "C" fn read_page(file: File, out: *mut c_void, bytes: c_int, at: i64) -> c_int {
+    // SAFETY: only a wrapped file has this method.
+    let wrapper = unsafe { Wrapper::of(file) };
+    // SAFETY: the caller's arguments, unchanged.
+    let code = unsafe { wrapper.read(file, out, bytes, at) };
+    // SQLite uses a page beyond the end of the file too, filled with zeros.
+    let is_used = [ffi::SQLITE_OK, ffi::SQLITE_IOERR_SHORT_READ].contains(&code);
+    let on_mismatch = wrapper.on_mismatch.get();
+    if !is_used || bytes != length(PAGE_BYTES) || on_mismatch == OnMismatch::Ignore {
+        return code;
+    }
+    // SAFETY: the read has filled so many bytes.
+    let page = unsafe { &*out.cast::<Page>() };
+    let number = page_at(at);
+    if page_checksum::is_intact(number, page) {
+        return code;
+    }
+    if on_mismatch == OnMismatch::Fail {
+        FAILED_PAGE.set(Some(number));
+        return ffi::SQLITE_IOERR_DATA;
+    }
+    // If the page changes during a check, only its first content has gone through all of it.
+    let mut mismatches = wrapper.mismatches.borrow_mut();
+    mismatches
+        .entry(number)
+        .or_insert_with(|| page_checksum::compute(number, page));
+    code
+}
+
+unsafe extern "C" fn write_page(file: File, from: *const c_void, bytes: c_int, at: i64) -> c_int {
+    // SAFETY: only a wrapped file has this method, and SQLite passes so many bytes.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        let bytes = std::slice::from_raw_parts(from.cast::<u8>(), bytes.unsigned_abs() as usize);
+        if !wrapper.is_in_checkpoint.get()
+            && let Ok(mut page) = Page::try_from(bytes)
+        {
+            page_checksum::seal(page_at(at), &mut page);
+            return wrapper.write(file, &page, at);
+        }
+        wrapper.write(file, bytes, at)
+    }
+}
+
+/// SQLite writes the page of a new frame, and right after it the header, which has the page's number. So
+/// that page waits for its header. But a transaction may also overwrite the page of one of its earlier
+/// frames, and no header follows then. So a page that is not beyond the last frame is written at once, with
+/// the number that is in the file, and again if a header does follow.
+unsafe extern "C" fn write_frame(file: File, from: *const c_void, bytes: c_int, at: i64) -> c_int {
+    // SAFETY: only a wrapped file has this method, and SQLite passes so many bytes.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        let is_header = i64::from(bytes) == FRAME_HEADER_BYTES;
+        let bytes = std::slice::from_raw_parts(from.cast::<u8>(), bytes.unsigned_abs() as usize);
+        let write_sealed = |number, page: &mut Page, at| {
+            page_checksum::seal_in_frame(u32::from_be_bytes(number), page);
+            wrapper.write(file, page, at)
+        };
+        let mut last_page = wrapper.last_page.borrow_mut();
+        if let Ok(page) = <&Page>::try_from(bytes) {
+            let frame = at - FRAME_HEADER_BYTES;
+            let (_, page) = last_page.insert((frame, *page));
+            if frame > wrapper.last_frame.get() {
+                return ffi::SQLITE_OK;
+            }
+            let mut number = [0_u8; 4];
+            return match wrapper.read(file, number.as_mut_ptr().cast(), 4, frame) {
+                ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ => write_sealed(number, page, at),
+                code => code,
+            };
+        }
+        if is_header && let Some(number) = bytes.first_chunk() {
+            wrapper.last_frame.set(at);
+            let code = match &mut *last_page {
+                Some((frame, page)) if *frame == at => {
+                    write_sealed(*number, page, at + FRAME_HEADER_BYTES)
+                }
+                _ => ffi::SQLITE_OK,
+            };
+            *last_page = None;
+            if code != ffi::SQLITE_OK {
+                return code;
+            }
+        }
+        wrapper.write(file, bytes, at)
+    }
+}

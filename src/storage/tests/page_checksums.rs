@@ -1,0 +1,243 @@
+//! Each page of SQLite has a checksum. A page that fails is never used, unless the rows are intact.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use rusqlite::Connection;
+
+use super::{Engine, Fixture, contents, file, open, scrub, set, try_open};
+use crate::format::sqlite::{self, Access};
+use crate::fs::names;
+use crate::fs::sqlite_vfs::page_checksum::{PAGE_BYTES, is_intact, is_kept};
+use crate::os::exit::Exit;
+
+const KEYS: u64 = 600;
+const INDEX_LEAF: u8 = 10;
+
+fn path_of(fixture: &Fixture) -> PathBuf {
+    file(Engine::Sqlite, fixture.dir.path())
+}
+
+/// The last value overflows its page.
+fn fill(mut fixture: Fixture) -> Fixture {
+    let pair = |n| set(n, &format!("key {n:020}"), &format!("value {n:03}"));
+    let mut entries = Vec::from_iter((1..KEYS).map(pair));
+    entries.push(set(KEYS, "long", &format!("{:^30000}", "middle")));
+    fixture.store.apply(&entries).unwrap();
+    fixture.reopen();
+    fixture
+}
+
+fn filled() -> Fixture {
+    fill(Fixture::new(Engine::Sqlite))
+}
+
+/// As a release without page checksums has left it.
+fn filled_without_checksums() -> Fixture {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::Sqlite;
+    run_elsewhere(&file(engine, dir.path()), sqlite::SCHEMA);
+    let store = open(engine, dir.path());
+    scrub(store.as_ref(), false, &mut || {}).unwrap();
+    fill(Fixture { engine, dir, store })
+}
+
+/// On a connection that keeps no checksums, like that of another program.
+fn run_elsewhere(path: &Path, sql: &str) {
+    Connection::open(path).unwrap().execute_batch(sql).unwrap();
+}
+
+fn failed_pages(path: &Path) -> usize {
+    let bytes = std::fs::read(path).unwrap();
+    assert!(is_kept(&bytes));
+    let pages = (1..).zip(bytes.chunks(PAGE_BYTES));
+    pages
+        .filter(|(number, page)| !is_intact(*number, page))
+        .count()
+}
+
+fn change(path: &Path, how: impl FnOnce(&mut [u8])) {
+    let mut bytes = std::fs::read(path).unwrap();
+    how(&mut bytes);
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&bytes, 0).unwrap();
+}
+
+fn find(bytes: &[u8], text: &str) -> usize {
+    let mut windows = bytes.windows(text.len());
+    windows
+        .rposition(|window| window == text.as_bytes())
+        .unwrap()
+}
+
+fn assert_fails(fixture: &Fixture, key: &str) {
+    let error = fixture.store.get(&[key.to_owned()]).unwrap_err();
+    assert!(
+        error.damage().unwrap().contains("wrong checksum"),
+        "{error}"
+    );
+}
+
+#[test]
+fn databases_snapshots_backups_and_compactions_have_a_checksum_on_each_page() {
+    let fixture = filled();
+    let path = path_of(&fixture);
+    assert_eq!(failed_pages(&path), 0);
+    for source in Fixture::all() {
+        source.store.apply(&[set(KEYS + 1, "a", "b")]).unwrap();
+        let copy = fixture.empty_file("copy");
+        source.store.write_snapshot(&copy).unwrap();
+        assert_eq!(failed_pages(&copy), 0, "{:?}", source.engine);
+        sqlite::backup::mark(&crate::fs::durable::open_to_write(&copy).unwrap()).unwrap();
+        assert_eq!(failed_pages(&copy), 0);
+        fixture.store.install_snapshot(&copy).unwrap();
+        assert_eq!(failed_pages(&path), 0);
+    }
+
+    let old = filled_without_checksums();
+    let rows = contents(old.store.as_ref());
+    assert_eq!(old.store.has_page_checksums(), Some(false));
+    old.store
+        .compact(&old.empty_file("copy"), &|_, _| Ok(Vec::new()))
+        .unwrap();
+    assert_eq!(old.store.has_page_checksums(), Some(true));
+    assert_eq!(failed_pages(&path_of(&old)), 0);
+    assert_eq!(contents(old.store.as_ref()), rows);
+}
+
+/// With its tiny cache, the transaction also overwrites its own frames.
+#[test]
+fn another_program_recovers_the_write_ahead_log_and_checkpoints_valid_pages() {
+    let fixture = filled();
+    let path = path_of(&fixture);
+    fixture.store.apply(&[set(KEYS + 1, "long", "")]).unwrap();
+    let update = "UPDATE state_machine_kv SET value = value || hex(randomblob(100)) || '!';";
+    let writer = sqlite::open(&path, Access::Write).unwrap();
+    let sql = format!("PRAGMA cache_size = 1; BEGIN; {update} {update} COMMIT");
+    writer.execute_batch(&sql).unwrap();
+    fixture.store.apply(&[set(KEYS + 2, "last", "!!")]).unwrap();
+
+    let killed = fixture.dir.path().join("killed.db");
+    let wal = |path: &Path| names::with_suffix(path, "-wal");
+    std::fs::copy(&path, &killed).unwrap();
+    std::fs::copy(wal(&path), wal(&killed)).unwrap();
+    let count = "SELECT count(*) FROM state_machine_kv WHERE value LIKE '%!%!'";
+    let other = Connection::open(&killed).unwrap();
+    assert_eq!(
+        other.query_row(count, [], |row| row.get(0)),
+        Ok(KEYS.cast_signed() + 1)
+    );
+    other.close().unwrap();
+    assert!(!wal(&killed).exists());
+    assert_eq!(failed_pages(&killed), 0);
+}
+
+#[test]
+fn a_corrupt_page_fails_reads_and_writes_of_its_keys_alone() {
+    for (key, text) in [
+        (format!("key {:020}", 300), "value 300"),
+        ("long".into(), "middle"),
+    ] {
+        let fixture = filled();
+        change(&path_of(&fixture), |bytes| bytes[find(bytes, text)] ^= 1);
+        assert_fails(&fixture, &key);
+        let write = fixture.store.apply(&[set(KEYS + 1, &key, "")]);
+        assert!(write.unwrap_err().damage().is_some());
+        let other = format!("key {:020}", 1);
+        fixture
+            .store
+            .apply(&[set(KEYS + 1, &other, "different")])
+            .unwrap();
+        assert_eq!(fixture.get(&other).as_deref(), Some("different"));
+        scrub(fixture.store.as_ref(), true, &mut || {}).unwrap();
+        assert!(fixture.get(&key).is_some());
+    }
+}
+
+#[test]
+fn a_checkpoint_gives_no_valid_checksum_to_a_page_that_has_changed_in_the_log() {
+    let fixture = filled();
+    fixture
+        .store
+        .apply(&[set(KEYS + 1, "new", "in the log")])
+        .unwrap();
+    let wal = names::with_suffix(&path_of(&fixture), "-wal");
+    change(&wal, |bytes| bytes[find(bytes, "in the log")] ^= 1);
+    fixture.store.checkpoint().unwrap();
+    assert_fails(&fixture, "new");
+}
+
+#[test]
+fn whatever_meets_the_pages_of_another_program_renews_their_checksums() {
+    let works: [fn(&Fixture); 5] = [
+        |fixture| assert!(fixture.get("long").is_some()),
+        |fixture| drop(fixture.store.apply(&[set(KEYS + 1, "a", "")]).unwrap()),
+        |fixture| {
+            drop(
+                fixture
+                    .store
+                    .write_snapshot(&fixture.empty_file("copy"))
+                    .unwrap(),
+            )
+        },
+        |fixture| {
+            assert!(
+                fixture
+                    .store
+                    .compact(&fixture.empty_file("copy"), &|_, _| Ok(Vec::new()))
+                    .unwrap()
+            )
+        },
+        |fixture| _ = scrub(fixture.store.as_ref(), false, &mut || {}).unwrap(),
+    ];
+    let mut fixture = filled();
+    let path = path_of(&fixture);
+    for (n, work) in works.into_iter().enumerate() {
+        run_elsewhere(&path, "VACUUM");
+        if n % 2 == 0 {
+            fixture.reopen();
+        } else {
+            fixture.store.checkpoint().unwrap();
+        }
+        assert!(failed_pages(&path) > 0, "{n}");
+        work(&fixture);
+        assert_eq!(failed_pages(&path), 0, "{n}");
+        let _ = std::fs::remove_file(fixture.dir.path().join("copy"));
+    }
+}
+
+#[test]
+fn no_copy_succeeds_after_two_leaves_of_the_index_were_exchanged() {
+    for fixture in [filled(), filled_without_checksums()] {
+        change(&path_of(&fixture), |bytes| {
+            let mut leaves = bytes
+                .chunks_mut(PAGE_BYTES)
+                .rev()
+                .filter(|page| page[0] == INDEX_LEAF);
+            leaves
+                .next()
+                .unwrap()
+                .swap_with_slice(leaves.next().unwrap());
+        });
+        let copied = fixture.store.write_snapshot(&fixture.empty_file("copy"));
+        assert!(copied.unwrap_err().damage().is_some());
+    }
+}
+
+#[test]
+fn corruption_cannot_pass_for_a_file_without_checksums() {
+    let fixture = filled();
+    let path = path_of(&fixture);
+    // The first byte of the term.
+    let last_applied = "last_applied_log\u{1}\u{3}";
+    change(&path, |bytes| {
+        bytes[find(bytes, last_applied) + last_applied.len() - 1] ^= 4
+    });
+    assert_fails(&fixture, "long");
+
+    fixture.store.close().unwrap();
+    // The number of reserved bytes.
+    change(&path, |bytes| bytes[20] = 0);
+    let refused = try_open(Engine::Sqlite, fixture.dir.path()).err().unwrap();
+    assert_eq!(refused.exit(), Exit::Data);
+}
