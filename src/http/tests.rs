@@ -13,6 +13,7 @@ use axum::response::Response;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
+use super::messages::error::Code;
 use super::middleware::request_guard;
 use super::routes::legacy::paths::is_legacy;
 use super::*;

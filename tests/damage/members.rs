@@ -347,6 +347,11 @@ fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
         let obstacle = &super::integrity(address)["damage"]["obstacle"];
         obstacle.as_str().is_some_and(|it| it.contains("waits"))
     });
+    // Another member answers its reads meanwhile, with what was just written.
+    put(cluster.address(1), "fresh", "value");
+    assert_eq!(value(address, "fresh").unwrap(), "value");
+    assert_eq!(value(address, KEY).unwrap(), RIGHT);
+    assert_eq!(value(address, "absent"), None);
     // No member could give another copy.
     cluster.stop(1);
     cluster.stop(2);

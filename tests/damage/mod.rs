@@ -4,9 +4,11 @@ mod accepted_rows;
 mod at_the_start;
 mod disk_errors;
 mod members;
+mod other_writers;
 mod repair_command;
 mod seeded;
 mod single_node;
+mod wrong_answers;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

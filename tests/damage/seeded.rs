@@ -1,6 +1,5 @@
 //! Seeded faults end well if the operator does what the node prints: every confirmed write is there,
-//! the members agree, and all start again. Meanwhile no read returns what a confirmed write replaced,
-//! unless a damaged index misleads it.
+//! the members agree, and all start again. Meanwhile no read returns what a confirmed write replaced.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,8 +18,6 @@ use super::{follow, outgrow_log, scrub, state_machine, with_short_logs};
 
 const PAGE: usize = 4096;
 const KEYS: usize = 300;
-/// The first byte of an inner page and of a leaf of an index in SQLite.
-const INDEX_PAGES: [u8; 2] = [2, 10];
 const FAULTS: [&str; 4] = ["bit", "sector", "page", "end"];
 
 fn key(n: usize) -> String {
@@ -39,8 +36,7 @@ fn write_all(address: SocketAddr, round: &str) {
     }
 }
 
-/// Returns whether the fault may mislead a search. SQLite cannot notice that in a page of an index.
-fn inject(file: &Path, fault: &str) -> bool {
+fn inject(file: &Path, fault: &str) {
     let mut bytes = std::fs::read(file).unwrap();
     let mut used: Vec<_> = (0..bytes.len()).step_by(PAGE).collect();
     used.retain(|at| bytes[*at..][..PAGE].iter().any(|byte| *byte != 0));
@@ -52,8 +48,6 @@ fn inject(file: &Path, fault: &str) -> bool {
         at = first[rng().random_range(0..first.len())];
     }
     println!("{fault} at {at} of {}", file.display());
-    let is_in_index =
-        bytes.starts_with(b"SQLite") && INDEX_PAGES.contains(&bytes[at / PAGE * PAGE]);
     match fault {
         "bit" => bytes[at] ^= 1 << rng().random_range(0..8),
         "sector" => bytes[at / 512 * 512..][..512].fill(0),
@@ -61,10 +55,9 @@ fn inject(file: &Path, fault: &str) -> bool {
         _ => bytes.truncate(at),
     }
     std::fs::write(file, bytes).unwrap();
-    is_in_index && ["bit", "sector"].contains(&fault)
 }
 
-/// A damaged row may have any value, but no row has its former one.
+/// On redb, a damaged row may have any value, but no row has its former one.
 fn assert_no_outdated_read(address: SocketAddr) {
     for n in (0..KEYS).step_by(7) {
         let answer = get(address, &format!("/api/kv/{}", key(n)));
@@ -73,7 +66,7 @@ fn assert_no_outdated_read(address: SocketAddr) {
 }
 
 /// Starts node 1, and does what it says until it is sound.
-fn recover(cluster: &Cluster, is_alone: bool, may_mislead: bool) -> Node {
+fn recover(cluster: &Cluster, is_alone: bool) -> Node {
     let launch = || cluster.launch(1, &cluster.members()).start();
     let address = cluster
         .peer_address(1)
@@ -86,9 +79,7 @@ fn recover(cluster: &Cluster, is_alone: bool, may_mislead: bool) -> Node {
         node = launch();
         node.ready();
     }
-    if !may_mislead {
-        assert_no_outdated_read(address);
-    }
+    assert_no_outdated_read(address);
     if scrub(address).is_string() && is_alone {
         let advice = get(address, "/health").body;
         node.stop().with(0);
@@ -129,9 +120,9 @@ fn ends_well(backend: &'static str, members: usize) {
             cluster.kill(1);
             let _ = std::fs::remove_file(file.with_extension("db-wal"));
         }
-        let may_mislead = inject(&file, fault);
+        inject(&file, fault);
 
-        let node = recover(&cluster, members == 1, may_mislead);
+        let node = recover(&cluster, members == 1);
         node.stop().with(0);
         cluster
             .ids()

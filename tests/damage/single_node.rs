@@ -53,6 +53,8 @@ fn assert_degraded(dir: &Path, address: SocketAddr) {
         (503, &json!("degraded"))
     );
     assert!(health.body.contains("aspenctl repair"), "{health:?}");
+    assert_eq!(health.json()["checks"]["storage"]["status"], "degraded");
+    assert_eq!(get(address, "/readyz").status, 503);
     assert!(
         get(address, "/metrics")
             .body
@@ -105,7 +107,7 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         put(address, "zz", "still served");
         // A repair would decide it again, on the right value.
         let swap = json!({"value": "0", "expect": RIGHT});
-        let refused = ask(address, "PUT", &format!("/api/kv/{KEY}"), Some(&swap));
+        let refused = ask(address, "PUT", "/api/kv/z299", Some(&swap));
         assert_eq!(refused.status, 503, "{refused:?}");
         assert!(value(address, "z299").is_some());
     }
@@ -126,9 +128,10 @@ fn the_start_after_a_repair_from_the_log_alone_misses_no_file() {
 
 #[test]
 fn an_export_from_a_node_that_knows_of_corruption_is_kept_and_fails() {
-    let dir = filled("sqlite");
-    flip_bit(&dir.join("data/state-machine.db"));
-    let mut node = launch(&dir, "sqlite").start();
+    // On SQLite, the export would end at the corrupt page.
+    let dir = filled("redb");
+    flip_bit(&dir.join("data/state-machine.redb"));
+    let mut node = launch(&dir, "redb").start();
     let address = node.ready();
     assert_eq!(ctl(&dir, address, &["scrub"]).code, 65);
     for target in ["all.jsonl", "-"] {
@@ -187,6 +190,46 @@ fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_goo
     assert_eq!(value(node.ready(), "z299").as_deref(), Some("edited"));
 }
 
+/// The status of a put of another key, of [`KEY`], and of the other one again.
+fn writes_around_the_key(address: SocketAddr) -> [u16; 3] {
+    let body = json!({"value": ""});
+    ["zz", KEY, "zz"].map(|key| ask(address, "PUT", &format!("/api/kv/{key}"), Some(&body)).status)
+}
+
+#[test(slow)]
+fn a_write_that_is_the_first_to_meet_a_corrupt_page_blocks_later_ones() {
+    for (backend, file) in one_of(ENGINES) {
+        let dir = filled(backend);
+        zero_page(&dir.join("data").join(file));
+        let mut node = launch(&dir, backend).start();
+        let address = node.ready();
+        assert_eq!(writes_around_the_key(address), [200, 504, 503]);
+        assert!(value(address, "z299").is_some());
+        node.stop().with(0);
+        // The entry that cannot be applied is still in the log. redb has not closed the file.
+        let mut node = launch(&dir, backend).start();
+        if backend == "redb" {
+            node.end().with(65);
+        } else {
+            assert!(value(node.ready(), "z299").is_some());
+        }
+    }
+}
+
+/// The file grows, so its first page fails too, and every key needs that one.
+#[test(slow)]
+fn an_edit_that_changes_the_header_can_be_accepted() {
+    let dir = filled("sqlite");
+    let edit = "INSERT INTO state_machine_kv VALUES ('added', hex(zeroblob(9000)))";
+    common::read::query(&dir.join("data/state-machine.db"), edit);
+    let mut node = launch(&dir, "sqlite").start();
+    let address = node.ready();
+    assert_degraded(&dir, address);
+    assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 0);
+    healthy(address);
+    assert!(value(address, "added").is_some());
+}
+
 #[test(slow)]
 fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
     for (backend, file) in one_of(ENGINES) {
@@ -203,28 +246,9 @@ fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
             "{export:?}"
         );
         assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 65);
-        let write = |key| {
-            ask(
-                address,
-                "PUT",
-                &format!("/api/kv/{key}"),
-                Some(&json!({"value": ""})),
-            )
-        };
-        assert_eq!(
-            [write("zz").status, write(KEY).status, write("zz").status],
-            [200, 504, 503]
-        );
+        assert_eq!(writes_around_the_key(address), [200, 500, 200]);
         assert!(value(address, "z299").is_some());
         node.stop().with(0);
-        // The entry that cannot be applied is still in the log. redb has not closed the file.
-        let mut node = launch(&dir, backend).start();
-        if backend == "redb" {
-            node.end().with(65);
-        } else {
-            assert!(value(node.ready(), "z299").is_some());
-            node.stop().with(0);
-        }
         let salvage = offline(&dir, &["salvage", file.to_str().unwrap(), "rest.jsonl"]);
         assert!(
             salvage.code == 1 && salvage.out.contains("lost: the keys from \"a"),

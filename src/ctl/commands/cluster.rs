@@ -119,6 +119,12 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
             "node {id} {repaired}; unless you know the cause, check its disk"
         ));
     }
+    if integrity.damage.is_none() && integrity.page_checksums == Some(false) {
+        notes.push(format!(
+            "node {id} has no page checksums, so it could serve a corrupt value. To add them, run on that \
+             node: aspenctl compact"
+        ));
+    }
     // A member has the others, and a damaged node refuses to make a backup.
     let needs_backup = integrity.damage.is_none() && node.status.members.len() == 1;
     if needs_backup && integrity.log_meets_backup == Some(false) {
@@ -264,6 +270,8 @@ fn problems_of_node(
         _ if !is_member => {
             problems.push("was removed: stop it, and leave it out of --endpoint".to_owned());
         }
+        // The corruption is added below.
+        _ if status.integrity.damage.is_some() => {}
         _ if !ready => problems.push("is not ready; see /readyz?verbose".to_owned()),
         _ => {}
     }

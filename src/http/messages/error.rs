@@ -27,29 +27,46 @@ const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
 /// The only accepted content encoding: no encoding.
 const IDENTITY: HeaderValue = HeaderValue::from_static("identity");
 
-macro_rules! codes {
-    ($($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
+/// Defines an enum `Code`.
+macro_rules! code_enum {
+    ($visibility:vis, $($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
         /// Why a request failed, in a form that programs can match.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Code {
+        $visibility enum Code {
             $(#[doc = $meaning] $name,)*
         }
 
         impl Code {
-            /// All codes, in the order of the table.
-            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
-
             /// The HTTP status of an answer with this code.
             #[must_use]
-            pub fn status(self) -> StatusCode {
+            $visibility fn status(self) -> StatusCode {
                 match self { $(Self::$name => StatusCode::$status,)* }
             }
 
             /// Its name in an answer. Codes share a name if programs need not distinguish them.
             #[must_use]
-            pub fn name(self) -> &'static str {
+            $visibility fn name(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
+        }
+    };
+}
+
+/// The library's public enum gets no new variant, so the node runs on a private one with all codes.
+macro_rules! codes {
+    (public { $($public:tt)* } private { $($private:tt)* }) => {
+        pub(crate) mod released {
+            use super::StatusCode;
+            code_enum!(pub, $($public)*);
+        }
+        codes!($($public)* $($private)*);
+    };
+    ($($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
+        code_enum!(pub(crate), $($name = $status $text $meaning;)*);
+
+        impl Code {
+            /// All codes, in the order of the table.
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
 
             /// Counts an answer of this kind.
             pub(crate) fn count(self) {
@@ -69,7 +86,7 @@ macro_rules! codes {
     };
 }
 
-codes! {
+codes! { public {
     BadRequest = BAD_REQUEST "bad_request" "The path, the query or the body is not understood.";
     InvalidKey = BAD_REQUEST "invalid_key" "The key to be written is empty or holds U+0000.";
     InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key is not valid: see the description of the header.";
@@ -112,7 +129,9 @@ codes! {
     HistoryGone = GONE "history_gone" "The node no longer has the changes after this index. Read the keys again, and watch from their Aspen-Index.";
     UpgradeNeeded = UNPROCESSABLE_ENTITY "upgrade_needed" "A member, which the message names, is not known to run a release with ttls and conditions on batches; nothing was done.";
     TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
-}
+} private {
+    DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
+}}
 
 /// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to
 /// requests and connections that were not admitted.
@@ -217,7 +236,7 @@ impl From<RequestError> for ApiError {
             RequestError::Storage(ref why) => match why.damage() {
                 Some(cause) => {
                     let message = format!("{DAMAGED} ({cause}); `aspenctl status` says what to do");
-                    return Self::new(Code::Storage, message);
+                    return Self::new(Code::DataCorrupt, message);
                 }
                 // Only the source of a live migration is read through a `Source`.
                 None if matches!(&**why, StorageError::Source(it) if it.exit() == Exit::Data) => {

@@ -173,7 +173,8 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
     Ok(build_answer::json(StatusCode::OK, &live))
 }
 
-/// Whether the node serves linearizable requests. With `restart`, also whether the cluster can
+/// Whether the node serves linearizable requests, and knows of no corruption.
+/// With `restart`, also whether the cluster can
 /// continue without this node: all other voters take part, have caught up, and form a majority.
 #[utoipa::path(get, path = "/readyz", tag = "health",
     params(("restart" = Option<bool>, Query, description = "Also checks whether a restart is safe; without a value it means `true`"),
@@ -194,14 +195,15 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
             };
             let restart_ok = restart.as_ref().is_none_or(|obstacle| obstacle.is_none());
             let restart = restart.map(restart_check);
+            let may_be_ready = restart_ok && !node.is_damaged();
             // Only a verbose answer needs the status.
             if verbose {
                 let (status, ready) = tokio::join!(app.status(), readiness(&node));
                 let (_, mut checks) = checks(&status?, Some(&ready));
                 checks.restart = restart;
-                (ready.is_ok() && restart_ok, Some(checks))
+                (ready.is_ok() && may_be_ready, Some(checks))
             } else {
-                (restart_ok && readiness(&node).await.is_ok(), None)
+                (may_be_ready && readiness(&node).await.is_ok(), None)
             }
         }
         phase => (false, not_serving(phase).checks),
@@ -260,6 +262,7 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     use Standing::{Degraded, Healthy, Unhealthy};
     let storage = match (&status.failed, ready) {
         (Some(_), _) | (None, Some(Err(RequestError::Storage(_)))) => Unhealthy,
+        _ if status.integrity.damage.is_some() => Degraded,
         _ => Healthy,
     };
     let raft = ready.map(|ready| match ready {

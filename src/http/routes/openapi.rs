@@ -227,35 +227,35 @@ failures! {
     /// Errors of routes that have only the common errors.
     CommonErrors = ;
     /// Errors of a read of one key.
-    ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
+    ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
     /// Errors of a read of a key that the body names.
-    ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
+    ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
     /// Errors of an unconditional write of the pairs in the body.
     SetPairsErrors = BadRequest InvalidIdempotencyKey BodyTooSlow BodyTooLarge KeyTooLong ValueTooLarge BatchTooLarge
-        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
     /// Errors of a read of a page of keys.
-    ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage;
+    ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
-        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
     /// Errors of a watch.
-    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage;
+    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt;
     /// Errors of a compaction.
-    CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull Storage;
+    CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull Storage DataCorrupt;
     /// Errors of a scrub.
-    ScrubErrors = BadRequest Refused DiskFull Storage;
+    ScrubErrors = BadRequest Refused DiskFull Storage DataCorrupt;
     /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed
-        DiskFull StorageLocked DiskStalled Storage;
+        DiskFull StorageLocked DiskStalled Storage DataCorrupt;
     /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
-        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
+        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
-    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage;
+    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt;
     /// Errors of a digest.
-    DigestErrors = BadRequest NotThere Busy Storage;
+    DigestErrors = BadRequest NotThere Busy Storage DataCorrupt;
     /// Errors of a checkpoint.
-    CheckpointErrors = CheckpointBusy DiskFull Storage;
+    CheckpointErrors = CheckpointBusy DiskFull Storage DataCorrupt;
     /// Errors of a removal of a member.
     RemoveMemberErrors = BadRequest NoSuchMember Refused NotYet NoLeader NotMember CommandUnconfirmed;
     /// Errors of adding or changing a member.

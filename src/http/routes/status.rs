@@ -169,7 +169,8 @@ mod tests {
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
             "behind": null, "watchers_exhausted": null, "failed": null,
             "integrity": {"damage": null, "last_scrub": null, "scrub_percent": null,
-                "history": {"findings": 0, "repairs": 0, "disk_errors": 0, "last_repair": null}, "log_meets_backup": null},
+                "history": {"findings": 0, "repairs": 0, "disk_errors": 0, "last_repair": null}, "log_meets_backup": null,
+                "page_checksums": null},
             "migration": null, "recovery": null, "events": [],
             "requests": {"seconds": 0, "total": 0, "failed": 0},
         });

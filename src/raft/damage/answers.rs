@@ -1,7 +1,7 @@
-//! What a damaged node may answer. Gets, listings, watches, backups, the legacy routes and `/readyz`
-//! all ask here.
+//! What a damaged node may answer from its own copy. Gets, listings, watches, backups and the legacy
+//! routes all ask here.
 //!
-//! | state | stale reads | other reads, watches, `/readyz` | writes |
+//! | state | stale reads | other reads, watches | writes |
 //! |---|---|---|---|
 //! | repairing, or gave up | no | no | left to another leader |
 //! | no sound member | yes | yes | those without a condition |

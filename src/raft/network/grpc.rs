@@ -35,6 +35,8 @@ pub(crate) const APPEND: &str = "/aspen.Peer/Append";
 pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 /// The stream of a copy that a damaged member asks for.
 pub(crate) const COPY: &str = "/aspen.Peer/Copy";
+/// A read of keys that a damaged member forwards, with one answer.
+pub(crate) const READ: &str = "/aspen.Peer/Read";
 /// The question for a member's settings: an empty message, with one answer.
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
 

@@ -6,6 +6,7 @@ use super::{Node, blocking_step, request_error};
 use crate::format::wire::api::damage::{Damage, Integrity, Scrubbed};
 use crate::fs::names::DataDir;
 use crate::raft::damage::actions::accept;
+use crate::raft::damage::actions::forwarded_read::{self, Wanted};
 use crate::raft::damage::backup_reach::BackupReach;
 use crate::raft::damage::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
@@ -15,7 +16,7 @@ use crate::raft::store::digest_at_index::Digests;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
 use crate::raft::{CommandError, Consistency, RequestError};
 use crate::storage::log::LogError;
-use crate::storage::{StateMachine, StorageError};
+use crate::storage::{QueryResult, StateMachine, StorageError};
 
 /// Reads what earlier starts have recorded about damage, scrubs and backups.
 pub(super) async fn load(
@@ -52,7 +53,34 @@ impl Node {
             scrub_percent: scrubber.percent(),
             history: scrubber.damage.history(),
             log_meets_backup: Some(self.0.backup_reach.meets(&self.0.context.log)),
+            page_checksums: scrubber.machine.has_page_checksums(),
         }
+    }
+
+    /// Whether this node knows that its state machine is corrupt.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.0.context.condition.damage.now().is_some()
+    }
+
+    /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
+    pub(super) async fn read_elsewhere(
+        &self,
+        error: RequestError,
+        wanted: Wanted,
+        consistency: Consistency,
+    ) -> Result<QueryResult, RequestError> {
+        let is_corruption = match &error {
+            RequestError::Storage(error) => error.damage().is_some(),
+            RequestError::NoMember(_) => self.0.client.why_not_member().is_none(),
+            _ => false,
+        };
+        if !is_corruption {
+            return Err(error);
+        }
+        // Boxed, or each read would carry this large future.
+        Box::pin(forwarded_read::ask(&self.0.context, wanted, consistency))
+            .await
+            .ok_or(error)
     }
 
     /// Fails if this node must not answer from its own copy.

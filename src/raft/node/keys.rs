@@ -3,6 +3,7 @@
 use super::Node;
 use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
+use crate::raft::damage::actions::forwarded_read::Wanted;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
 use crate::storage::{PairPage, Query, QueryResult, Range};
@@ -36,8 +37,19 @@ impl Node {
         key: String,
         consistency: Consistency,
     ) -> Result<KeyAt, RequestError> {
-        let read = self.0.reads.get(key, consistency);
-        self.if_servable(consistency, read).await
+        let read = self.0.reads.get(key.clone(), consistency);
+        let error = match self.if_servable(consistency, read).await {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        let mut found = self
+            .read_elsewhere(error, Wanted::Key(key), consistency)
+            .await?;
+        Ok(KeyAt {
+            index: found.index,
+            value: found.values.pop().flatten(),
+            ttl: found.ttls.pop().flatten(),
+        })
     }
 
     /// A page of pairs.
@@ -57,6 +69,7 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<QueryResult, RequestError> {
+        let wanted = Wanted::Page(range.clone());
         let read = async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
                 self.0
@@ -67,10 +80,13 @@ impl Node {
             self.run_on(&SCANS, move |machine| machine.read(Query::Page(&range)))
                 .await
         };
-        self.if_servable(consistency, read).await
+        match self.if_servable(consistency, read).await {
+            Err(error) => self.read_elsewhere(error, wanted, consistency).await,
+            found => found,
+        }
     }
 
-    /// Whether this node's own data has a key; `false` if it cannot be read.
+    /// Whether the data has a key; `false` if it cannot be read.
     pub(crate) async fn has_keys(&self) -> bool {
         let first = Range {
             limit: 1,

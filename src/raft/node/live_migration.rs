@@ -2,17 +2,14 @@
 
 use std::ops::Range;
 
-use tokio::time::timeout;
-
 use super::{Node, request_error};
-use crate::format::entry::{Change, Entry, Request};
+use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
-use crate::os::blocking_pool::{READS, blocking};
+use crate::os::blocking_pool::blocking;
 use crate::raft::identity::records;
 use crate::raft::tasks::log_compaction::purge_old_cluster_entries;
-use crate::raft::timing::REQUEST_TIME;
 use crate::raft::{CommandError, RequestError};
-use crate::storage::{StateMachine, StorageError};
+use crate::storage::StorageError;
 use crate::telemetry::Chain;
 
 impl Node {
@@ -62,42 +59,5 @@ impl Node {
         purge_old_cluster_entries(raft, log, &context.floor, founded)
             .await
             .map_err(failed)
-    }
-
-    /// Reads the keys on which the outcome of a write depends, while their pages are unchecked. In
-    /// the log, a write that meets a damaged page would end this node, and each of its starts.
-    pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
-        if !self.is_migrating() {
-            return Ok(());
-        }
-        let keys = keys_read(request, |once| {
-            keys_read(&once.change, |never| match *never {})
-        });
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let read = move |machine: &dyn StateMachine| {
-            keys.chunks(1)
-                .try_for_each(|key| machine.get(key).map(drop))
-        };
-        let checked = timeout(REQUEST_TIME, self.run_on(&READS, read)).await;
-        checked.unwrap_or(Err(RequestError::Timeout))
-    }
-}
-
-fn keys_read<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> Vec<String>) -> Vec<String> {
-    match change {
-        Change::Delete { key } | Change::CompareAndSet { key, .. } => vec![key.clone()],
-        Change::Batch { delete, .. } => delete.clone(),
-        Change::Transaction(it) => {
-            let compared = it.expect.iter().map(|(key, _)| key);
-            compared.chain(&it.delete).cloned().collect()
-        }
-        Change::Idempotent(wrapped) => of_wrapped(wrapped),
-        Change::Set { .. }
-        | Change::SetMulti { .. }
-        | Change::Expire { .. }
-        | Change::Name { .. }
-        | Change::Level { .. } => Vec::new(),
     }
 }

@@ -2,6 +2,7 @@
 //! It uses all other rooms, and none uses it.
 
 mod admin_commands;
+mod check_keys;
 mod compact;
 mod integrity;
 mod keys;

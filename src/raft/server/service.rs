@@ -26,12 +26,12 @@ use crate::format::wire::peer::{
 };
 use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::damage::actions::sound_copy;
+use crate::raft::damage::actions::{forwarded_read, sound_copy};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{
-    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, SETTINGS, SNAPSHOT,
+    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, SETTINGS, SNAPSHOT,
 };
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::{self, Receiver};
@@ -98,8 +98,14 @@ impl StreamingService<Bytes> for Rpc {
                     append::receive(&service.raft, service.local(), gate, from, messages)
                 }
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
-                COPY if !service.local().cluster.is_member(from) => {
+                COPY | READ if !service.local().cluster.is_member(from) => {
                     return Err(Status::failed_precondition("only a member gets a copy"));
+                }
+                READ => {
+                    let answer = forwarded_read::answer(&service.leader, messages).await?;
+                    return Ok(tonic::Response::new(
+                        futures_util::stream::iter([Ok(answer)]).boxed(),
+                    ));
                 }
                 COPY => {
                     let context = &service.leader.context;

@@ -9,18 +9,18 @@ use utoipa::ToSchema;
 use crate::format::advice::{NodeState, next_step};
 use crate::format::rfc3339;
 
-/// How the message of a `storage_failed` error begins if damage is its cause.
+/// How the message of an error begins if damage is its cause.
 pub(crate) const DAMAGED: &str = "the state machine is damaged";
 
 /// What a node does about its damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Repair {
-    /// It serves no keys, and fetches the data of a sound member.
+    /// It fetches the data of a sound member, and serves no keys from its own copy.
     Repairing,
     /// It is alone, or all members are damaged. It serves what it can read.
     NoSoundMember,
-    /// The damage has come back after each repair. It serves no keys.
+    /// The damage has come back after each repair. It serves no keys from its own copy.
     GaveUp,
 }
 
@@ -71,7 +71,7 @@ impl fmt::Display for Damage {
         match self.repair {
             Repair::Repairing => write!(
                 f,
-                "This node serves no keys until it has the data of an intact member{why}"
+                "This node serves no keys from its own copy until it has the data of an intact member{why}"
             )?,
             Repair::NoSoundMember => {
                 let limits = match (self.blocks_writes, self.lacks_writes) {
@@ -86,7 +86,7 @@ impl fmt::Display for Damage {
             }
             Repair::GaveUp => f.write_str(
                 "The corruption came back after each repair, so this node has given up and serves \
-                 no keys",
+                 no keys from its own copy",
             )?,
         }
         match self.state() {
@@ -170,6 +170,10 @@ pub(crate) struct Integrity {
     /// `aspenctl repair` has a source.
     #[serde(default)]
     pub(crate) log_meets_backup: Option<bool>,
+    /// Whether each page of the SQLite database has a checksum. If not, `aspenctl compact` adds them. Null
+    /// for another backend.
+    #[serde(default)]
+    pub(crate) page_checksums: Option<bool>,
 }
 
 impl Integrity {

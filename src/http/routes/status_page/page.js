@@ -296,7 +296,7 @@ function checks(found, takesPart, isCorrupt) {
     if (check.status !== "healthy" && (takesPart || key !== "raft")) {
       if (check.message) item.append(richText(check.message));
       // The message of a corrupt node ends with its next step.
-      if (key !== "data" || !isCorrupt) item.append(richText(advice, "quiet"));
+      if (!isCorrupt || !["data", "storage"].includes(key)) item.append(richText(advice, "quiet"));
     }
     return item;
   });

@@ -7,9 +7,11 @@
 //! | nothing, or a backup | `rebuild` | `aspenctl repair` |
 //! | the file as it is | `accept` | `aspenctl scrub --accept` |
 //!
-//! Each time, the node's own Raft log supplies the entries that those rows lack.
+//! Each time, the node's own Raft log supplies the entries that those rows lack. Until then,
+//! `forwarded_read` has another member answer the reads.
 
 pub(crate) mod accept;
+pub(crate) mod forwarded_read;
 mod members;
 pub(crate) mod rebuild;
 pub(crate) mod repair;

@@ -1,0 +1,75 @@
+//! Refuses a write before it enters the log, if one of its keys may be on a corrupt page and cannot be read.
+//! In the log, that write would block all later ones. During a live migration, it would end this node and
+//! each of its starts.
+
+use tokio::time::timeout;
+
+use super::Node;
+use crate::format::entry::{Change, Request};
+use crate::format::wire::api::damage::Repair;
+use crate::os::blocking_pool::READS;
+use crate::raft::RequestError;
+use crate::raft::timing::REQUEST_TIME;
+use crate::storage::StateMachine;
+
+#[derive(Default)]
+struct Keys {
+    /// The outcome of the write depends on these.
+    read: Vec<String>,
+    overwritten: Vec<String>,
+}
+
+impl Node {
+    pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
+        // A member that can repair itself leaves the write to an intact leader.
+        let damage = self.0.context.condition.damage.now();
+        let stays_corrupt = damage.is_some_and(|damage| damage.repair == Repair::NoSoundMember);
+        if !stays_corrupt && !self.is_migrating() {
+            return Ok(());
+        }
+        let keys = keys_of(request, |once| {
+            keys_of(&once.change, |never| match *never {})
+        });
+        let mut needed = keys.read;
+        // A live migration overwrites a key without reading its source.
+        if stays_corrupt {
+            needed.extend(keys.overwritten);
+        }
+        if needed.is_empty() {
+            return Ok(());
+        }
+        let read = move |machine: &dyn StateMachine| {
+            needed
+                .chunks(1)
+                .try_for_each(|key| machine.get(key).map(drop))
+        };
+        let checked = timeout(REQUEST_TIME, self.run_on(&READS, read)).await;
+        checked.unwrap_or(Err(RequestError::Timeout))
+    }
+}
+
+fn keys_of<O>(change: &Change<O>, of_wrapped: impl FnOnce(&O) -> Keys) -> Keys {
+    let of_pairs = |pairs: &[(String, String)]| pairs.iter().map(|(key, _)| key.clone()).collect();
+    let mut keys = Keys::default();
+    match change {
+        Change::Delete { key } | Change::CompareAndSet { key, .. } => keys.read.push(key.clone()),
+        Change::Set { key, .. } => keys.overwritten.push(key.clone()),
+        Change::SetMulti { pairs } => keys.overwritten = of_pairs(pairs),
+        Change::Batch { set, delete } => {
+            keys.read.clone_from(delete);
+            keys.overwritten = of_pairs(set);
+        }
+        Change::Transaction(transaction) => {
+            let compared = transaction.expect.iter().map(|(key, _)| key);
+            keys.read = compared.chain(&transaction.delete).cloned().collect();
+            keys.overwritten = transaction
+                .set
+                .iter()
+                .map(|(key, ..)| key.clone())
+                .collect();
+        }
+        Change::Idempotent(wrapped) => return of_wrapped(wrapped),
+        Change::Expire { .. } | Change::Name { .. } | Change::Level { .. } => {}
+    }
+    keys
+}
