@@ -7,6 +7,7 @@
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
+//!     --scenario baseline --baseline FILE     serving and migration, beside another build of the node
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
 //!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
@@ -21,6 +22,7 @@
 //! (`load.rs`) with the leanest client of each protocol (`client/`). Every
 //! answer is checked, and no time of a failed request is kept.
 
+mod baseline;
 mod client;
 #[allow(clippy::type_complexity)]
 mod cluster;
@@ -73,6 +75,7 @@ enum Scenario {
     Stalls,
     Watch,
     Scrub,
+    Baseline,
 }
 
 /// How fast a node serves, beside etcd.
@@ -97,6 +100,9 @@ struct Arguments {
     /// A node that is built; else a release build is made.
     #[arg(long)]
     node: Option<PathBuf>,
+    /// Another build of the node, for the scenario and the peer of that name.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
     /// Where the servers' data lies.
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -200,8 +206,13 @@ fn run() -> Result<()> {
         Some(node) => node.canonicalize()?,
         None => build()?,
     };
+    let baseline = arguments.baseline.map(std::fs::canonicalize).transpose()?;
     let bench = Bench {
-        programs: Programs { node, etcd },
+        programs: Programs {
+            node,
+            baseline,
+            etcd,
+        },
         peers,
         dir,
         quick: arguments.quick,
@@ -227,6 +238,7 @@ fn run() -> Result<()> {
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
+            Scenario::Baseline => runtime.block_on(baseline::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }

@@ -24,6 +24,8 @@ pub(crate) enum Peer {
     Sqlite,
     Redb,
     Etcd,
+    /// The node of `--baseline`, on SQLite.
+    Baseline,
 }
 
 impl Peer {
@@ -33,13 +35,14 @@ impl Peer {
             Self::Sqlite => "aspen, SQLite",
             Self::Redb => "aspen, redb",
             Self::Etcd => "etcd",
+            Self::Baseline => "baseline",
         }
     }
 
     /// The program and its arguments.
     fn command(self, programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>> {
         let backend = match self {
-            Self::Sqlite => "sqlite",
+            Self::Sqlite | Self::Baseline => "sqlite",
             Self::Redb => "redb",
             Self::Etcd => return etcd(programs, dir, place),
         };
@@ -67,11 +70,14 @@ impl Peer {
             members.collect::<String>(),
         );
         std::fs::write(&config, text)?;
-        Ok(vec![
-            programs.node.clone().into(),
-            "--config".into(),
-            config.into(),
-        ])
+        let node = match self {
+            Self::Baseline => programs
+                .baseline
+                .as_ref()
+                .ok_or("name the other node with --baseline")?,
+            _ => &programs.node,
+        };
+        Ok(vec![node.into(), "--config".into(), config.into()])
     }
 }
 
@@ -171,6 +177,7 @@ impl Place {
 #[derive(Clone)]
 pub(crate) struct Programs {
     pub(crate) node: PathBuf,
+    pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: Option<PathBuf>,
 }
 

@@ -31,7 +31,9 @@ impl Client {
     pub(crate) async fn connect(peer: Peer, port: u16) -> Result<Self, Failure> {
         Ok(match peer {
             Peer::Etcd => Self::Etcd(etcd::Client::connect(port).await?),
-            Peer::Sqlite | Peer::Redb => Self::Aspen(aspen::Client::connect(port).await?),
+            Peer::Sqlite | Peer::Redb | Peer::Baseline => {
+                Self::Aspen(aspen::Client::connect(port).await?)
+            }
         })
     }
 
