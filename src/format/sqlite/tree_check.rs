@@ -6,8 +6,10 @@
 //! second part is cut short, which saves a pass over a file that is larger than memory.
 //!
 //! SQLite has no option for that, but a progress handler can count: the first part makes one step for
-//! each page that it visits, and it visits no page twice. Any step beyond the number of pages is
-//! therefore in the second part. A test below fails if a new SQLite counts differently.
+//! each page that it visits, and it visits no page twice. It also makes a step for each defect. After
+//! the first defect it only finishes the present page, which lists at most one page in four bytes. Any
+//! further step is therefore in the second part.
+//! A test below fails if a new SQLite counts differently.
 
 use std::ffi::c_int;
 use std::sync::Arc;
@@ -44,7 +46,8 @@ impl TreeCheck {
     /// must check the rows of the pairs, and compare them with their index.
     pub(crate) fn run(&self, connection: &Connection) -> rusqlite::Result<Option<String>> {
         let pages: u32 = connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
-        let calls = pages / STEPS_PER_CALL.unsigned_abs() + 2;
+        let page_bytes: u32 = connection.pragma_query_value(None, "page_size", |row| row.get(0))?;
+        let calls = pages.saturating_add(page_bytes / 4) / STEPS_PER_CALL.unsigned_abs() + 2;
         self.calls_left.store(calls.into(), Ordering::Relaxed);
         let checked = first_defect(connection, "quick_check(1)");
         let was_cut_short = self.calls_left.swap(u64::MAX, Ordering::Relaxed) == 0;
@@ -115,6 +118,25 @@ mod tests {
     }
 
     #[test]
+    fn a_page_with_thousands_of_defects_does_not_pass_for_the_end_of_the_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state-machine.db");
+        let fill = format!(
+            "PRAGMA page_size = 65536; {SCHEMA}
+             INSERT INTO snapshots VALUES ('', zeroblob(300000)); DELETE FROM snapshots"
+        );
+        Connection::open(&path)
+            .unwrap()
+            .execute_batch(&fill)
+            .unwrap();
+        let mut bytes = std::fs::read(&path).unwrap();
+        let freelist_trunk = usize::from(bytes[35] - 1) << 16;
+        bytes[freelist_trunk + 4..][..4].copy_from_slice(&16_382_u32.to_be_bytes());
+        std::fs::write(&path, bytes).unwrap();
+        assert!(check(&path, u64::MAX).0.unwrap().is_some());
+    }
+
+    #[test]
     fn the_check_of_the_trees_runs_to_its_end_and_that_of_the_rows_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state-machine.db");
@@ -122,7 +144,10 @@ mod tests {
         let length = path.metadata().unwrap().len();
         let pages = u32::try_from(length).unwrap() / PAGE_BYTES;
         let (result, calls) = check(&path, u64::MAX);
-        assert_eq!((result, calls), (Ok(None), u64::from(pages / 1_000 + 2)));
+        assert_eq!(
+            (result, calls),
+            (Ok(None), u64::from((pages + PAGE_BYTES / 4) / 1_000 + 2))
+        );
         for stop_at in 0..calls {
             assert!(
                 check(&path, stop_at).0.is_err(),
