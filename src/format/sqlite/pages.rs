@@ -18,6 +18,12 @@ pub(super) const TABLE_LEAF: u8 = 0x0d;
 pub(super) const INDEX_BRANCH: u8 = 0x02;
 pub(super) const INDEX_LEAF: u8 = 0x0a;
 
+/// Where the header says how many bytes at the end of each page SQLite leaves alone.
+const RESERVED_BYTES_AT: usize = 20;
+const USUAL_RESERVED_BYTES: usize = 8;
+/// So many pages show the layout of a file, even if its first ones are lost.
+const SAMPLE_PAGES: PageNumber = 64;
+
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 /// Its lowest bit is set if the checksums are made of big-endian words.
@@ -30,6 +36,8 @@ pub(crate) struct PageFile<'a> {
     /// Where the write-ahead log has the latest content of a page.
     in_wal: HashMap<PageNumber, u64>,
     pub(super) page_bytes: usize,
+    /// The bytes of a page before its reserved ones.
+    pub(super) usable_bytes: usize,
     pub(crate) last_page: PageNumber,
 }
 
@@ -52,13 +60,24 @@ impl<'a> PageFile<'a> {
         let in_wal = in_wal.unwrap_or_default();
         let in_file = database.metadata().ok()?.len().div_ceil(page_bytes as u64);
         let last_in_wal = in_wal.keys().max().copied().unwrap_or(0);
-        Some(Self {
+        let mut file = Self {
             database,
             wal,
             in_wal,
             page_bytes,
+            usable_bytes: page_bytes,
             last_page: last_in_wal.max(in_file.try_into().ok()?),
-        })
+        };
+        file.usable_bytes -= file.reserved_bytes();
+        Some(file)
+    }
+
+    /// The header may be damaged, so bytes that a row takes do not count as reserved.
+    fn reserved_bytes(&self) -> usize {
+        let header = self.read(1).filter(|page| page.starts_with(b"SQLite"));
+        let stated = header.map_or(USUAL_RESERVED_BYTES, |page| page[RESERVED_BYTES_AT].into());
+        let ends = (1..=SAMPLE_PAGES).filter_map(|number| self.end_of_rows(number));
+        stated.min(self.page_bytes - ends.max().unwrap_or(0))
     }
 
     /// `None` if there is no such page, or the disk cannot read it. A page that the end of the file cuts

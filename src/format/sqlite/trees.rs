@@ -98,7 +98,7 @@ impl TreePage {
         if self.kind == TABLE_LEAF {
             id = take_varint(&mut rest)?.cast_signed();
         }
-        let local = self.local_bytes(length);
+        let local = self.local_bytes(length, file.usable_bytes);
         let mut record = rest.split_off(..local)?.to_vec();
         if local < length {
             read_overflow(file, number_at(rest, 0)?, length, &mut record)?;
@@ -110,9 +110,8 @@ impl TreePage {
         ))
     }
 
-    /// How much of a record of this `length` is in its cell.
-    fn local_bytes(&self, length: usize) -> usize {
-        let page = self.bytes.len();
+    /// How much of a record of this `length` is in its cell. `page` is the usable size of a page.
+    fn local_bytes(&self, length: usize, page: usize) -> usize {
         let least = (page - 12) * 32 / 255 - 23;
         let most = if self.kind == TABLE_LEAF {
             page - 35
@@ -141,7 +140,7 @@ fn read_overflow(
     let mut visited = BTreeSet::new();
     while record.len() < length {
         let page = file.read(next).filter(|_| visited.insert(next))?;
-        let part = &page[4..page.len().min(4 + length - record.len())];
+        let part = &page[4..file.usable_bytes.min(4 + length - record.len())];
         // A lost last page looks like a value that ends with zeros.
         if part.len() > 1 && is_zeroed(&page) && record.last() != Some(&0) {
             return None;
@@ -198,6 +197,13 @@ fn decode(record: &[u8]) -> Option<Vec<Column>> {
 }
 
 impl PageFile<'_> {
+    /// Where the last readable row in a page ends. SQLite fills a page from its end.
+    pub(super) fn end_of_rows(&self, number: PageNumber) -> Option<usize> {
+        let page = TreePage::read(self, number).filter(|page| page.kind != TABLE_BRANCH)?;
+        let (_, place) = page.cell(self, *page.cells.iter().max()?)?;
+        Some(place.end)
+    }
+
     pub(crate) fn leaves_of_table(&self, root: PageNumber) -> TableLeaves {
         let mut leaves = TableLeaves::default();
         let mut visited = BTreeSet::new();

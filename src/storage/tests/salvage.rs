@@ -151,3 +151,49 @@ fn the_commits_in_the_write_ahead_log_are_saved_even_if_the_header_is_lost() {
     std::fs::write(&path, bytes).unwrap();
     assert_eq!(check(&path, &rows, "the header"), Some(0));
 }
+
+/// A file with `reserved` bytes in each page, as another program makes it. Half of its values overflow.
+fn with_reserved_bytes(path: &Path, reserved: u8) -> Rows {
+    let open = || rusqlite::Connection::open(path).unwrap();
+    open()
+        .execute_batch("PRAGMA page_size = 4096; VACUUM")
+        .unwrap();
+    let mut empty = std::fs::read(path).unwrap();
+    empty[20] = reserved;
+    empty[105..107].copy_from_slice(&(4096 - u16::from(reserved)).to_be_bytes());
+    std::fs::write(path, empty).unwrap();
+    let connection = open();
+    connection
+        .execute_batch(&format!("BEGIN; {}", crate::format::sqlite::SCHEMA))
+        .unwrap();
+    let rows = Rows::from_iter((0..100).map(|n| (format!("key {n}"), "value".repeat(n * 17))));
+    for row in &rows {
+        connection
+            .execute("INSERT INTO state_machine_kv VALUES (?1, ?2)", row)
+            .unwrap();
+    }
+    connection.execute_batch("COMMIT").unwrap();
+    rows
+}
+
+#[test]
+fn reserved_bytes_cost_no_key_even_if_the_header_is_wrong() {
+    type Fault = fn(&mut [u8]);
+    let faults: [(u8, Fault); 6] = [
+        (8, |_| {}),
+        (32, |_| {}),
+        (0, |file| file[20] ^= 16),
+        (8, |file| file[20] ^= 16),
+        (0, |file| file[..PAGE_BYTES].fill(0)),
+        (8, |file| file[..PAGE_BYTES].fill(0)),
+    ];
+    for (case, (reserved, fault)) in faults.into_iter().enumerate() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state-machine.db");
+        let rows = with_reserved_bytes(&path, reserved);
+        let mut bytes = std::fs::read(&path).unwrap();
+        fault(&mut bytes);
+        std::fs::write(&path, bytes).unwrap();
+        assert_eq!(check(&path, &rows, "the header"), Some(0), "case {case}");
+    }
+}
