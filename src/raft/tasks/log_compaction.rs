@@ -38,6 +38,32 @@ const SLACK: u64 = 4;
 /// snapshot, and never catch up.
 const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
+/// A lack of space purges nothing until the log has grown by this much since. The reserve covers that.
+const GROWTH_WHILE_SHORT: u64 = 512 << 10;
+
+/// Decides how much of the log a lack of disk space may take. A purge gives next to nothing back to the
+/// file system: it only lets new entries reuse the file. So a log that does not grow stays for a repair.
+#[derive(Default)]
+struct SpaceLimit {
+    /// The last entry at the time when space became short.
+    short_since: Option<u64>,
+}
+
+impl SpaceLimit {
+    /// The bytes to keep, if the settings ask for `wanted`, and the disk has room for `most`.
+    fn bytes_to_keep(&mut self, log: &Log, wanted: u64, most: u64) -> u64 {
+        if !is_worth_purging(log, most) {
+            self.short_since = None;
+            return wanted;
+        }
+        let last = log.bounds().last.map_or(0, |last| last.index);
+        if log.index_for_last(GROWTH_WHILE_SHORT) <= *self.short_since.get_or_insert(last) + 1 {
+            return wanted;
+        }
+        wanted.min(most)
+    }
+}
+
 /// Starts the compaction task, which keeps the last `keep` bytes of the log, or fewer if disk space
 /// is low. Nothing is purged while the state machine relies on the log.
 pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>) -> AbortHandle {
@@ -45,6 +71,7 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
     let snapshots = Arc::clone(snapshots);
     let task = tokio::spawn(async move {
         let mut changes = context.raft.data_metrics();
+        let mut limit = SpaceLimit::default();
         loop {
             sleep(BUSY_INTERVAL).await;
             if let Ok(Err(_)) = timeout(IDLE_INTERVAL, changes.changed()).await {
@@ -58,7 +85,7 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
                 false => keep,
             };
             let _purging = snapshots.purging.lock().await;
-            let keep = keep.min(context.space.most_for_log());
+            let keep = limit.bytes_to_keep(&context.log, keep, context.space.most_for_log());
             // No snapshot would reach these entries, and the repair needs `purging`.
             tokio::select! {
                 biased;
