@@ -8,6 +8,7 @@
 //! - `page_cache`: whether the disk still holds what the kernel has cached of a file.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
+//! - `reserve`: the space that a node keeps free.
 //! - `shell_quote`: paths, quoted for the commands that messages print.
 
 pub mod attributes_and_quota;
@@ -17,6 +18,7 @@ pub mod lock;
 pub mod names;
 pub mod other_writers;
 pub(crate) mod page_cache;
+pub(crate) mod reserve;
 pub mod same_file;
 pub mod shell_quote;
 pub mod sqlite_vfs;

@@ -35,6 +35,7 @@ struct StepsSoFar {
     log_path: Option<PathBuf>,
     log: Option<LegacyLog>,
     is_serving: bool,
+    low_space: Option<String>,
 }
 
 impl Rehearsal<'_> {
@@ -64,8 +65,11 @@ impl Rehearsal<'_> {
                 Some(error) => plan.refuse(error.into(), self.caller),
             }
         }
-        // It would not serve.
-        if !plan.obstacles.is_empty() {
+        if plan.obstacles.is_empty() {
+            plan.warnings
+                .extend(so_far.low_space.map(StartWarning::LowSpace));
+        } else {
+            // It would not serve.
             plan.warnings
                 .retain(|it| !matches!(it, StartWarning::WouldServe(_)));
         }
@@ -97,14 +101,21 @@ impl Rehearsal<'_> {
         Ok(())
     }
 
-    fn convert(&self, source: &RedbToConvert, so_far: &StepsSoFar) -> Result<(), MigrationError> {
+    fn convert(
+        &self,
+        source: &RedbToConvert,
+        so_far: &mut StepsSoFar,
+    ) -> Result<(), MigrationError> {
         let mut files = ConversionFiles::new(self.dir, &source.path, source.target);
         files.retired.extend(so_far.log_path.clone());
         let info = RunInfo::now(&self.options.program);
         if self.caller != PlanCaller::BesideNode {
             files.extra_bytes = so_far.log.as_ref().map_or(0, LegacyLog::needed_bytes);
             let request = files.request(self.options, &info);
-            return survey_at(&request, source.commit, self.control).map(drop);
+            survey_at(&request, source.commit, self.control)?;
+            so_far.low_space =
+                preflight::warning_of_reserve(request.source, request.planned_writes());
+            return Ok(());
         }
         if source.target == Kind::Redb {
             // Giving up a live migration applies its writes to redb, which rounds a row up to a power
@@ -121,7 +132,9 @@ impl Rehearsal<'_> {
                 request.planned_writes(),
             )?);
         }
-        fail_on_problems(problems)
+        fail_on_problems(problems)?;
+        so_far.low_space = preflight::warning_of_reserve(request.source, request.planned_writes());
+        Ok(())
     }
 
     /// redb verifies all of a file that was not closed. In another file, the node meets damage only

@@ -25,7 +25,7 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Conversion, convert_view, survey_at};
+use crate::migration::convert::{Conversion, convert_view, preflight, survey_at};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
@@ -154,7 +154,7 @@ fn convert_files(
     check_view(source, &view, !files_to_retire.is_empty(), output)?;
     match (arguments.for_legacy, arguments.dry_run) {
         (true, dry_run) => for_legacy::run(&request, dry_run, &control),
-        (false, true) => Ok((check_only(&request, &view, &control)?, Vec::new())),
+        (false, true) => Ok((check_only(&request, &view, &control, output)?, Vec::new())),
         (false, false) => Ok((convert_and_publish(&request, &view, &control)?, Vec::new())),
     }
 }
@@ -222,6 +222,7 @@ fn check_only(
     request: &Conversion<'_>,
     view: &SourceView,
     control: &Control<'_>,
+    output: &Output<'_>,
 ) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
     let (mut files_to_retire, mut extra_bytes) = (request.files_to_retire.to_vec(), 0);
@@ -236,7 +237,12 @@ fn check_only(
         files_to_retire: &files_to_retire,
         ..*request
     };
-    survey_at(&with_log, view.commit, control)
+    let record = survey_at(&with_log, view.commit, control)?;
+    if let Some(warning) = preflight::warning_of_reserve(request.source, with_log.planned_writes())
+    {
+        output.warn(&warning);
+    }
+    Ok(record)
 }
 
 /// The files that the node's next start will retire. The list holds the source if source and target

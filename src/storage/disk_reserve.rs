@@ -19,22 +19,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use super::StorageError;
 use crate::format::entry::{Change, Entry, Payload, Request};
 use crate::format::sqlite::PAGE_BYTES;
 use crate::fs::names::{self, DataDir};
+use crate::fs::reserve::{MIN_UNIT_BYTES, unit, volume};
 use crate::fs::{self, durable};
 use crate::os::threads::{self, NoThread};
 
 /// Twice the largest `unit`.
 pub const RESERVE_BYTES: u64 = fs::RESERVE_BYTES;
 /// On a small file system, two units are its size divided by this: 5 %, as in ext4.
-pub const RESERVE_DIVISOR: u64 = 20;
-/// The smallest `unit`. The reserve then has room for the largest batch of deletes.
-const MIN_UNIT_BYTES: u64 = 4 << 20;
+pub const RESERVE_DIVISOR: u64 = fs::reserve::DIVISOR;
 /// What is free for a stop and a start, on the smallest volume.
 pub(crate) const MIN_FLOOR_BYTES: u64 = MIN_UNIT_BYTES / 4;
 /// How often the space is measured.
@@ -398,19 +396,6 @@ impl Space {
     pub fn free(&self) -> Option<Free> {
         self.ledger.lock().latest.map(|now| now.space)
     }
-}
-
-/// The free bytes and the size of the file system that holds `dir`; `None` where it cannot be asked
-/// or does not know its size.
-fn volume(dir: &Path) -> Option<(u64, u64)> {
-    let stat = statvfs(dir).ok().filter(|stat| stat.blocks() > 0)?;
-    let block = stat.fragment_size();
-    Some((stat.blocks_available() * block, stat.blocks() * block))
-}
-
-/// The unit of a volume of `size` bytes: 2.5 %, from 4 to 32 MiB.
-fn unit(size: u64) -> u64 {
-    (RESERVE_BYTES.min(size / RESERVE_DIVISOR) / 2).max(MIN_UNIT_BYTES)
 }
 
 /// What a stop and a start need, with a margin.

@@ -108,6 +108,24 @@ fn a_start_either_reports_the_space_that_it_needs_or_completes_the_migration() {
     find_required_space(&Disk::tmpfs(DISK), &scenario, &[]);
 }
 
+#[test(slow)]
+fn a_dry_run_warns_if_the_migrated_node_would_refuse_writes() {
+    if !is_root("a nearly full disk") {
+        return;
+    }
+    let disk = Disk::ext4(512 * MIB);
+    let scenario = Scenario::new("legacy", "plain", "sqlite");
+    let copy = scenario.copy_to(disk.path());
+    let warns = || {
+        let run = copy.launch().dry_run();
+        assert_eq!(run.code, 0, "{run:?}");
+        run.out.contains("refuses writes")
+    };
+    assert!(!warns());
+    disk.leave_free(36 * MIB);
+    assert!(warns());
+}
+
 /// Rows of `keys` and `values` bytes.
 fn rows(count: usize, keys: usize, values: usize) -> Vec<(String, String)> {
     // Not in key order, as a node writes them.

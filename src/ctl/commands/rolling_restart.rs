@@ -227,6 +227,9 @@ impl<'a> Rolling<'a> {
                 .ask_long(endpoint, HttpRequest::get("/admin/migration"));
             let check: MigrationCheck =
                 asked.map_err(|error: CtlError| CtlError::Precondition(error.node_message()))?;
+            for warning in &check.warnings {
+                output::stderr_line(&format!("Warning for {endpoint}: {warning}"));
+            }
             let (backend, keys) = (&check.backend, check.keys);
             if backend == "sqlite" {
                 self.print(&format!("{endpoint} serves from SQLite already"));

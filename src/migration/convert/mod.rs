@@ -70,7 +70,7 @@ pub struct Conversion<'a> {
 }
 
 impl<'a> Conversion<'a> {
-    pub(super) fn planned_writes(&self) -> PlannedWrites<'a> {
+    pub(crate) fn planned_writes(&self) -> PlannedWrites<'a> {
         PlannedWrites {
             target: self.target,
             kind: self.target_kind,

@@ -14,11 +14,11 @@ use self::copy_size::CopySize;
 use crate::config::settings::BackupKind;
 use crate::format::{Kind, idempotency};
 use crate::fs::durable::{self, DurableError};
-use crate::fs::{attributes_and_quota, names};
+use crate::fs::{attributes_and_quota, names, reserve};
 pub use crate::migration::error::preflight_problem::{Problem, Problems};
 use crate::migration::{MigrationError, backup};
 use crate::os::threads;
-use crate::statefile::reader::{Source, SourceError, Unsortable, identify};
+use crate::statefile::reader::{FileRole, Source, SourceError, Unsortable, identify};
 
 /// Bytes that must stay free after the migration, so that the node can write its Raft log.
 pub const RESERVE_BYTES: u64 = 16 << 20;
@@ -73,6 +73,24 @@ pub fn check(
         _ => FreeSpace::Plenty,
     };
     Ok((space, problems))
+}
+
+/// For a dry run that has passed: a warning if the node would refuse writes after the migration.
+pub(crate) fn warning_of_reserve(source: &Path, planned: PlannedWrites<'_>) -> Option<String> {
+    // In the end, the backup has taken the place of the source.
+    let planned = PlannedWrites {
+        backup: None,
+        ..planned
+    };
+    let dir = durable::parent(planned.target);
+    let source = Source::peek(source, FileRole::StateMachine).ok()?;
+    // The upper bound usually saves a pass over the rows.
+    reserve::warning_after(dir, estimate_written_bytes(&source, planned))?;
+    // A running node can disturb that pass.
+    let bytes = measure(&source, planned).map_or(source.identity().length, |(needed, _)| {
+        needed - RESERVE_BYTES
+    });
+    reserve::warning_after(dir, bytes)
 }
 
 /// An upper bound of the bytes that the migration writes, without reading the rows. It is never
@@ -155,6 +173,15 @@ pub fn dry_run_while_in_use<E: From<DurableError>>(
     planned: PlannedWrites<'_>,
     scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
 ) -> Result<LiveDryRun, E> {
+    dry_run_with_warning(redb, planned, scan).map(|(dry_run, _)| dry_run)
+}
+
+/// Like [`dry_run_while_in_use`], with the warning of [`warning_of_reserve`].
+pub(crate) fn dry_run_with_warning<E: From<DurableError>>(
+    redb: &Path,
+    planned: PlannedWrites<'_>,
+    scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
+) -> Result<(LiveDryRun, Option<String>), E> {
     let mut problems = check_environment(planned);
     let mut size = CopySize::default();
     scan(&mut |key, value| problems.extend(size.add_row(planned.kind, key, value)))?;
@@ -171,10 +198,12 @@ pub fn dry_run_while_in_use<E: From<DurableError>>(
         backup + size.bytes(planned.kind) + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
     let dir = durable::parent(planned.target);
     problems.extend(check_space(dir, needed, planned.backup)?);
-    Ok(LiveDryRun {
-        rows: size.rows,
-        problems,
-    })
+    let mut warning = None;
+    if problems.is_empty() {
+        warning = reserve::warning_after(dir, size.bytes(planned.kind) + FIXED_BYTES);
+    }
+    let rows = size.rows;
+    Ok((LiveDryRun { rows, problems }, warning))
 }
 
 /// Reads every row of a verified source, and reports a lack of space and the rows that are too

@@ -132,6 +132,8 @@ pub(crate) enum StartWarning {
     CompanionsLeft(Vec<PathBuf>),
     /// A rehearsal has found what the node would meet only while it serves.
     WouldServe(MigrationError),
+    /// A dry run has found that the migration would leave less than the disk reserve free.
+    LowSpace(String),
 }
 
 /// What a dry run cannot tell.

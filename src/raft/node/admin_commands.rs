@@ -193,6 +193,17 @@ impl Node {
         &self,
         backup: BackupKind,
     ) -> Result<Option<LiveDryRun>, RequestError> {
+        Ok(self
+            .dry_run_with_warning(backup)
+            .await?
+            .map(|(dry_run, _)| dry_run))
+    }
+
+    /// The same, with a warning if the node would refuse writes after the migration.
+    pub(crate) async fn dry_run_with_warning(
+        &self,
+        backup: BackupKind,
+    ) -> Result<Option<(LiveDryRun, Option<String>)>, RequestError> {
         self.require_switched()?;
         if self.0.context.state_machine.backend() != "redb" {
             return Ok(None);
@@ -207,7 +218,7 @@ impl Node {
                 extra_bytes: 0,
                 files_to_retire: std::slice::from_ref(&redb),
             };
-            preflight::dry_run_while_in_use(&redb, planned, |take| for_each_pair(machine, take))
+            preflight::dry_run_with_warning(&redb, planned, |take| for_each_pair(machine, take))
         });
         dry_run.await.map(Some)
     }

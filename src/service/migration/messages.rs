@@ -39,6 +39,7 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
         StartWarning::WritesLost(_)
         | StartWarning::LogMissing
         | StartWarning::DamagedRows
+        | StartWarning::LowSpace(_)
         | StartWarning::WouldServe(_) => {
             return;
         }

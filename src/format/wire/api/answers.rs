@@ -408,6 +408,9 @@ pub(crate) struct MigrationCheck {
     pub(crate) keys: u64,
     /// Messages that say why a migration would fail; empty if it would succeed.
     pub(crate) problems: Vec<String>,
+    /// What would go wrong after a successful migration.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The header in which a node that answers with a [`Digest`] gives its id.

@@ -27,11 +27,12 @@ pub(crate) async fn check(
     }
     let _slot = app.limits().digest_slot()?;
     let backend = node.status().backend.to_owned();
-    let dry_run = node.dry_run_migration(app.backup_kind()).await?;
+    let (dry_run, warning) = node.dry_run_with_warning(app.backup_kind()).await?.unzip();
     let (keys, problems) = dry_run.map_or((0, Vec::new()), |run| (run.rows, run.problems));
     let check = MigrationCheck {
         backend,
         keys,
+        warnings: Vec::from_iter(warning.flatten()),
         problems: problems.iter().map(ToString::to_string).collect(),
     };
     Ok(build_answer::json(StatusCode::OK, &check))

@@ -127,6 +127,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
              prevents this node from going back to SQLite; remove it: {}",
             shell_quote::remove(paths)
         ),
+        StartWarning::LowSpace(text) => text.clone(),
         StartWarning::WouldServe(error) => {
             format!("the node would serve, but {}", damage::explain(error))
         }
