@@ -12,9 +12,10 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::compressed;
 use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
-use crate::format::Kind;
+use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
+use crate::format::{Kind, rfc3339};
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
@@ -87,8 +88,9 @@ pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     Ok(path)
 }
 
-/// The backup that `path` names: itself, or the newest in it if it is a directory. The time of a
-/// backup decides, because the entries of different clusters cannot be compared.
+/// The backup that `path` names: itself, or if it is a directory, the one with the latest entry. The time
+/// only breaks ties, because a later backup may be of a member that lags. The entries of different
+/// clusters cannot be compared, so the operator must choose between those.
 pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
     let Some(dir) = durable::follow(path)
         .ok()
@@ -104,9 +106,9 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
         if name.contains(names::TEMPORARY) || durable::require_file(&file).is_err() {
             continue;
         }
-        let why = match backed_up_at(&file) {
-            Ok(Some(at)) => {
-                backups.push((at, file));
+        let why = match Candidate::read(&file) {
+            Ok(Some(backup)) => {
+                backups.push(backup);
                 continue;
             }
             Ok(None) => format!(
@@ -120,20 +122,55 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
             output::stderr_line(&format!("Warning: skipped, because {why}"));
         }
     }
+    backups.sort_unstable_by(|a, b| b.cmp(a));
+    backups.dedup_by(|a, b| a.cluster == b.cluster);
+    if backups.len() > 1 {
+        backups.sort_by_key(|backup| backup.made_at);
+        let choices = Vec::from_iter(backups.iter().map(Candidate::describe));
+        return Err(CtlError::Usage(format!(
+            "{} holds backups of several clusters; name one file. These are the latest of each:\n  {}",
+            dir.display(),
+            choices.join("\n  ")
+        )));
+    }
     let none = || CtlError::Data(format!("{} holds no backup; name a file", dir.display()));
-    backups
-        .into_iter()
-        .max()
-        .map(|(_, file)| file)
-        .ok_or_else(none)
+    backups.pop().map(|backup| backup.path).ok_or_else(none)
 }
 
-/// `None` for a state machine that `aspenctl backup` did not save, or whose summary is corrupt.
-fn backed_up_at(path: &Path) -> Result<Option<OffsetDateTime>, SourceError> {
-    let metadata = Source::peek(path, FileRole::StateMachine)?.metadata_without_ttls()?;
-    Ok(metadata
-        .backup
-        .and_then(|backup| OffsetDateTime::parse(&backup.made_at, &Rfc3339).ok()))
+/// A backup in a directory. Of two of one cluster, the greater is the better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    cluster: Option<String>,
+    last_applied: Option<LogId>,
+    made_at: OffsetDateTime,
+    path: PathBuf,
+    keys: u64,
+}
+
+impl Candidate {
+    /// `None` for a state machine that `aspenctl backup` did not save, or whose summary is corrupt.
+    fn read(path: &Path) -> Result<Option<Self>, SourceError> {
+        let metadata = Source::peek(path, FileRole::StateMachine)?.metadata_without_ttls()?;
+        Ok(metadata.backup.as_ref().and_then(|summary| {
+            Some(Self {
+                cluster: metadata.cluster_id().map(str::to_owned),
+                last_applied: metadata.last_applied,
+                made_at: OffsetDateTime::parse(&summary.made_at, &Rfc3339).ok()?,
+                path: path.to_owned(),
+                keys: summary.keys,
+            })
+        }))
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "{}: {} keys, made at {}, cluster {}",
+            self.path.display(),
+            self.keys,
+            rfc3339(self.made_at),
+            self.cluster.as_deref().unwrap_or("unknown")
+        )
+    }
 }
 
 /// Fails if there are companions beside `path`, which SQLite would replay into a backup at that
