@@ -1,6 +1,8 @@
 //! Makes a backup of a running node. The file is downloaded and verified under a temporary name,
 //! and only then gets its final name (`output_file`).
 
+mod space;
+
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
@@ -16,6 +18,7 @@ use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
+use self::space::NodeDisk;
 use super::verify_backup::{self, VerifiedBackup};
 use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
@@ -52,6 +55,10 @@ pub(crate) struct BackupOptions {
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// If the node's disk is too full for another backup, first remove the oldest ones, but never the
+    /// newest
+    #[arg(long, requires = "keep")]
+    make_room: bool,
     /// Shell command to run after the backup is verified and before older ones are removed; {path}
     /// is replaced by the backup's path, already quoted
     #[arg(long, value_name = "COMMAND")]
@@ -64,11 +71,21 @@ pub(crate) fn backup(
     json: bool,
 ) -> Result<bool, CtlError> {
     let is_streamed = standard_stream::is_output(&options.path);
+    // Only these may be removed. Two backups that run at once would otherwise remove each other's file.
+    let earlier = match options.keep {
+        Some(_) => backups_in(&options.path),
+        None => Vec::new(),
+    };
     let (path, (endpoint, warnings, verified)) = if is_streamed {
         (options.path.clone(), stream(client, options)?)
     } else {
         let (path, file) = create_temporary(options)?;
-        let made = complete(&path, file, |file, temporary| make(client, file, temporary))?;
+        if options.make_room {
+            make_room(client, &options.path, &earlier)?;
+        }
+        let made = complete(&path, file, |file, temporary| {
+            make(client, options, file, temporary)
+        })?;
         (path, made)
     };
     // The node's metric shows the time of its last good backup. One with a warning does not count.
@@ -96,11 +113,11 @@ pub(crate) fn backup(
         Some(keep) => {
             let keep = usize::try_from(keep).unwrap_or(usize::MAX);
             let own_cluster = cluster_and_last_entry(&path).map(|(cluster, _)| cluster);
-            let last_entry = |other: &Path| {
-                let (cluster, last) = cluster_and_last_entry(other)?;
-                (Some(cluster) == own_cluster).then_some(last)
-            };
-            prune(&options.path, &path, keep, last_entry)?
+            // Another run may have removed a file, and so freed its name for this one.
+            let others = Vec::from_iter(earlier.into_iter().filter(|other| *other != path));
+            prune(&others, keep, |other| {
+                last_entry_of(other, own_cluster.as_deref())
+            })?
         }
         None => Vec::new(),
     };
@@ -132,8 +149,13 @@ pub(crate) fn backup(
 type MadeBackup = (String, Vec<String>, VerifiedBackup);
 
 /// Downloads a backup into `file`, which has the name `temporary`, and verifies it.
-fn make(client: &Client, file: &mut File, temporary: &Path) -> Result<MadeBackup, CtlError> {
-    let (endpoint, stale_warning) = download(client, file, temporary)?;
+fn make(
+    client: &Client,
+    options: &BackupOptions,
+    file: &mut File,
+    temporary: &Path,
+) -> Result<MadeBackup, CtlError> {
+    let (endpoint, stale_warning) = download(client, options, file, temporary)?;
     let mut verified = verify_backup::examine(temporary)?;
     let status = status_of(client, &endpoint);
     // The state machine usually has the cluster id. That of a single node or of an older
@@ -159,7 +181,7 @@ fn stream(client: &Client, options: &BackupOptions) -> Result<MadeBackup, CtlErr
         return Err(CtlError::Usage(why.to_owned()));
     }
     let mut spool = spool::create(&spool::temporary_place())?;
-    let made = make(client, &mut spool.file, &spool.path)?;
+    let made = make(client, options, &mut spool.file, &spool.path)?;
     spool::send(spool)?;
     Ok(made)
 }
@@ -254,6 +276,7 @@ fn run_hook(hook: &str, path: &Path) -> Option<String> {
 /// warning if the backup may be stale. A node that is cut off from its cluster is asked last.
 fn download(
     client: &Client,
+    options: &BackupOptions,
     file: &mut File,
     path: &Path,
 ) -> Result<(String, Option<String>), CtlError> {
@@ -270,6 +293,14 @@ fn download(
             failures.push(CtlError::NoAnswer(why));
             continue;
         }
+        // A single backup to another disk stays possible however full the node is: it may be the rescue.
+        let dir = durable::parent(path);
+        let disk = NodeDisk::ask(client, endpoint)
+            .filter(|disk| options.keep.is_some() || disk.holds(dir));
+        if let Some(Err(error)) = disk.as_ref().map(|disk| disk.require_room_for_copy(dir)) {
+            failures.push(error);
+            continue;
+        }
         let mut answer = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
             Ok(answer) => answer,
             Err(error) => {
@@ -277,7 +308,11 @@ fn download(
                 continue;
             }
         };
-        let bar = progress::bytes(answer.body().content_length());
+        let length = answer.body().content_length();
+        if let Some(disk) = &disk {
+            disk.require_room_in(dir, length.unwrap_or(0))?;
+        }
+        let bar = progress::bytes(length);
         let body = answer.body_mut().with_config().limit(u64::MAX).reader();
         let received = receive(&mut bar.wrap_read(body), file);
         bar.finish_and_clear();
@@ -344,36 +379,90 @@ fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
     Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
 }
 
-/// Removes old backups from `dir`, and returns their paths. Keeps the backup `new`, and the
-/// `keep - 1` others whose last applied entry is highest. `last_entry` reads that entry from a
-/// file. The time in the name only breaks ties, because the clock may have been wrong.
+/// The last applied entry of the backup `path`; `None` unless it is known to be of `cluster`.
+fn last_entry_of(path: &Path, cluster: Option<&str>) -> Option<Option<LogId>> {
+    let (found, last) = cluster_and_last_entry(path)?;
+    (Some(found.as_str()) == cluster).then_some(last)
+}
+
+/// The files in `dir` that are named like backups.
+fn backups_in(dir: &Path) -> Vec<PathBuf> {
+    let mut names = durable::list(dir).unwrap_or_default();
+    names.retain(|name| name.to_str().is_some_and(is_backup));
+    names.iter().map(|name| dir.join(name)).collect()
+}
+
+/// Sorts `backups` by their last applied entry, which `last_entry` reads from a file. The time in the
+/// name only breaks ties, because the clock may have been wrong.
 ///
-/// If `last_entry` returns `None`, the file is not known to be a backup of this cluster: it stays
-/// and is not counted. So if a new cluster is created by mistake, its backups never replace those
-/// of the old cluster.
+/// If `last_entry` returns `None`, the file is not known to be a backup of this cluster, and is left
+/// out. So if a new cluster is created by mistake, its backups never replace those of the old cluster.
+fn newest_first<T: Ord>(
+    backups: &[PathBuf],
+    last_entry: impl Fn(&Path) -> Option<T>,
+) -> Vec<PathBuf> {
+    let mut known = Vec::from_iter(
+        backups
+            .iter()
+            .filter_map(|path| Some((last_entry(path)?, path))),
+    );
+    known.sort_unstable_by(|a, b| b.cmp(a));
+    known.into_iter().map(|(_, path)| path.clone()).collect()
+}
+
+/// Removes all but the `keep - 1` newest of the `earlier` backups, and returns their paths.
 fn prune<T: Ord>(
-    dir: &Path,
-    new: &Path,
+    earlier: &[PathBuf],
     keep: usize,
     last_entry: impl Fn(&Path) -> Option<T>,
 ) -> Result<Vec<PathBuf>, CtlError> {
-    let mut backups = Vec::new();
-    for name in durable::list(dir).map_err(CtlError::file("list", dir))? {
-        let path = dir.join(&name);
-        if path != new
-            && name.to_str().is_some_and(is_backup)
-            && let Some(last) = last_entry(&path)
-        {
-            backups.push((last, path));
-        }
-    }
-    backups.sort_unstable_by(|a, b| b.cmp(a));
-    let old = backups.split_off(keep.saturating_sub(1).min(backups.len()));
-    let old: Vec<_> = old.into_iter().map(|(_, path)| path).collect();
+    let old = Vec::from_iter(
+        newest_first(earlier, last_entry)
+            .into_iter()
+            .skip(keep.saturating_sub(1)),
+    );
     for path in &old {
         durable::remove(path)?;
     }
     Ok(old)
+}
+
+/// Removes as many of the `earlier` backups in `dir` as the next one needs, from the oldest on. The newest
+/// intact one stays. Without this, old backups on a full disk would prevent every new one.
+fn make_room(client: &Client, dir: &Path, earlier: &[PathBuf]) -> Result<(), CtlError> {
+    let Some(disk) = NodeDisk::ask(client, &client.endpoints()[0]).filter(|disk| disk.holds(dir))
+    else {
+        return Ok(());
+    };
+    let mut missing = disk.missing_for_backup(dir);
+    if missing == 0 || !disk.is_healthy {
+        return Ok(());
+    }
+    let backups = newest_first(earlier, |path| last_entry_of(path, disk.cluster.as_deref()));
+    let Some(intact) = backups
+        .iter()
+        .position(|path| verify_backup::read_all(path).is_ok())
+    else {
+        return Ok(());
+    };
+    let older = backups.iter().skip(intact + 1);
+    let bytes_of = |path: &PathBuf| durable::metadata(path).map_or(0, |file| file.len());
+    // Something else has filled the disk, and giving them up would not help.
+    if older.clone().map(bytes_of).sum::<u64>() < missing {
+        return Ok(());
+    }
+    for old in older.rev() {
+        missing = missing.saturating_sub(bytes_of(old));
+        durable::remove(old)?;
+        output::stderr_line(&format!(
+            "Warning: removed {}, because the disk is nearly full",
+            old.display()
+        ));
+        if missing == 0 {
+            break;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -407,7 +496,9 @@ mod tests {
             std::fs::write(path(year), last).unwrap();
         }
         let last = |path: &Path| std::fs::read(path).ok().filter(|last| !last.is_empty());
-        let removed = prune(dir.path(), &path(2025), 3, last).unwrap();
+        let mut earlier = backups_in(dir.path());
+        earlier.retain(|other| *other != path(2025));
+        let removed = prune(&earlier, 3, last).unwrap();
         assert_eq!(removed, [path(2026), path(2099)]);
         let left = [2024, 2025, 2027, 2030].map(|year| path(year).exists());
         assert_eq!(left, [true; 4]);

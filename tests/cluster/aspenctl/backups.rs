@@ -225,3 +225,102 @@ fn a_backup_that_exceeds_the_file_size_limit_is_an_error() {
     assert!(text(&output).contains("backup.db"), "{}", text(&output));
     assert!(listing(&dir).is_empty());
 }
+
+#[test(slow)]
+fn two_backups_that_end_together_do_not_remove_each_other() {
+    let (cluster, dir) = (single_node(), scratch());
+    let path = dir.to_str().unwrap();
+    // The hook runs between the end of a backup and the removal of others.
+    let other = format!(
+        "{} --endpoint=http://{} backup {path}",
+        ctl_program(),
+        cluster.address(1)
+    );
+    printed(
+        &ctl(
+            &cluster,
+            &[1],
+            &["backup", path, "--keep=1", "--hook", &other],
+            "",
+        ),
+        0,
+    );
+    assert_eq!(listing(&dir).len(), 2);
+    printed(&ctl(&cluster, &[1], &["backup", path, "--keep=1"], ""), 0);
+    assert_eq!(listing(&dir).len(), 1);
+}
+
+#[test(slow)]
+fn a_restore_chooses_by_the_last_entry_and_never_between_clusters() {
+    let (cluster, dir) = (single_node(), scratch());
+    let back_up = |cluster: &Cluster, name: &str| {
+        printed(
+            &ctl(
+                cluster,
+                &[1],
+                &["backup", dir.join(name).to_str().unwrap()],
+                "",
+            ),
+            0,
+        );
+    };
+    back_up(&cluster, "lagging.db");
+    let made_later = "UPDATE state_machine_meta SET value = CAST(json_set(CAST(value AS TEXT), \
+        '$.made_at', '2099-01-01T00:00:00Z') AS BLOB) WHERE key = 'backup_contents'";
+    common::read::query(&dir.join("lagging.db"), made_later);
+    put(cluster.address(1), "key", "value");
+    back_up(&cluster, "complete.db");
+    let restore = || {
+        offline(&[
+            "restore",
+            "--node-id=1",
+            "--from",
+            dir.to_str().unwrap(),
+            "--data-dir",
+            scratch().to_str().unwrap(),
+        ])
+    };
+    assert!(printed(&restore(), 0).contains("complete.db"));
+
+    back_up(&single_node(), "empty.db");
+    let refused = restore();
+    printed(&refused, 64);
+    for choice in ["complete.db: 1 keys", "empty.db: 0 keys"] {
+        assert!(text(&refused).contains(choice), "{}", text(&refused));
+    }
+}
+
+#[test(slow)]
+fn backups_on_the_disk_of_the_node_leave_it_room_for_writes() {
+    if !common::disk::is_root("a small disk") {
+        return;
+    }
+    let cluster = Cluster::on_disks(&["sqlite"], 128 << 20);
+    let address = cluster.address(1);
+    (0..20).for_each(|key| _ = put(address, &key.to_string(), &"v".repeat(200_000)));
+    printed(&ctl(&cluster, &[1], &["checkpoint"], ""), 0);
+    let dir = cluster.disk(1).path().join("backups");
+    std::fs::create_dir(&dir).unwrap();
+    let nightly = ["backup", dir.to_str().unwrap(), "--keep=7", "--make-room"];
+    let reserve: u64 = 12 << 20;
+    common::client::eventually("a measurement after the checkpoint", || {
+        let metrics = ask(address, "GET", "/metrics", None).body;
+        metrics.contains(&format!("aspen_disk_reserved_bytes {reserve}"))
+    });
+    cluster.disk(1).leave_free(2 * reserve + (18 << 20));
+    for _ in 0..6 {
+        printed(&ctl(&cluster, &[1], &nightly, ""), 0);
+    }
+    let kept = listing(&dir);
+    assert!((2..6).contains(&kept.len()), "{kept:?}");
+
+    cluster.disk(1).free_up();
+    cluster.disk(1).leave_free(reserve + (3 << 20));
+    printed(&ctl(&cluster, &[1], &nightly, ""), 74);
+    assert_eq!(listing(&dir), kept);
+    put(address, "key", "value");
+    printed(
+        &ctl(&cluster, &[1], &["backup", scratch().to_str().unwrap()], ""),
+        0,
+    );
+}

@@ -1,0 +1,98 @@
+//! Keeps a backup from taking the disk space that its node needs to accept writes.
+//!
+//! The node makes a copy in its data directory, and keeps it until the download ends. So a backup to the
+//! node's own file system needs room for two copies, and leaves the room of one for the node to grow.
+
+use std::path::Path;
+
+use crate::ctl::connection::client::{Client, HttpRequest};
+use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::error::CtlError;
+use crate::fs::reserve::volume;
+use crate::os::exit::Exit;
+
+/// The file system of a node's data directory, as the node reports it.
+pub(super) struct NodeDisk {
+    size: u64,
+    free: u64,
+    /// Twice the node's reserve. With less, a member would no longer take over as leader.
+    must_stay_free: u64,
+    /// About the size of a backup.
+    live_bytes: u64,
+    pub(super) cluster: Option<String>,
+    /// Whether the node is likely to send a good backup.
+    pub(super) is_healthy: bool,
+}
+
+impl NodeDisk {
+    /// `None` if the node does not tell. That prevents no backup.
+    pub(super) fn ask(client: &Client, endpoint: &str) -> Option<Self> {
+        let mut answer = client.send(endpoint, HttpRequest::get("/metrics")).ok()?;
+        let metrics = answer.body_mut().read_to_string().ok()?;
+        let gauge = |name: &str| -> Option<u64> {
+            metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+        };
+        let size = gauge("aspen_disk_size_bytes")?;
+        let status = status_of(client, endpoint).ok()?;
+        let storage = &status.storage;
+        let file_bytes = storage.database_bytes + storage.wal_bytes.unwrap_or(0);
+        Some(Self {
+            size,
+            free: gauge("aspen_disk_free_bytes")?,
+            must_stay_free: 2 * gauge("aspen_disk_reserved_bytes")?,
+            live_bytes: file_bytes.saturating_sub(storage.reclaimable_bytes.unwrap_or(0)),
+            is_healthy: status.integrity.damage.is_none() && status.members_differ.is_none(),
+            cluster: status.cluster_id,
+        })
+    }
+
+    /// Whether `dir` is on this file system. The size tells, because the data directory may be hidden from
+    /// this process. Another file system of exactly that size merely keeps some space free, too.
+    pub(super) fn holds(&self, dir: &Path) -> bool {
+        volume(dir).is_some_and(|(_, size)| size == self.size)
+    }
+
+    /// The bytes to free for a backup to this file system.
+    pub(super) fn missing_for_backup(&self, dir: &Path) -> u64 {
+        (2 * self.live_bytes + self.must_stay_free).saturating_sub(self.free_now(dir))
+    }
+
+    /// Call it before the node makes its copy for a backup in `dir`.
+    pub(super) fn require_room_for_copy(&self, dir: &Path) -> Result<(), CtlError> {
+        self.require(self.live_bytes, self.free_now(dir))
+    }
+
+    /// Call it before the node's copy of this `length` is saved in `dir`.
+    pub(super) fn require_room_in(&self, dir: &Path, length: u64) -> Result<(), CtlError> {
+        if !self.holds(dir) {
+            return Ok(());
+        }
+        self.require(length, self.free_now(dir))
+    }
+
+    /// The node's own figure is a moment old.
+    fn free_now(&self, dir: &Path) -> u64 {
+        match volume(dir) {
+            Some((free, size)) if size == self.size => free,
+            _ => self.free,
+        }
+    }
+
+    fn require(&self, bytes: u64, free: u64) -> Result<(), CtlError> {
+        if free >= bytes + self.must_stay_free {
+            return Ok(());
+        }
+        let message = format!(
+            "no backup was made, because it would take space that the node needs: a copy takes {bytes} \
+             bytes, {free} are free on the node's disk, and {} must stay free. Free some space (df -h), or \
+             back up to another disk, without --keep",
+            self.must_stay_free
+        );
+        Err(CtlError::Partial {
+            message,
+            exit: Exit::Io.code(),
+        })
+    }
+}
