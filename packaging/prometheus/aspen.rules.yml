@@ -291,12 +291,12 @@ groups:
           description: "What the client has is not complete. Take it again: aspenctl backup"
 
       - alert: AspenBackupServiceFailed
-        expr: node_systemd_unit_state{name="aspen-backup.service", state="failed"} == 1
+        expr: node_systemd_unit_state{name=~"aspen-backup(@.+)?[.]service", state="failed"} == 1
         labels:
           severity: warning
         annotations:
           summary: "The last nightly backup of Aspen on {{ $labels.instance }} failed"
-          description: "See why with journalctl -u aspen-backup, then take it again: systemctl start aspen-backup"
+          description: "See why with journalctl -u 'aspen-backup*', then take it again: systemctl start aspen-backup"
 
       - alert: AspenMemberSettingsDiffer
         expr: max by (job, member) (aspen_raft_member_settings_differ{job="aspen"}) == 1

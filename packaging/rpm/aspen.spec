@@ -55,6 +55,8 @@ cp -a %{staged}/. %{buildroot}
 # other files, after %%pre and before %%posttrans, which keep it. Should the transaction break off in
 # between, the next one goes on.
 %pre
+# Only the first package with the timer enables it. From then on, that is the operator's choice.
+[ -e /usr/lib/systemd/system/aspen-backup.timer ] || touch /run/aspen-first-timer || :
 if [ "$1" -ge 2 ] && [ -f /etc/aspen/config.toml ]; then
   # Read as the node's user, whose directory it is: a link there must not lead root astray. An older
   # package may have no such user, and a directory that only root writes to.
@@ -143,6 +145,13 @@ if [ -e /run/aspen-first-installation ]; then
 else
   /usr/libexec/aspen/restart-nodes
 fi
+if [ -e /run/aspen-first-timer ]; then
+  rm -f /run/aspen-first-timer
+  systemctl -q --no-reload preset aspen-backup.timer || :
+  if [ -d /run/systemd/system ] && systemctl -q is-enabled aspen-backup.timer; then
+    systemctl start aspen-backup.timer || :
+  fi
+fi
 
 %files
 /usr/bin/aspen-migrate
@@ -152,6 +161,7 @@ fi
 /usr/lib/systemd/catalog/aspen.catalog
 /usr/lib/systemd/system/aspen-backup.service
 /usr/lib/systemd/system/aspen-backup.timer
+/usr/lib/systemd/system/aspen-backup@.service
 /usr/lib/systemd/system/aspen-node.service
 /usr/lib/systemd/system/aspen-node@.service
 /usr/lib/systemd/system/aspen-renew.service

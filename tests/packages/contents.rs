@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 50] = [
+const COMMON: [&str; 52] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -38,6 +38,7 @@ const COMMON: [&str; 50] = [
     "/usr/lib/systemd/catalog/aspen.catalog",
     "/usr/lib/systemd/system/aspen-backup.service",
     "/usr/lib/systemd/system/aspen-backup.timer",
+    "/usr/lib/systemd/system/aspen-backup@.service",
     "/usr/lib/systemd/system/aspen-node.service",
     "/usr/lib/systemd/system/aspen-node@.service",
     "/usr/lib/systemd/system/aspen-renew.service",
@@ -45,6 +46,7 @@ const COMMON: [&str; 50] = [
     "/usr/lib/systemd/system-preset/50-aspen.preset",
     "/usr/lib/sysusers.d/aspen.conf",
     "/usr/lib/tmpfiles.d/aspen.conf",
+    "/usr/libexec/aspen/backup-nodes",
     "/usr/libexec/aspen/check-host",
     "/usr/libexec/aspen/is-legacy",
     "/usr/libexec/aspen/restart-nodes",

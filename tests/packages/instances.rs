@@ -39,6 +39,10 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
     }
     // An upgrade restarts those that run, each once, and leaves the one that is stopped.
     host.ok("systemctl stop aspen-node@b");
+    host.ok(
+        "systemctl start aspen-backup; cd /var/backups/aspen; test ! -e b
+         aspenctl verify a/aspen-*.db | grep '^Keys *0$'; aspenctl verify aspen-*.db",
+    );
     host.dpkg("-i /root/next");
     for (unit, starts) in [("aspen-node", 2), ("aspen-node@a", 2), ("aspen-node@b", 1)] {
         assert_eq!(host.starts(unit), starts, "{unit}");

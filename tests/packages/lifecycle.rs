@@ -73,13 +73,22 @@ fn the_first_boot_of_an_image_neither_enables_nor_disables_the_node() {
 }
 
 #[test]
-fn the_nightly_backup_is_disabled_by_default_and_makes_a_verified_file() {
-    let Some(host) = Host::running() else { return };
-    let timer = "aspen-backup.timer";
+fn the_nightly_backup_is_on_by_default_and_an_upgrade_leaves_it_off() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let timer =
+        "systemctl is-enabled aspen-backup.timer || :; systemctl is-active aspen-backup.timer";
+    assert_eq!(host.printed(timer), "enabled\nactive\n");
     assert_eq!(
-        host.printed(&format!("systemctl is-enabled {timer}")),
-        "disabled\n"
+        host.ok("systemctl start aspen-backup; ls -A /var/backups/aspen"),
+        ""
     );
+    host.ok("systemctl disable -q --now aspen-backup.timer");
+    host.dpkg("-i /root/next");
+    assert_eq!(host.printed(timer), "disabled\ninactive\n");
+
+    host.ok("systemctl start aspen-node");
     host.ok(PUT);
     host.ok("systemctl start aspen-backup");
     let verified = host.ok("aspenctl verify /var/backups/aspen/aspen-*.db");

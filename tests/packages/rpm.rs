@@ -22,6 +22,10 @@ fn installing_starts_nothing_upgrading_restarts_once_and_erasing_keeps_the_data(
     assert_eq!(host.ok(owner), "640 aspen aspen");
     // No installed file differs from the package.
     assert_eq!(host.ok("rpm --verify --nodeps aspen"), "");
+    host.ok(
+        "systemctl is-enabled aspen-backup.timer; systemctl is-active aspen-backup.timer
+         systemctl disable -q --now aspen-backup.timer",
+    );
     host.put_legacy_data();
     host.ok("systemctl enable -q --now aspen-node");
     assert_eq!(host.ok(HEALTH), MIGRATED);
@@ -37,6 +41,10 @@ fn installing_starts_nothing_upgrading_restarts_once_and_erasing_keeps_the_data(
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.snapshot("/etc/aspen /etc/default/aspen-node"), before);
     assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
+    assert_eq!(
+        host.property("aspen-backup.timer", "UnitFileState"),
+        "disabled"
+    );
 
     // And back.
     host.rpm("-U --oldpackage /root/this");

@@ -31,10 +31,10 @@ fn a_nightly_backup_that_cannot_begin_fires_until_one_succeeds() {
     }
     let Some(host) = Host::running() else { return };
     start_exporter(&host);
-    host.ok("aspenctl put key value; systemctl stop aspen-node");
+    host.ok("aspenctl put key value; chmod 500 /var/backups/aspen");
     assert!(!host.run("systemctl start aspen-backup").status.success());
-    record(&host).assert_fired(&["AspenBackupServiceFailed"], "no node");
+    record(&host).assert_fired(&["AspenBackupServiceFailed"], "no access");
 
-    host.ok("systemctl start aspen-node; aspenctl get key; systemctl start aspen-backup");
+    host.ok("chmod 700 /var/backups/aspen; systemctl start aspen-backup");
     record(&host).assert_fired(&[], "the next backup");
 }
