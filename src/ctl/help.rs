@@ -115,7 +115,11 @@ const RECOVERY: &[Entry] = &[
     online("scrub", &["aspenctl scrub --all"]),
     local(
         "repair",
-        &["aspenctl repair", "aspenctl repair --from /mnt/backups"],
+        &[
+            "aspenctl repair",
+            "aspenctl repair --from /mnt/backups",
+            "aspenctl repair --salvage",
+        ],
     ),
     local(
         "salvage",

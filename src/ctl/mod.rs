@@ -247,14 +247,15 @@ enum CtlCommand {
     /// Rebuild corrupt data from the Raft log, without losing writes
     ///
     /// If the log does not have every entry, aspenctl begins with a backup that the log continues. It
-    /// looks for one in the data directory and in /var/backups/aspen. If none fits, it changes nothing.
-    /// The damaged file is kept.
+    /// looks for one in the data directory and in /var/backups/aspen. If none fits, it changes nothing,
+    /// unless you give --salvage. The damaged file is kept.
     ///
     /// Run it as root. It prints a plan, asks once, and stops and starts the service.
     Repair(repair::RepairOptions),
     /// Export the readable keys of a corrupt file
     ///
     /// It works offline, on the state machine of a stopped node or on a backup. Exits 1 if data is lost.
+    /// To have the node serve these keys again, use `aspenctl repair --salvage`.
     Salvage(commands::salvage::SalvageOptions),
     /// Check a backup, or a stopped node's file, for corruption
     ///
@@ -318,6 +319,7 @@ pub fn run(arguments: &CtlArguments) -> ExitCode {
     // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.
     let _ = system_resources::prepare();
     if let CtlCommand::Backup(backup::BackupOptions { path, .. })
+    | CtlCommand::Salvage(commands::salvage::SalvageOptions { file: path, .. })
     | CtlCommand::Export(keys::ExportOptions { file: path, .. }) = &arguments.command
         && standard_stream::is_output(path)
     {

@@ -5,7 +5,7 @@
 //! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
 //! 2. `damage`, `disk`, `identity`, `store`, `network`.
 //! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `damage::actions`, `server`, `start`, `node`, `released`.
+//! 4. `leader`, `client`, `tasks`, `damage::actions`, `server`, `start`, `rebuild`, `node`, `released`.
 //!
 //! Invariants:
 //!
@@ -31,6 +31,7 @@ mod member_count_limits;
 mod network;
 mod node;
 mod options;
+mod rebuild;
 mod released;
 mod requests;
 mod run_state;
@@ -44,7 +45,6 @@ mod tests;
 mod timing;
 mod types;
 
-pub(crate) use self::damage::actions::rebuild::{Rebuild, RebuildError, RepairLog};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
@@ -55,6 +55,9 @@ pub use self::network::transport::tls::check_protection;
 pub use self::node::{Node, RaftStatus};
 pub use self::node::{Watch, WatchError};
 pub(crate) use self::options::Options;
+pub(crate) use self::rebuild::Rebuild;
+pub(crate) use self::rebuild::repair_log::{RebuildError, RepairLog};
+pub(crate) use self::rebuild::salvage::{Loss, Salvage};
 pub use self::released::{NodeOptions, announce_migration};
 pub(crate) use self::requests::KeyAt;
 pub use self::requests::{

@@ -54,6 +54,7 @@ pub(crate) use self::fault::Fault;
 pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
+pub(crate) use self::snapshot_file::write as write_snapshot;
 pub use self::view::{Query, QueryResult};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};

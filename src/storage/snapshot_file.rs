@@ -62,9 +62,9 @@ pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     Ok(Applied::from(&source.metadata()?))
 }
 
-/// Makes a snapshot in the empty file `to`; `scan` sends all rows in key
+/// Makes a snapshot in the empty file `to`; `scan` sends all rows, best in key
 /// order, then all idempotent writes.
-pub(super) fn write(
+pub(crate) fn write(
     to: &Path,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,

@@ -6,6 +6,7 @@ mod disk_errors;
 mod members;
 mod other_writers;
 mod repair_command;
+mod salvage_command;
 mod seeded;
 mod single_node;
 mod wrong_answers;

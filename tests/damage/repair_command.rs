@@ -93,7 +93,7 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
 }
 
 #[test]
-fn without_a_recent_backup_nothing_recommends_a_repair_or_a_backup() {
+fn without_a_recent_backup_the_advice_is_to_salvage_or_restore() {
     let mut cluster = with_short_logs(&["sqlite"]).started();
     let address = cluster.address(1);
     fill(address);
@@ -122,8 +122,8 @@ fn without_a_recent_backup_nothing_recommends_a_repair_or_a_backup() {
     for message in messages {
         for (advice, is_right) in [
             ("aspenctl restore", true),
-            ("aspenctl salvage", true),
-            ("aspenctl repair", false),
+            (" --salvage`", true),
+            ("loses no", false),
             ("aspenctl join", false),
             ("Back it up", false),
         ] {
@@ -203,6 +203,28 @@ fn a_repair_on_a_full_disk_changes_nothing() {
     cluster.disk(1).free_up();
     assert_eq!(repair(&cluster.data(1), &from).code, 0);
     assert_has_every_write(&mut cluster);
+}
+
+#[test(slow)]
+fn a_disk_that_another_program_fills_for_a_while_does_not_cost_the_log() {
+    if !common::disk::is_root("a full disk") {
+        return;
+    }
+    let mut cluster = Cluster::on_disks(&["sqlite"], 128 << 20);
+    let address = cluster.address(1);
+    fill(address);
+    (0..40).for_each(|_| _ = put(address, "large", &"v".repeat(200_000)));
+    cluster.disk(1).leave_free(3 << 20);
+    eventually("a full disk", || !cluster.status(1)["disk_full"].is_null());
+    // Each entry has the node look at its log.
+    for key in 0..30 {
+        ctl_at(address, &["delete", &format!("a{key:03}")]);
+    }
+    cluster.disk(1).free_up();
+    cluster.stop(1);
+    flip_bit(&state_machine(&cluster, 1));
+    let repaired = repair(&cluster.data(1), &[]);
+    assert_eq!(repaired.code, 0, "{repaired:?}");
 }
 
 #[test]

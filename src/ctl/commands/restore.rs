@@ -42,9 +42,9 @@ use crate::statefile::reader::Source;
 use crate::typed::standard_stream;
 
 /// The default of `cluster.peer_listen`.
-const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
+pub(crate) const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
 /// The program's name and version, as they are written into the record of a recovery.
-const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
+pub(crate) const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 
 /// Where in the data directory a backup from a stream rests. The name is fixed, so that the next
 /// restore replaces what a killed one has left.
@@ -139,7 +139,7 @@ pub(crate) fn restore_into(
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
         let founded = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
-        append_to_history(dir, &recovery)?;
+        recovery.append_to_history(dir)?;
         let (_, record, _) = converted.publish(&target, false, &control)?;
         Ok::<_, CtlError>((founded, record))
     })();
@@ -222,7 +222,7 @@ fn copy_backup(
 
 /// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes
 /// that the new cluster may lack.
-fn new_recovery_record(
+pub(crate) fn new_recovery_record(
     command: &str,
     run_info: &RunInfo,
     from: String,
@@ -239,17 +239,6 @@ fn new_recovery_record(
         cluster_id: raft::new_cluster_id(),
         missing: missing.to_owned(),
     }
-}
-
-/// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
-/// has a line. If the command is killed between the two, the line names a cluster that was never
-/// created.
-fn append_to_history(dir: &DataDir, recovery: &RecoveryRecord) -> Result<(), CtlError> {
-    let history = dir.recoveries();
-    let line = serde_json::to_vec(recovery).map_err(std::io::Error::from);
-    let mut line = line.map_err(CtlError::file("write", &history))?;
-    line.push(b'\n');
-    Ok(durable::append(&history, &line)?)
 }
 
 /// The extra setting that a restored node needs: a restore always creates SQLite, whatever the
@@ -378,7 +367,7 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     }
     let from = format!("cluster {cluster_id}");
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
-    append_to_history(&dir, &recovery)?;
+    recovery.append_to_history(&dir)?;
     let founded = raft::found_cluster(&log, applied, node_id, &options.peer, &recovery)?;
     drop(locked);
     if json {

@@ -1,9 +1,10 @@
 //! Exports what is readable of a damaged state machine, offline.
 
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup::{self, resolve_path};
@@ -15,16 +16,17 @@ use crate::format::wire::api::answers::KeyValue;
 use crate::migration::planner::wording::damage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};
+use crate::typed::standard_stream;
 
 /// Options of `aspenctl salvage`.
 #[derive(Args, Debug)]
 pub(crate) struct SalvageOptions {
     /// The state machine of a stopped node, or a backup
-    #[arg(value_parser = visible_path())]
+    #[arg(value_parser = visible_path().try_map(standard_stream::refuse))]
     source: PathBuf,
-    /// The file to create; `aspenctl import` can read it
+    /// The file to create, which `aspenctl import` can read; - is standard output
     #[arg(value_parser = visible_path())]
-    file: PathBuf,
+    pub(crate) file: PathBuf,
 }
 
 /// Returns false, which means exit code 1, if keys are lost or a saved row is wrong.
@@ -32,9 +34,9 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
     crate::fs::sqlite_vfs::install();
     let source = resolve_path(&options.source)?;
     let opened = verify_backup::open(&source);
-    let path = &options.file;
+    let mut path = options.file.as_path();
     let bar = progress::keys();
-    let salvaged = output_file::complete(path, output_file::create(path)?, |file, temporary| {
+    let write = |file: &mut dyn Write, name: &Path| {
         let mut out = BufWriter::new(file);
         let mut written = Ok(());
         let salvaged = salvage::salvage(&source, opened, &mut |key, value, ttl| {
@@ -49,21 +51,39 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             StopScan::when(written.is_err())
         });
         let flushed = written.and_then(|()| out.flush());
-        flushed.map_err(CtlError::file("write to", temporary))?;
-        Ok(salvaged?)
-    })?;
+        flushed.map_err(CtlError::file("write to", name))?;
+        Ok::<_, CtlError>(salvaged?)
+    };
+    let salvaged = if standard_stream::is_output(path) {
+        path = Path::new("standard output");
+        write(&mut io::stdout().lock(), path)?
+    } else {
+        output_file::complete(path, output_file::create(path)?, |file, temporary| {
+            write(file, temporary)
+        })?
+    };
     let saved = bar.position();
     bar.finish_and_clear();
     let lost = &salvaged.lost;
     if json {
         let matches = salvaged.matches_checksum;
-        output::json(&json!({ "exported": saved, "lost": lost, "matches_checksum": matches }))?;
+        output::json(&json!({
+            "exported": saved, "lost": lost, "suspect": salvaged.suspect, "matches_checksum": matches,
+        }))?;
     } else {
         output::line(&format!("{saved} keys saved in {}", path.display()))?;
         for keys in lost {
             output::line(&format!("lost: {keys}"))?;
         }
+        for key in &salvaged.suspect {
+            output::line(&format!("suspect: the key {key:?}"))?;
+        }
     }
+    Ok(print_doubts(&salvaged, &source))
+}
+
+/// Says how far to trust the saved rows, and what to do next. Returns whether they are complete and intact.
+fn print_doubts(salvaged: &Salvaged, source: &Path) -> bool {
     if salvaged.has_orphans {
         output::stderr_line(
             "aspenctl: not all keys of a lost range are missing. One that is saved there may have \
@@ -73,19 +93,28 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
     if !salvaged.has_all_ttls {
         output::stderr_line("aspenctl: not all ttls can be read, so keys may be saved without one");
     }
-    let doubt = doubt_about(&salvaged, &source);
-    if let Some(doubt) = doubt {
+    let doubt = doubt_about(salvaged, source);
+    if salvaged.pages_confirm_rest && salvaged.suspect.is_empty() {
+        output::stderr_line("aspenctl: the checksums of their pages confirm all saved values");
+    } else if salvaged.pages_confirm_rest {
+        output::stderr_line(
+            "aspenctl: the suspect keys are saved, but may be wrong. The checksums of their pages \
+             confirm all other saved values",
+        );
+    } else if let Some(doubt) = doubt {
         output::stderr_line(&format!(
             "aspenctl: {doubt}, so some of the saved data may be wrong; compare it with a backup"
         ));
     }
-    let is_complete = lost.is_empty() && doubt.is_none();
-    if !is_complete && let Some(way) = damage::lossless_recovery(&source) {
+    let is_complete = salvaged.lost.is_empty() && salvaged.suspect.is_empty() && doubt.is_none();
+    if !is_complete && let Some(way) = damage::lossless_recovery(source) {
         output::stderr_line(&format!(
             "aspenctl: unless you have tried it, another way may lose less. {way}"
         ));
+    } else if !is_complete && let Some(step) = damage::lossy_recovery(source) {
+        output::stderr_line(&format!("aspenctl: {step}"));
     }
-    Ok(is_complete)
+    is_complete
 }
 
 /// Why the saved rows may not be those that were written.

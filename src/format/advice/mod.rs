@@ -11,21 +11,38 @@ mod missing_data;
 
 pub(crate) use self::missing_data::{Members, MissingData, NewCluster, WrongFile};
 
-/// What the next step depends on. A `repair` is the command line of `aspenctl repair`. It is `None`
-/// if the Raft log has lost entries and goes back to no known backup, because a repair then fails.
+/// The command line of `aspenctl repair` for a node, and what it can achieve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RepairCommand {
+    Lossless(String),
+    /// The Raft log has lost entries and goes back to no known backup, so it needs `--salvage`.
+    OnlySalvage(String),
+}
+
+impl RepairCommand {
+    pub(crate) fn new(command: String, has_source: bool) -> Self {
+        if has_source {
+            Self::Lossless(command)
+        } else {
+            Self::OnlySalvage(command)
+        }
+    }
+}
+
+/// What the next step depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeState {
     /// The data is intact, but a repair would have no source.
     NoRecentBackup,
     /// The node runs on a corrupt state machine, and no member has an intact one.
-    ServingCorruptData { repair: Option<String> },
+    ServingCorruptData { repair: RepairCommand },
     /// The node runs, and has failed to get the data of another member so far.
-    WaitingForCopy { repair: Option<String> },
+    WaitingForCopy { repair: RepairCommand },
     /// The corruption has come back after each copy from another member.
     CorruptAgain,
     /// The state machine is corrupt, and the node does not run.
     CorruptState {
-        repair: Option<String>,
+        repair: RepairCommand,
         has_other_members: bool,
     },
     /// The same for a legacy node whose log has every entry. `aspenctl repair` does not take it.
@@ -63,8 +80,12 @@ const REPLACE_MEMBER: &str = "run `aspenctl join /etc/credstore/aspen-node.clust
 const NO_REPAIR: &str = "No known backup is recent enough for a repair: the Raft log no longer \
     goes back that far";
 
-const RESTORE_OR_SALVAGE: &str = "restore a backup (`aspenctl restore`), which loses the later \
-    writes, or export the readable keys (`aspenctl salvage`); see /usr/share/doc/aspen/docs/operate/disaster-recovery.md";
+fn salvage_or_restore(repair: &str) -> String {
+    format!(
+        "run `{repair} --salvage`, which lists the lost keys and serves the rest, or restore a backup \
+         (`aspenctl restore`), which loses the later writes"
+    )
+}
 
 const ACCEPT: &str =
     "If you have edited the rows on purpose, accept them instead (`aspenctl scrub --accept`)";
@@ -72,46 +93,42 @@ const ACCEPT: &str =
 /// What to do in `state`, in whole sentences without the last full stop.
 pub(crate) fn next_step(state: &NodeState) -> String {
     use NodeState::*;
+    use RepairCommand::*;
     match state {
         NoRecentBackup => "Back it up; if this note returns, do that more often, or raise \
             raft.log_keep"
             .to_owned(),
         ServingCorruptData {
-            repair: Some(repair),
+            repair: Lossless(repair),
         } => {
             format!("Run `{repair}`, which loses no write. {ACCEPT}")
         }
-        ServingCorruptData { repair: None } => {
-            format!("{NO_REPAIR}. To recover, {RESTORE_OR_SALVAGE}. {ACCEPT}")
+        ServingCorruptData {
+            repair: OnlySalvage(repair),
+        } => {
+            format!(
+                "{NO_REPAIR}. To recover, {}. {ACCEPT}",
+                salvage_or_restore(repair)
+            )
         }
         WaitingForCopy {
-            repair: Some(repair),
+            repair: Lossless(repair),
         } => {
             format!("If no member can provide it, run `{repair}`")
         }
-        WaitingForCopy { repair: None } => {
-            format!("If no member can provide it, {RESTORE_OR_SALVAGE}")
+        WaitingForCopy {
+            repair: OnlySalvage(repair),
+        } => {
+            format!(
+                "If no member can provide it, {}",
+                salvage_or_restore(repair)
+            )
         }
         CorruptAgain => "Check its disk and memory; a restart tries again".to_owned(),
         CorruptState {
-            repair: Some(repair),
-            ..
-        } => {
-            format!("A repair loses nothing. Run this, and start the node: {repair} --yes")
-        }
-        CorruptState {
-            repair: None,
-            has_other_members: true,
-        } => format!(
-            "{NO_REPAIR}. Replace this member: {REPLACE_MEMBER}. Only if no other member is \
-             intact, {RESTORE_OR_SALVAGE}"
-        ),
-        CorruptState {
-            repair: None,
-            has_other_members: false,
-        } => {
-            format!("{NO_REPAIR}. To recover, {RESTORE_OR_SALVAGE}")
-        }
+            repair,
+            has_other_members,
+        } => recover_stopped_node(repair, *has_other_members),
         CorruptLegacyState { set_aside } => format!(
             "The Raft log has every write, so a start can rebuild the state machine, and loses \
              nothing. Stop the node, run this, and start it: {set_aside}"
@@ -123,12 +140,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
             id,
             applied,
             set_aside,
-        } => format!(
-            "This is the only node, and its state machine has applied up to {applied}. That is \
-             every confirmed write if the node had stopped cleanly; after a crash, the last writes \
-             may be missing. To go on without the log, stop the node, run this (mv, never rm), and \
-             start it with node.id = {id}: {set_aside}"
-        ),
+        } => go_on_without_log(*id, applied, set_aside),
         CorruptLog => format!(
             "If this is the only node, move the file away (mv, never rm), together with \
              raft-log.journal, and start again: the last writes may be missing, and with \
@@ -148,6 +160,31 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         LostLegacyMember { id, set_aside } => replace_legacy_member(*id, set_aside),
         Missing(data) => missing_data::next_step(data),
     }
+}
+
+fn recover_stopped_node(repair: &RepairCommand, has_other_members: bool) -> String {
+    match repair {
+        RepairCommand::Lossless(repair) => {
+            format!("A repair loses nothing. Run this, and start the node: {repair} --yes")
+        }
+        RepairCommand::OnlySalvage(repair) if has_other_members => format!(
+            "{NO_REPAIR}. Replace this member: {REPLACE_MEMBER}. Only if no other member is \
+             intact, {}",
+            salvage_or_restore(repair)
+        ),
+        RepairCommand::OnlySalvage(repair) => {
+            format!("{NO_REPAIR}. To recover, {}", salvage_or_restore(repair))
+        }
+    }
+}
+
+fn go_on_without_log(id: u64, applied: &str, set_aside: &str) -> String {
+    format!(
+        "This is the only node, and its state machine has applied up to {applied}. That is \
+         every confirmed write if the node had stopped cleanly; after a crash, the last writes \
+         may be missing. To go on without the log, stop the node, run this (mv, never rm), and \
+         start it with node.id = {id}: {set_aside}"
+    )
 }
 
 fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {

@@ -23,7 +23,8 @@ fn assert_advice((state, commands, words): (NodeState, &str, &str)) {
 
 #[test]
 fn each_state_gets_only_the_commands_that_work_in_it() {
-    let repair = || Some("aspenctl repair --data-dir /data".to_owned());
+    let repair = || RepairCommand::Lossless("aspenctl repair --data-dir /data".to_owned());
+    let none = || RepairCommand::OnlySalvage("aspenctl repair".to_owned());
     let shell = || "mv a b".to_owned();
     let stopped = |repair, has_other_members| CorruptState {
         repair,
@@ -46,8 +47,8 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
             "loses no write",
         ),
         (
-            ServingCorruptData { repair: None },
-            "restore salvage scrub",
+            ServingCorruptData { repair: none() },
+            "repair restore scrub",
             "No known backup",
         ),
         (
@@ -56,17 +57,17 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
             "If no member",
         ),
         (
-            WaitingForCopy { repair: None },
-            "restore salvage",
+            WaitingForCopy { repair: none() },
+            "repair restore",
             "If no member",
         ),
         (CorruptAgain, "", "disk and memory"),
         (stopped(repair(), false), "repair", "/data --yes"),
         (stopped(repair(), true), "repair", "/data --yes"),
-        (stopped(None, false), "restore salvage", "No known backup"),
+        (stopped(none(), false), "repair restore", "--salvage"),
         (
-            stopped(None, true),
-            "join cluster-file restore salvage",
+            stopped(none(), true),
+            "join cluster-file repair restore",
             "Only if no other",
         ),
         (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),

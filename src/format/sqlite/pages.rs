@@ -7,6 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 use super::PAGE_BYTES;
+use crate::fs::sqlite_vfs::page_checksum;
 
 /// Pages are counted from 1.
 pub(crate) type PageNumber = u32;
@@ -20,7 +21,6 @@ pub(super) const INDEX_LEAF: u8 = 0x0a;
 
 /// Where the header says how many bytes at the end of each page SQLite leaves alone.
 const RESERVED_BYTES_AT: usize = 20;
-const USUAL_RESERVED_BYTES: usize = 8;
 /// So many pages show the layout of a file, even if its first ones are lost.
 const SAMPLE_PAGES: PageNumber = 64;
 
@@ -39,13 +39,18 @@ pub(crate) struct PageFile<'a> {
     /// The bytes of a page before its reserved ones.
     pub(super) usable_bytes: usize,
     pub(crate) last_page: PageNumber,
+    /// Whether any page has a right checksum. Other programs reserve bytes too.
+    pub(crate) has_checksums: bool,
 }
 
 /// The pages that hold nothing. They keep their former content.
+#[derive(Default)]
 pub(crate) struct FreePages {
     pub(crate) pages: BTreeSet<PageNumber>,
     /// Whether the list is undamaged.
     pub(crate) is_whole: bool,
+    /// Whether a page of the list fails its checksum.
+    pub(crate) is_suspect: bool,
 }
 
 pub(super) fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -66,16 +71,45 @@ impl<'a> PageFile<'a> {
             in_wal,
             page_bytes,
             usable_bytes: page_bytes,
+            has_checksums: false,
             last_page: last_in_wal.max(in_file.try_into().ok()?),
         };
+        file.has_checksums = file.finds_checksum();
         file.usable_bytes -= file.reserved_bytes();
         Some(file)
     }
 
+    fn finds_checksum(&self) -> bool {
+        let is_expected = self
+            .read(1)
+            .is_some_and(|header| page_checksum::is_kept(&header));
+        let last = if is_expected {
+            self.last_page
+        } else {
+            SAMPLE_PAGES
+        };
+        (1..=last).any(|number| {
+            self.read(number)
+                .is_some_and(|page| page_checksum::is_intact(number, &page))
+        })
+    }
+
+    /// Whether `page` fails its checksum. In the write-ahead log, the checksum of its frame has passed.
+    pub(super) fn is_suspect(&self, number: PageNumber, page: &[u8]) -> bool {
+        self.has_checksums
+            && !self.in_wal.contains_key(&number)
+            && !page_checksum::is_intact(number, page)
+    }
+
     /// The header may be damaged, so bytes that a row takes do not count as reserved.
     fn reserved_bytes(&self) -> usize {
+        if self.has_checksums {
+            return page_checksum::RESERVED_BYTES;
+        }
         let header = self.read(1).filter(|page| page.starts_with(b"SQLite"));
-        let stated = header.map_or(USUAL_RESERVED_BYTES, |page| page[RESERVED_BYTES_AT].into());
+        let stated = header.map_or(page_checksum::RESERVED_BYTES, |page| {
+            page[RESERVED_BYTES_AT].into()
+        });
         let ends = (1..=SAMPLE_PAGES).filter_map(|number| self.end_of_rows(number));
         stated.min(self.page_bytes - ends.max().unwrap_or(0))
     }
@@ -95,23 +129,23 @@ impl<'a> PageFile<'a> {
     }
 
     pub(crate) fn free_pages(&self) -> FreePages {
-        let mut pages = BTreeSet::new();
-        let expected = self.read_free_list(&mut pages);
-        FreePages {
-            is_whole: expected == u32::try_from(pages.len()).ok(),
-            pages,
-        }
+        let mut free = FreePages::default();
+        let expected = self.read_free_list(&mut free);
+        free.is_whole = expected == u32::try_from(free.pages.len()).ok();
+        free
     }
 
     /// Returns how many free pages the header counts; `None` if the list breaks off.
-    fn read_free_list(&self, pages: &mut BTreeSet<PageNumber>) -> Option<u32> {
+    fn read_free_list(&self, free: &mut FreePages) -> Option<u32> {
         let header = self.read(1).filter(|it| it.starts_with(b"SQLite"))?;
         let mut trunk = number_at(&header, 32)?;
-        while trunk != 0 && pages.insert(trunk) {
+        while trunk != 0 && free.pages.insert(trunk) {
             let page = self.read(trunk)?;
             let count = usize::try_from(number_at(&page, 4)?).ok()?;
             let leaves = page.get(8..)?.as_chunks().0.get(..count)?;
-            pages.extend(leaves.iter().copied().map(u32::from_be_bytes));
+            free.is_suspect |= self.is_suspect(trunk, &page);
+            free.pages
+                .extend(leaves.iter().copied().map(u32::from_be_bytes));
             trunk = number_at(&page, 0)?;
         }
         number_at(&header, 36)

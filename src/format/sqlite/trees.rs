@@ -29,12 +29,16 @@ pub(crate) struct TreeRow {
     /// 0 in an index, whose last column is the row id.
     pub(crate) id: i64,
     pub(crate) columns: Vec<Column>,
+    /// Whether a page that holds a part of it fails its checksum.
+    pub(crate) is_suspect: bool,
 }
 
 /// The leaves of a table that its root leads to.
 #[derive(Default)]
 pub(crate) struct TableLeaves {
     pub(crate) pages: BTreeSet<PageNumber>,
+    /// Those that fail their checksum, or lie below a branch that does.
+    pub(crate) suspect: BTreeSet<PageNumber>,
     pub(crate) has_gap: bool,
 }
 
@@ -47,6 +51,7 @@ struct TreePage {
     /// The offsets of its cells.
     cells: Vec<usize>,
     last_child: PageNumber,
+    is_suspect: bool,
 }
 
 impl TreePage {
@@ -64,6 +69,7 @@ impl TreePage {
         Some(Self {
             cells: offsets.map(|it| u16::from_be_bytes(*it).into()).collect(),
             last_child: number_at(header, 8)?,
+            is_suspect: file.is_suspect(number, &bytes),
             kind,
             bytes,
         })
@@ -100,12 +106,17 @@ impl TreePage {
         }
         let local = self.local_bytes(length, file.usable_bytes);
         let mut record = rest.split_off(..local)?.to_vec();
+        let mut is_suspect = self.is_suspect;
         if local < length {
-            read_overflow(file, number_at(rest, 0)?, length, &mut record)?;
+            is_suspect |= read_overflow(file, number_at(rest, 0)?, length, &mut record)?;
         }
         let columns = decode(&record)?;
         Some((
-            TreeRow { id, columns },
+            TreeRow {
+                id,
+                columns,
+                is_suspect,
+            },
             start..self.bytes.len() - rest.len(),
         ))
     }
@@ -130,13 +141,14 @@ fn is_zeroed(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Extends `record` to `length` bytes from a chain of pages.
+/// Extends `record` to `length` bytes from a chain of pages. Returns whether one of them is suspect.
 fn read_overflow(
     file: &PageFile<'_>,
     mut next: PageNumber,
     length: usize,
     record: &mut Vec<u8>,
-) -> Option<()> {
+) -> Option<bool> {
+    let mut is_suspect = false;
     let mut visited = BTreeSet::new();
     while record.len() < length {
         let page = file.read(next).filter(|_| visited.insert(next))?;
@@ -146,9 +158,10 @@ fn read_overflow(
             return None;
         }
         record.extend(part);
+        is_suspect |= file.is_suspect(next, &page);
         next = number_at(&page, 0)?;
     }
-    (next == 0).then_some(())
+    (next == 0).then_some(is_suspect)
 }
 
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
@@ -207,14 +220,20 @@ impl PageFile<'_> {
     pub(crate) fn leaves_of_table(&self, root: PageNumber) -> TableLeaves {
         let mut leaves = TableLeaves::default();
         let mut visited = BTreeSet::new();
-        let mut pending = vec![root];
-        while let Some(number) = pending.pop() {
+        let mut pending = vec![(root, false)];
+        while let Some((number, is_below_suspect)) = pending.pop() {
             match TreePage::read(self, number).filter(|_| visited.insert(number)) {
-                Some(page) if page.kind == TABLE_LEAF => drop(leaves.pages.insert(number)),
+                Some(page) if page.kind == TABLE_LEAF => {
+                    leaves.pages.insert(number);
+                    if is_below_suspect || page.is_suspect {
+                        leaves.suspect.insert(number);
+                    }
+                }
                 Some(page) if page.kind == TABLE_BRANCH => {
                     let child = |at: &usize| number_at(&page.bytes, *at).unwrap_or(0);
-                    pending.extend(page.cells.iter().map(child));
-                    pending.push(page.last_child);
+                    let children = page.cells.iter().map(child).chain([page.last_child]);
+                    pending
+                        .extend(children.map(|child| (child, is_below_suspect || page.is_suspect)));
                 }
                 _ => leaves.has_gap = true,
             }
@@ -247,6 +266,10 @@ impl PageFile<'_> {
         sink: IndexSink<'_>,
     ) {
         let page = TreePage::read(self, number);
+        if page.as_ref().is_some_and(|page| page.is_suspect) {
+            // It may have had more entries.
+            sink(None);
+        }
         match page.filter(|_| depth <= MAX_DEPTH && visited.insert(number)) {
             Some(page) if page.kind == INDEX_LEAF => page.rows(self).into_iter().for_each(sink),
             Some(page) if page.kind == INDEX_BRANCH => {

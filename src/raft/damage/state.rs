@@ -280,7 +280,7 @@ fn recorded_cause(log: &Log) -> Result<Option<String>, LogError> {
 
 /// Ends the damage in the `log` of a stopped node, whose state machine was replaced. `cause` counts if
 /// the node has not noticed the damage itself.
-pub(super) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), LogError> {
+pub(crate) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), LogError> {
     let mut history = history::load(log)?;
     let recorded = recorded_cause(log)?;
     history.findings += u64::from(recorded.is_none());

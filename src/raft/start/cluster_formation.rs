@@ -59,7 +59,7 @@ pub(crate) fn provisional_id(members: &BTreeMap<u64, String>) -> String {
 }
 
 /// A membership in which each of these nodes is a voter.
-pub(super) fn initial_membership(members: &BTreeMap<u64, String>) -> Membership {
+pub(crate) fn initial_membership(members: &BTreeMap<u64, String>) -> Membership {
     let nodes = members.clone().into_iter();
     Membership {
         configs: vec![members.keys().copied().collect()],

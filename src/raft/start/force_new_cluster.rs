@@ -14,6 +14,7 @@ use super::cluster_formation::initial_membership;
 use crate::format::entry::{Entry, Payload, Request, Vote};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
+use crate::fs::names::DataDir;
 use crate::os::exit::Exit;
 use crate::raft::identity::records::{self, NodeIdentity};
 use crate::raft::start_error::StartError;
@@ -31,7 +32,7 @@ const RECOVERY: &str = "recovery";
 /// The record of how a cluster was founded on the data of another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryRecord {
-    /// `restore` or `new-cluster`.
+    /// `restore`, `new-cluster` or `repair --salvage`.
     pub command: String,
     /// The name and version of the program that founded the cluster.
     pub program: String,
@@ -47,6 +48,17 @@ pub struct RecoveryRecord {
     pub cluster_id: String,
     /// Which data may be missing, as text for people.
     pub missing: String,
+}
+
+impl RecoveryRecord {
+    /// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
+    /// has a line. If the command is killed between the two, the line names a cluster that was never
+    /// created.
+    pub(crate) fn append_to_history(&self, dir: &DataDir) -> Result<(), durable::DurableError> {
+        // Strings and numbers always encode.
+        let line = serde_json::to_string(self).unwrap_or_default() + "\n";
+        durable::append(&dir.recoveries(), line.as_bytes())
+    }
 }
 
 /// How this log's cluster was founded, if it was founded on the data of another cluster. A record

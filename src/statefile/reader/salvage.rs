@@ -2,6 +2,7 @@
 
 mod sqlite;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -11,6 +12,7 @@ use std::path::Path;
 use super::redb::RedbReader;
 use super::{Engine, FileRole, Metadata, Source, SourceError, StopScan};
 use crate::format::checksum::{Coverage, RowSum};
+use crate::format::expiry::Expiries;
 use crate::format::redb::cursor::salvage::Loss;
 use crate::format::redb::orphans::{self, Gap};
 use crate::format::redb::tables;
@@ -24,9 +26,16 @@ pub(crate) type SalvagedSink<'a> =
     &'a mut dyn FnMut(&str, &str, Option<u32>) -> Result<(), StopScan>;
 
 /// What a salvage could not save, or vouch for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Salvaged {
     pub(crate) lost: Vec<LostKeys>,
+    /// The same, with a range only where the file no longer names the keys.
+    pub(crate) lost_one_by_one: Vec<LostKeys>,
+    /// The saved keys that may be wrong, according to the checksums of the pages.
+    pub(crate) suspect: BTreeSet<String>,
+    /// Whether those checksums vouch for all other saved keys.
+    pub(crate) pages_confirm_rest: bool,
+    pub(crate) other: OtherTables,
     /// Whether keys within the lost ranges were saved, from leaves of redb that may be outdated.
     pub(crate) has_orphans: bool,
     pub(crate) has_all_ttls: bool,
@@ -34,11 +43,35 @@ pub(crate) struct Salvaged {
     pub(crate) matches_checksum: Option<bool>,
 }
 
+/// What is left of the tables beside the pairs.
+#[derive(Debug, Default)]
+pub(crate) struct OtherTables {
+    /// The metadata. Any byte of it may be wrong.
+    pub(crate) records: BTreeMap<String, Vec<u8>>,
+    /// Without the suspect ones.
+    pub(crate) expiries: Expiries,
+    /// Key and record by log index, as far as the checksums of their pages vouch for them.
+    pub(crate) idempotent_writes: BTreeMap<u64, (String, Vec<u8>)>,
+}
+
 /// A range of keys that cannot be read. It includes its bounds; `None` is no bound.
-#[derive(Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LostKeys {
     pub(crate) from: Option<String>,
     pub(crate) to: Option<String>,
+}
+
+impl LostKeys {
+    pub(crate) fn one(key: &str) -> Self {
+        Self {
+            from: Some(key.to_owned()),
+            to: Some(key.to_owned()),
+        }
+    }
+
+    pub(crate) fn is_one(&self) -> bool {
+        self.from.is_some() && self.from == self.to
+    }
 }
 
 impl fmt::Display for LostKeys {
@@ -87,7 +120,7 @@ pub(crate) fn salvage(
 /// When a key is saved twice.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_salvage(database: &File, wal: &File) {
-    let mut saved = std::collections::BTreeSet::new();
+    let mut saved = BTreeSet::new();
     if let Some(file) = PageFile::new(database, Some(wal)) {
         let _ = sqlite::salvage(&file, &mut |key, _, _| {
             assert!(saved.insert(key.to_owned()), "{key:?}");
@@ -114,10 +147,10 @@ fn salvage_redb_leaves(file: &File, sink: SalvagedSink<'_>) -> Option<Salvaged> 
         to: None,
     };
     has_orphans.then(|| Salvaged {
-        lost: vec![all_keys],
+        lost: vec![all_keys.clone()],
+        lost_one_by_one: vec![all_keys],
         has_orphans,
-        has_all_ttls: false,
-        matches_checksum: None,
+        ..Salvaged::default()
     })
 }
 
@@ -159,7 +192,9 @@ impl Source {
             Ok(())
         });
         let metadata = self.metadata().ok();
-        let matches_checksum = metadata.and_then(|it| compare_with_checksum(&it, sum));
+        let matches_checksum = metadata
+            .as_ref()
+            .and_then(|it| compare_with_checksum(it, sum));
         if matches_checksum == Some(true) {
             // The leaves below a lost branch have given every row.
             loss = Loss::default();
@@ -169,11 +204,19 @@ impl Source {
             from: gap.after.map(text),
             to: gap.before.map(text),
         });
+        let lost: Vec<_> = lost.collect();
         Ok(Salvaged {
-            lost: lost.collect(),
+            lost_one_by_one: lost.clone(),
+            lost,
             has_orphans: loss.has_orphans,
             has_all_ttls: expiries.is_some(),
             matches_checksum,
+            other: OtherTables {
+                records: metadata.unwrap_or_default().records,
+                expiries: expiries.unwrap_or_default(),
+                ..OtherTables::default()
+            },
+            ..Salvaged::default()
         })
     }
 }

@@ -9,6 +9,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::faults::{PAGE_BYTES, entries};
 use super::{Fixture, contents, file, set};
 use crate::format::entry::{Entry, Payload, Request};
+use crate::fs::sqlite_vfs::page_checksum;
 use crate::statefile::reader::Source;
 use crate::statefile::reader::salvage::salvage;
 
@@ -63,7 +64,11 @@ fn check(path: &Path, rows: &Rows, fault: &str) -> Option<usize> {
     // A redb file that is cut off may have only the former version of a leaf.
     let may_be_outdated = fault.contains("end at") && fault.contains(".redb");
     let wrong = wrong.filter(|(key, _)| !(may_be_outdated && is_named(key)));
-    assert!(wrong.count() <= 1, "{fault}");
+    let wrong = wrong.filter(|(key, _)| !salvaged.suspect.contains(*key));
+    assert!(
+        wrong.count() <= usize::from(!salvaged.pages_confirm_rest),
+        "{fault}"
+    );
     assert!(
         saved == *rows || salvaged.matches_checksum != Some(true),
         "{fault}"
@@ -196,4 +201,45 @@ fn reserved_bytes_cost_no_key_even_if_the_header_is_wrong() {
         std::fs::write(&path, bytes).unwrap();
         assert_eq!(check(&path, &rows, "the header"), Some(0), "case {case}");
     }
+}
+
+#[test]
+fn page_checksums_name_every_wrong_value_and_few_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.db");
+    let rows = with_reserved_bytes(&path, page_checksum::RESERVED_BYTES.try_into().unwrap());
+    let mut intact = std::fs::read(&path).unwrap();
+    for (number, page) in (1..).zip(intact.chunks_mut(PAGE_BYTES)) {
+        page_checksum::seal(number, page);
+    }
+    for at in (0..intact.len()).step_by(PAGE_BYTES + 37) {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+        check(&path, &rows, &format!("bit at {at}")).unwrap();
+        let opened = Source::open(&path, Default::default());
+        let salvaged = salvage(&path, opened, &mut |_, _, _| Ok(())).unwrap();
+        assert!(
+            salvaged.pages_confirm_rest && salvaged.suspect.len() <= 10,
+            "{at}"
+        );
+    }
+}
+
+#[test]
+fn no_value_is_suspect_if_the_rows_match_their_checksum() {
+    let fixture = Fixture::on_disk().into_iter().next().unwrap();
+    fill(&fixture);
+    fixture.store.close().unwrap();
+    let path = file(fixture.engine, fixture.dir.path());
+    let mut bytes = std::fs::read(&path).unwrap();
+    let usable = PAGE_BYTES - usize::from(bytes[20]);
+    // As another program leaves the pages that it writes.
+    for page in bytes.chunks_mut(PAGE_BYTES).step_by(2) {
+        page[usable..].fill(7);
+    }
+    std::fs::write(&path, bytes).unwrap();
+    let opened = Source::open(&path, Default::default());
+    let salvaged = salvage(&path, opened, &mut |_, _, _| Ok(())).unwrap();
+    assert!(salvaged.suspect.is_empty() && salvaged.lost.is_empty());
 }

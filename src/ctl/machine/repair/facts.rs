@@ -3,21 +3,23 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use crate::ctl::commands::verify_backup;
+use crate::ctl::commands::{restore, verify_backup};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::start::Space;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::steps::{aside, data};
 use crate::ctl::machine::time_stamp;
-use crate::format::advice::{NodeState, next_step};
+use crate::format::advice::{NodeState, RepairCommand, next_step};
 use crate::format::wire::api::damage::Scrubbed;
-use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
+use crate::fs::{durable, shell_quote};
+use crate::migration::backup::allocated_bytes;
 use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::history::RunInfo;
 use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
-use crate::raft::{RebuildError, RepairLog};
+use crate::raft::{Loss, RebuildError, RepairLog, Salvage};
 use crate::telemetry::Chain;
 
 /// Where `aspen-backup.service` puts its backups.
@@ -28,10 +30,18 @@ pub(super) struct DamageFacts {
     pub(super) state: PathBuf,
     pub(super) cause: String,
     pub(super) last_log_index: Option<u64>,
-    /// `None` if the Raft log has every entry.
-    pub(super) backup: Option<ChosenBackup>,
+    pub(super) base: Base,
     /// An unused name for the damaged files.
     pub(super) aside: PathBuf,
+}
+
+/// What the entries of the Raft log are applied to.
+pub(super) enum Base {
+    /// The log has every entry.
+    Nothing,
+    Backup(ChosenBackup),
+    /// The readable keys of the damaged file.
+    Salvage(Box<Salvage>, Space),
 }
 
 pub(super) struct ChosenBackup {
@@ -42,29 +52,97 @@ pub(super) struct ChosenBackup {
 }
 
 impl DamageFacts {
-    /// `None` without damage. Fails if a backup is needed or named, and none fits.
+    /// `None` without damage. Fails if a backup is needed or named, and none fits, unless it
+    /// `may_salvage`.
     pub(super) fn read(
         dir: &DataDir,
         own: Option<&OwnService>,
         from: Option<&Path>,
+        may_salvage: bool,
     ) -> Result<Option<Self>, CtlError> {
-        let Some(cause) = find_damage(dir, own)? else {
-            return Ok(None);
+        let cause = match find_damage(dir, own)? {
+            Some(cause) => cause,
+            None if may_salvage && Loss::of_unfinished(dir, &read_log(dir)?).is_some() => {
+                "a salvage was interrupted".to_owned()
+            }
+            None => return Ok(None),
         };
         let log = read_log(dir)?;
-        let mut backup = None;
+        let mut base = Base::Nothing;
         if from.is_some() || !log.is_whole() {
-            backup = Some(choose_backup(dir, &log, from)?);
+            base = match choose_backup(dir, &log, from) {
+                Err(CtlError::Data(_)) if may_salvage => salvage(dir, &log)?,
+                chosen => Base::Backup(chosen?),
+            };
         }
         let aside = format!("{}-damaged-{}", aside::SET_ASIDE, time_stamp());
         Ok(Some(Self {
             state: log.state.clone(),
             cause,
             last_log_index: log.last().map(|last| last.index),
-            backup,
+            base,
             aside: durable::unused_name(dir.path().join(aside)),
         }))
     }
+}
+
+/// Fails for a member of a cluster: other members may have every key.
+fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
+    let members = log.members()?.map(|members| members.nodes);
+    let Some(identity) = log.identity() else {
+        return Err(CtlError::Data(
+            "the Raft log does not say which node it belongs to".to_owned(),
+        ));
+    };
+    let node_id = identity.node_id;
+    let own = members.as_ref().and_then(|members| members.get(&node_id));
+    let peer = own
+        .map_or(restore::DEFAULT_PEER_LISTEN, |own| &own.addr)
+        .to_owned();
+    if members.map_or(log.is_of_member(), |members| {
+        members.keys().any(|id| *id != node_id)
+    }) {
+        return Err(CtlError::Data(format!(
+            "node {node_id} is a member of a cluster, whose other members may have every key. Nothing was changed.\n\
+             {}.\n\
+             Only if no member is intact, stop all of them, run this here, and salvage again: \
+             aspenctl new-cluster --data-dir {} --peer {peer}",
+            next_step(&NodeState::LostMember),
+            shell_quote::path(dir.path())
+        )));
+    }
+    let loss = Loss::foresee(dir, log).map_err(|error| match error {
+        RebuildError::Migration(error) if [Exit::Data, Exit::NoInput].contains(&error.exit()) => CtlError::Data(format!(
+            "no key can be salvaged: {}. Nothing was changed. Restore a backup (`aspenctl restore`)",
+            finding_in(&error)
+        )),
+        error => error.into(),
+    })?;
+    let bytes_of =
+        |file: &PathBuf| durable::metadata(file).map_or(0, |file| allocated_bytes(&file));
+    let state_bytes: u64 = names::with_companions(&log.state)
+        .iter()
+        .map(bytes_of)
+        .sum();
+    let saved_bytes = bytes_of(&Salvage::rows_file(dir));
+    // The rows are written as they are found, and then once more in their order.
+    let copies = 2 * state_bytes.max(saved_bytes) - saved_bytes + bytes_of(&dir.raft_log());
+    let recovery = restore::new_recovery_record(
+        "repair --salvage",
+        &RunInfo::now(restore::PROGRAM),
+        format!("cluster {}", identity.cluster_id),
+        "the keys that were corrupt",
+    );
+    let salvage = Salvage {
+        loss,
+        node_id,
+        peer,
+        recovery,
+    };
+    Ok(Base::Salvage(
+        Box::new(salvage),
+        Space::read(dir.path(), copies + RESERVE_BYTES),
+    ))
 }
 
 /// A corrupt log rules out a repair, so its error names another step.
@@ -128,7 +206,7 @@ fn choose_backup(
     let candidates = match from {
         Some(file) if is_named => vec![verify_backup::resolve_path(&file)?],
         Some(directory) => files_in(&directory),
-        None => [files_in(dir.path()), files_in(Path::new(NIGHTLY_BACKUPS))].concat(),
+        None => [files_in(dir.path()), nightly_backups()].concat(),
     };
     let mut fitting = Vec::new();
     let mut rejected = Vec::new();
@@ -159,7 +237,17 @@ fn choose_backup(
             Err(error) => rejected.push(finding_in(&error)),
         }
     }
-    Err(no_backup_fits(log, &searched, &rejected))
+    Err(no_backup_fits(dir, log, &searched, &rejected))
+}
+
+/// Each instance of the service has a directory of its own there.
+fn nightly_backups() -> Vec<PathBuf> {
+    let top = Path::new(NIGHTLY_BACKUPS);
+    let mut files = files_in(top);
+    for name in durable::list(top).unwrap_or_default() {
+        files.extend(files_in(&top.join(name)));
+    }
+    files
 }
 
 /// The files that may be backups.
@@ -176,7 +264,7 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlError {
+fn no_backup_fits(dir: &DataDir, log: &RepairLog, searched: &str, rejected: &[String]) -> CtlError {
     let mut lines = vec![match log.purged() {
         Some(purged) => format!(
             "no intact backup is recent enough: the Raft log begins after entry {purged}. Nothing was changed."
@@ -190,7 +278,7 @@ fn no_backup_fits(log: &RepairLog, searched: &str, rejected: &[String]) -> CtlEr
     } else {
         lines.push("If you have a newer backup elsewhere, name it with --from.".to_owned());
         lines.push(next_step(&NodeState::CorruptState {
-            repair: None,
+            repair: RepairCommand::OnlySalvage(shell_quote::repair(dir.path())),
             has_other_members: log.is_of_member(),
         }));
     }

@@ -1,5 +1,5 @@
 //! `aspenctl repair`: rebuilds a damaged state machine from the node's own Raft log, on top of a backup
-//! if the log does not have every entry.
+//! if the log does not have every entry. Without such a backup, `--salvage` keeps the readable keys.
 
 mod facts;
 mod plan;
@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::TypedValueParser as _;
+use serde_json::json;
 
-use self::facts::DamageFacts;
+use self::facts::{Base, DamageFacts};
 use super::facts::nodes::MachineFacts;
 use super::lock::take_machine;
 use super::own_service::OwnService;
@@ -23,6 +24,7 @@ use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::raft::Loss;
 use crate::typed::standard_stream;
 
 /// Options of `aspenctl repair`.
@@ -31,6 +33,9 @@ pub(crate) struct RepairOptions {
     /// The backup to begin with, or a directory of backups; by default, one is searched if it is needed
     #[arg(long, value_name = "BACKUP", value_parser = visible_path().try_map(standard_stream::refuse))]
     from: Option<PathBuf>,
+    /// If no backup is recent enough: list the keys that are lost, and serve the rest
+    #[arg(long, conflicts_with = "from")]
+    salvage: bool,
     /// The service, if this machine has several
     #[arg(long, value_name = "NAME")]
     unit: Option<String>,
@@ -80,14 +85,29 @@ fn repair(
     json: bool,
 ) -> Result<bool, CtlError> {
     let unit = own.map(|own| own.service.unit());
-    let damage = DamageFacts::read(dir, own, options.from.as_deref())?;
+    let damage = DamageFacts::read(dir, own, options.from.as_deref(), options.salvage)?;
+    let salvaged = damage
+        .as_ref()
+        .filter(|damage| matches!(damage.base, Base::Salvage(..)));
+    let lost_keys = salvaged.map(|damage| Loss::file_in(&damage.aside).display().to_string());
+    let is_damaged = damage.is_some();
     let plan = plan::plan(dir, own, damage)?;
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
+            Some(unit) if lost_keys.is_some() => format!("Done. {unit} serves the kept keys."),
+            Some(unit) if !is_damaged => format!("Done. {unit} serves."),
             Some(unit) => format!("Done. {unit} serves, with every write."),
             None => "Done. Start the node: it applies the rest of its Raft log.".to_owned(),
         });
         summary::add_result(&mut sheet, dir);
+        if let Some(file) = lost_keys {
+            sheet.add("lost keys", &file, json!({"lost_keys_file": file}));
+            sheet.add(
+                "next",
+                "make a backup: a repair cannot use older ones",
+                json!({}),
+            );
+        }
         sheet
     })
 }

@@ -3,14 +3,20 @@
 use indicatif::HumanCount;
 use serde_json::json;
 
-use super::facts::DamageFacts;
+use super::facts::{Base, DamageFacts};
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{DataStep, ExpectedNode, UnitStep};
 use crate::fs::names::DataDir;
-use crate::raft::Rebuild;
+use crate::raft::{Loss, Rebuild, Salvage};
+
+/// The text of a plan lists at most so many lost keys.
+const MAX_LISTED: usize = 500;
+
+const NEW_CLUSTER: &str = "The lost keys will no longer exist. As after a restore, the node begins a new \
+    cluster, so watchers must read their keys again.";
 
 /// `own` is the service whose data is in `dir`. Without one, the operator stops and starts the node.
 pub(super) fn plan(
@@ -34,9 +40,19 @@ pub(super) fn plan(
         plan.add(UnitStep::Stop(own.service.unit()));
     }
     if let Some(damage) = damage {
+        let (backup, salvage) = match damage.base {
+            Base::Nothing => (None, None),
+            Base::Backup(backup) => (Some(backup.path), None),
+            Base::Salvage(salvage, _) => {
+                plan.warnings.push(NEW_CLUSTER.to_owned());
+                plan.warnings.extend_from_slice(&salvage.loss.warnings);
+                (Some(Salvage::rows_file(dir)), Some(salvage))
+            }
+        };
         plan.add(DataStep::Rebuild(Rebuild {
             dir: dir.clone(),
-            backup: damage.backup.map(|backup| backup.path),
+            backup,
+            salvage,
             cause: damage.cause,
             aside: damage.aside,
         }));
@@ -62,9 +78,14 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
     let mut found = FactSheet::new(format!("Found damage in {}.", damage.state.display()));
     let fields = json!({"damage": damage.cause, "data_dir": dir.path()});
     found.add("damage", &damage.cause, fields);
+    if let Base::Salvage(salvage, space) = &damage.base {
+        figures::add_space(&mut found, space)?;
+        add_loss(&mut found, &salvage.loss);
+        return Ok(found);
+    }
     let mut first = 0;
     let mut since = "";
-    if let Some(backup) = &damage.backup {
+    if let Base::Backup(backup) = &damage.base {
         first = backup.applied + 1;
         since = " since";
         let text = format!(
@@ -86,4 +107,27 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
     };
     found.add("Raft log", &text, json!({"entries": entries}));
     Ok(found)
+}
+
+fn add_loss(found: &mut FactSheet, loss: &Loss) {
+    let kept = format!("{} keys", HumanCount(loss.kept_keys));
+    found.add("kept", &kept, json!({"kept_keys": loss.kept_keys}));
+    found.add("lost", &count_of_lost(loss), json!({"lost": loss.lost}));
+    for keys in loss.lost.iter().take(MAX_LISTED) {
+        found.add("", &keys.to_string(), json!({}));
+    }
+    if loss.lost.len() > MAX_LISTED {
+        found.add("", "and more; --dry-run --json lists all", json!({}));
+    }
+}
+
+fn count_of_lost(loss: &Loss) -> String {
+    let named = loss.lost.iter().filter(|keys| keys.is_one()).count();
+    match (named, loss.lost.len() - named) {
+        (0, 0) => "no key".to_owned(),
+        (1, 0) => "1 key:".to_owned(),
+        (_, 0) => format!("{named} keys:"),
+        (0, _) => "the keys that cannot be read in these ranges:".to_owned(),
+        _ => format!("{named} keys, and those that cannot be read in these ranges:"),
+    }
 }

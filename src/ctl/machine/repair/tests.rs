@@ -1,7 +1,7 @@
 //! The plans of `repair`.
 #![allow(clippy::unwrap_used)]
 
-use super::facts::{ChosenBackup, DamageFacts};
+use super::facts::{Base, ChosenBackup, DamageFacts};
 use super::plan::plan;
 use crate::ctl::machine::samples::{self, assert_steps};
 use crate::fs::names::DataDir;
@@ -12,11 +12,13 @@ fn damage(free: Option<u64>) -> Option<DamageFacts> {
         state: "/data/state-machine.db".into(),
         cause: "a flipped bit".to_owned(),
         last_log_index: Some(20),
-        backup: free.map(|free| ChosenBackup {
-            path: "/backup.db".into(),
-            applied: 10,
-            keys: 5,
-            space: samples::space(free),
+        base: free.map_or(Base::Nothing, |free| {
+            Base::Backup(ChosenBackup {
+                path: "/backup.db".into(),
+                applied: 10,
+                keys: 5,
+                space: samples::space(free),
+            })
         }),
         aside: "/data/aside".into(),
     })

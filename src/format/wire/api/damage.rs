@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 
-use crate::format::advice::{NodeState, next_step};
+use crate::format::advice::{NodeState, RepairCommand, next_step};
 use crate::format::rfc3339;
 
 /// How the message of an error begins if damage is its cause.
@@ -49,11 +49,8 @@ pub(crate) struct Damage {
 impl Damage {
     /// `None` while the node repairs itself.
     fn state(&self) -> Option<NodeState> {
-        let mut repair = None;
-        if self.log_meets_backup != Some(false) {
-            let command = self.repair_command.as_deref();
-            repair = Some(command.unwrap_or("aspenctl repair").to_owned());
-        }
+        let command = self.repair_command.as_deref().unwrap_or("aspenctl repair");
+        let repair = RepairCommand::new(command.to_owned(), self.log_meets_backup != Some(false));
         match self.repair {
             Repair::Repairing if self.obstacle.is_none() => None,
             Repair::Repairing => Some(NodeState::WaitingForCopy { repair }),

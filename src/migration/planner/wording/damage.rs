@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::commands::{set_files_aside, set_node_aside};
-use crate::format::advice::{NodeState, next_step};
+use crate::format::advice::{NodeState, RepairCommand, next_step};
 use crate::format::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{OpenError, SCHEMA_DAMAGED};
@@ -66,7 +66,7 @@ pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
     let loses_nothing = matches!(
         state,
         NodeState::CorruptState {
-            repair: Some(_),
+            repair: RepairCommand::Lossless(_),
             ..
         } | NodeState::CorruptState {
             has_other_members: true,
@@ -75,6 +75,12 @@ pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
             | NodeState::LostLegacyMember { .. }
     );
     loses_nothing.then(|| next_step(&state))
+}
+
+/// The next step if there is no [`lossless_recovery`], and `path` belongs to a node.
+pub(crate) fn lossy_recovery(path: &Path) -> Option<String> {
+    let state = state_without(path);
+    matches!(state, NodeState::CorruptState { .. }).then(|| next_step(&state))
 }
 
 /// The state of a node that cannot use the file `path`.
@@ -161,7 +167,7 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
     let last_backup = last_backup.max(history::last_entry_in_backup(dir));
     let has_source = log.purged.map(|purged| purged.index) <= last_backup;
     Some(NodeState::CorruptState {
-        repair: has_source.then(|| shell_quote::repair(dir.path())),
+        repair: RepairCommand::new(shell_quote::repair(dir.path()), has_source),
         has_other_members: is_of_member(&log),
     })
 }

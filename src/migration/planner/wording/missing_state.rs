@@ -5,7 +5,9 @@ use std::path::Path;
 use super::commands::{restore_in_place_of, restore_into};
 use super::{damage, listed, members_of};
 use crate::format::Kind;
-use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
+use crate::format::advice::{
+    MissingData, NewCluster, NodeState, RepairCommand, WrongFile, next_step,
+};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -80,7 +82,8 @@ pub(super) fn purged_log(
         (
             None,
             repairable @ NodeState::CorruptState {
-                repair: Some(_), ..
+                repair: RepairCommand::Lossless(_),
+                ..
             },
         ) => repairable,
         (None, _) => NodeState::Missing(MissingData::FilesDoNotFit {

@@ -1,43 +1,30 @@
-//! Gives a stopped node a sound state machine that its own Raft log continues: a copy of a backup, or
-//! none at all if the log has every entry. The next start applies the rest, as after any crash. The log
-//! keeps the node's identity, its vote and its indexes.
-//!
-//! All is checked, and the copy is made, before the damaged files are moved. After a crash in between,
-//! a start refuses the directory or makes the state machine from a whole log, and another run ends
-//! the work.
+//! What the Raft log of a node, running or not, offers to `aspenctl repair`.
 
 use std::path::{Path, PathBuf};
 
 use crate::config::settings::Backend;
-use crate::format::Kind;
-use crate::format::entry::Entry;
-use crate::format::log_records::{ACCEPTED, IDENTITY, stored_index};
-use crate::format::raft_metadata::LogId;
+use crate::format::entry::{Entry, Payload};
+use crate::format::log_records::{ACCEPTED, COMMITTED_MEMBERSHIP, IDENTITY, stored_index};
+use crate::format::raft_metadata::{self, LogId, Membership, StoredMembership};
 use crate::fs::durable::{self, DurableError};
-use crate::fs::lock::{LockError, LockedDir};
-use crate::fs::names::{self, DataDir};
+use crate::fs::lock::LockError;
+use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
-use crate::migration::convert::{Conversion, convert_view};
-use crate::migration::history::{RunInfo, Verified};
 use crate::migration::planner::damaged_records::require_usable;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
-use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::obstacle::Misfit;
 use crate::migration::planner::stored_log::{StoredLog, after};
 use crate::migration::planner::wording::damage;
-use crate::migration::progress::Control;
 use crate::os::exit::Exit;
-use crate::raft::damage::state;
+use crate::raft::identity::records::NodeIdentity;
+use crate::raft::start::force_new_cluster::NewClusterError;
 use crate::statefile::reader::{FileRole, Source};
-use crate::storage::log::{self, Log, LogError};
-use crate::telemetry::Chain;
+use crate::storage::StorageError;
+use crate::storage::log::{self, LogError};
 
-const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"), " (repair)");
 /// The directory of the damaged files, until the new one is in place.
-const UNFINISHED: &str = "set-aside-damaged.unfinished";
-/// Bytes of entries that are read at once.
-const READ_BYTES: u64 = 4 << 20;
+pub(super) const UNFINISHED: &str = "set-aside-damaged.unfinished";
 /// Beside a node that writes, a read of its log may fail as if that were damaged.
 const READ_ATTEMPTS: usize = 3;
 
@@ -56,6 +43,10 @@ pub(crate) enum RebuildError {
     Lock(#[from] LockError),
     #[error(transparent)]
     Durable(#[from] DurableError),
+    #[error(transparent)]
+    Storage(#[from] Box<StorageError>),
+    #[error(transparent)]
+    NewCluster(#[from] Box<NewClusterError>),
 }
 
 impl RebuildError {
@@ -67,6 +58,8 @@ impl RebuildError {
             Self::Log(error) => error.exit(),
             Self::Lock(error) => error.exit(),
             Self::Durable(error) => error.exit(),
+            Self::Storage(error) => error.exit(),
+            Self::NewCluster(error) => error.exit(),
         }
     }
 }
@@ -141,6 +134,46 @@ impl RepairLog {
         damage::is_of_member(&self.stored)
     }
 
+    pub(crate) fn identity(&self) -> Option<NodeIdentity> {
+        serde_json::from_slice(self.stored.records.get(IDENTITY)?).ok()
+    }
+
+    pub(super) fn committed_members(&self) -> Option<StoredMembership> {
+        raft_metadata::membership(self.stored.records.get(COMMITTED_MEMBERSHIP)?).ok()
+    }
+
+    /// The latest members, committed or not. Reads all entries.
+    pub(crate) fn members(&self) -> Result<Option<Membership>, MigrationError> {
+        let mut latest = self.committed_members().map(|stored| stored.membership);
+        let mut note = |entry: Entry| {
+            if let Payload::Membership(members) = entry.payload {
+                latest = Some(members);
+            }
+        };
+        self.stored
+            .for_each_entry(after(self.stored.purged), &mut note)?;
+        self.in_wal.iter().cloned().for_each(note);
+        Ok(latest)
+    }
+
+    /// `applied` if the log continues from there. Otherwise the position from which it applies no entry a
+    /// second time.
+    pub(super) fn position_for(
+        &self,
+        applied: Option<LogId>,
+    ) -> Result<Option<LogId>, MigrationError> {
+        let Some(applied) = applied else {
+            return Ok(self.last());
+        };
+        if Some(applied.index) <= self.purged() {
+            return Ok(self.stored.purged);
+        }
+        Ok(self
+            .entry(applied.index)?
+            .map(|entry| entry.log_id)
+            .or(self.last()))
+    }
+
     fn accepted(&self) -> Option<u64> {
         stored_index(self.stored.records.get(ACCEPTED).map(Vec::as_slice))
     }
@@ -165,14 +198,13 @@ impl RepairLog {
             .ok_or_else(|| misfit("has no entry"))?;
         let purged = self.stored.purged;
         let at_purged = purged.filter(|it| it.index == applied.index);
-        let identity = self.stored.records.get(IDENTITY);
         let mut compared = LogAndState {
             applied: Some(applied),
             cluster: metadata.cluster_id().map(str::to_owned),
             purged,
             last: self.last(),
             at_applied: self.entry(applied.index)?.map(|it| it.log_id).or(at_purged),
-            identity: identity.and_then(|it| serde_json::from_slice(it).ok()),
+            identity: self.identity(),
             ..LogAndState::default()
         };
         compared.differing_entry = last_writes::first_differing(
@@ -201,113 +233,4 @@ impl RepairLog {
             None => Ok(applied),
         }
     }
-}
-
-/// What `aspenctl repair` does to a data directory.
-#[derive(Debug)]
-pub(crate) struct Rebuild {
-    pub(crate) dir: DataDir,
-    /// `None` if the log is whole.
-    pub(crate) backup: Option<PathBuf>,
-    /// What is wrong with the state machine.
-    pub(crate) cause: String,
-    /// The directory that gets the damaged files.
-    pub(crate) aside: PathBuf,
-}
-
-impl Rebuild {
-    pub(crate) fn run(&self, control: &Control<'_>) -> Result<(), RebuildError> {
-        let _lock = LockedDir::take(self.dir.clone(), "aspenctl")?;
-        // The node may have purged its log since the plan was made.
-        let stored = RepairLog::read(&self.dir)?;
-        let base = self.backup.as_ref().map(|it| stored.continues(it));
-        let base = base.transpose()?;
-        if base.is_none() && !stored.is_whole() {
-            let why = "the Raft log no longer has every entry";
-            return Err(RebuildError::Misfit(why.to_owned()));
-        }
-        let target = stored.state;
-        let log = Log::open(&self.dir.raft_log(), None)?;
-        require_entries(&log, after(base))?;
-
-        let unfinished = self.dir.path().join(UNFINISHED);
-        let how = match &self.backup {
-            Some(backup) => {
-                replace_by_copy(backup, &target, &unfinished, control)?;
-                format!(
-                    "aspenctl repair has rebuilt it from {} and the Raft log",
-                    backup.display()
-                )
-            }
-            None => {
-                set_aside(&target, &unfinished)?;
-                // So the start knows that the state machine is missing on purpose.
-                if !durable::exists(&self.dir.start_empty()) {
-                    durable::create_new(&self.dir.start_empty())?;
-                }
-                "aspenctl repair has rebuilt it from the Raft log".to_owned()
-            }
-        };
-        state::record_repair(&log, &self.cause, &how)?;
-        log.close()?;
-        if durable::exists(&unfinished) {
-            durable::rename_new(&unfinished, &self.aside)?;
-        }
-        Ok(durable::fsync_parent(&self.aside)?)
-    }
-}
-
-/// Reads the entries from `next` on, which checks them.
-fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
-    loop {
-        let entries = log.read(next..u64::MAX, READ_BYTES).map_err(|error| {
-            RebuildError::Misfit(format!("the Raft log is damaged, too: {}", Chain(&error)))
-        })?;
-        match entries.last() {
-            Some(last) => next = last.log_id.index + 1,
-            None => return Ok(()),
-        }
-    }
-}
-
-fn replace_by_copy(
-    backup: &Path,
-    target: &Path,
-    aside: &Path,
-    control: &Control<'_>,
-) -> Result<(), RebuildError> {
-    let is_sqlite = target.ends_with(names::STATE_MACHINE_SQLITE);
-    let mut damaged = names::with_companions(target).to_vec();
-    damaged.retain(|file| durable::exists(file));
-    let request = Conversion {
-        source: backup,
-        target,
-        target_kind: if is_sqlite { Kind::Sqlite } else { Kind::Redb },
-        for_legacy: false,
-        backup: None,
-        verify: Verified::Full,
-        extra_bytes: 0,
-        files_to_retire: &damaged,
-        run_info: &RunInfo::now(PROGRAM),
-    };
-    let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());
-    let view = SourceView::at(commit.map_err(MigrationError::from)?);
-    let converted = convert_view(&request, &view, control)?;
-    set_aside(target, aside)?;
-    converted.publish(target, false, control)?;
-    Ok(())
-}
-
-/// The write-ahead log goes first: SQLite would replay it into the next database of that name.
-fn set_aside(state: &Path, aside: &Path) -> Result<(), DurableError> {
-    for file in names::with_companions(state).iter().rev() {
-        if durable::exists(file) {
-            durable::create_dir(aside)?;
-            let to = durable::unused_name(aside.join(file.file_name().unwrap_or_default()));
-            durable::rename_new(file, &to)?;
-            durable::fsync_parent(&to)?;
-            durable::fsync_parent(file)?;
-        }
-    }
-    Ok(())
 }
