@@ -52,6 +52,9 @@ pub(super) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refu
     let mut text = format!("{} needed", DecimalBytes(space.needed));
     if let Some(free) = space.free {
         text += &format!(", {} free", DecimalBytes(free));
+        if free < space.needed + USUAL_RESERVE_BYTES {
+            text += "; with so little left, the node may refuse writes";
+        }
     }
     let fields = json!({"needed_bytes": space.needed, "free_bytes": space.free});
     sheet.add("space", &text, fields);
@@ -102,17 +105,6 @@ pub(super) fn add_start(
         if seconds >= LONG_SECONDS {
             remark = "; with --live, the node serves while it migrates";
         }
-    }
-    if let Some(space) = &start.space_for_migration
-        && space
-            .free
-            .is_some_and(|free| free < space.needed + USUAL_RESERVE_BYTES)
-    {
-        plan.warnings.push(format!(
-            "The space is enough for the migration, but the node keeps up to {} free besides. With less, it \
-             refuses writes.",
-            DecimalBytes(USUAL_RESERVE_BYTES)
-        ));
     }
     add_downtime(sheet, seconds, remark);
     for (at, step) in forecast.steps.iter().enumerate() {

@@ -28,6 +28,7 @@ pub(super) mod fuzzing;
 pub(super) mod join;
 mod lock;
 mod member_setup;
+mod nightly_backups;
 mod note;
 mod own_service;
 mod plan;

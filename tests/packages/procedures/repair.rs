@@ -9,7 +9,9 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
         return;
     };
     let mut node = legacy_node::usual(&host, "aspen-node", "restarted");
+    host.ok("systemctl start aspen-backup; systemctl disable -q --now aspen-backup.timer");
     node.ctl("upgrade");
+    host.ok("systemctl is-enabled aspen-backup.timer; systemctl is-active aspen-backup.timer");
     assert!(node.ctl("repair").contains("nothing to do"));
     host.ok("systemctl start aspen-backup");
     node.write("after-backup");
@@ -34,5 +36,15 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
     host.ok("aspenctl backup /var/backups/aspen/a-later-one.db");
     let printed = node.ctl("restore --from /var/backups/aspen --replace");
     assert!(printed.contains("/var/backups/aspen/a-later-one.db"));
+    node.assert_upgraded();
+
+    // No backup fits the new cluster. Page 3 is the root of the index, so every key is still readable.
+    host.ok(&format!(
+        "aspenctl checkpoint; dd if=/dev/zero of={database} bs=4096 seek=2 count=1 conv=notrunc"
+    ));
+    assert!(
+        node.ctl("repair --salvage")
+            .contains("serves the kept keys")
+    );
     node.assert_upgraded();
 }

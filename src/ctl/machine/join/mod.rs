@@ -85,7 +85,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let decision = JoinFacts::read(file, line, &own, request).decide(request)?;
     let config = config::read(line, &own, &decision)?;
     let plan = plan::plan(&own, line, &decision, config);
-    plan.carry_out(consent, json, || summary(&own, &decision))
+    super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&own, &decision))
 }
 
 fn own_line(file: &ClusterFile, named: Option<u64>) -> Result<u64, Refusal> {

@@ -161,6 +161,9 @@ impl fmt::Display for DataStep {
             Self::Rebuild(Rebuild { backup: None, .. }) => {
                 f.write_str("Check the Raft log, and set the damaged state machine aside")
             }
+            Self::Rebuild(Rebuild { salvage: Some(_), .. }) => f.write_str(
+                "Copy the kept keys into a new file, verify it, and set the damaged file aside",
+            ),
             Self::Rebuild(_) => f.write_str(
                 "Check the Raft log, and put a verified copy of the backup in the damaged file's place",
             ),

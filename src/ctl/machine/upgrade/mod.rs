@@ -163,7 +163,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     let mut facts = UpgradeFacts::read(node, &machine, options.live)?;
     facts.read_checks(&machine)?;
     let plan = plan::plan(facts, &machine, !options.with_others)?;
-    plan.carry_out(consent, json, || summary(&note, &machine))
+    super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&note, &machine))
 }
 
 fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
