@@ -121,7 +121,7 @@ async fn purge_if_large(raft: &Raft, log: &Log, floor: &PurgeFloor, keep: u64) {
 
 fn is_worth_purging(log: &Log, keep: u64) -> bool {
     let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
-    log.index_for_last(keep + keep / SLACK) > first
+    log.index_for_last(keep.saturating_add(keep / SLACK)) > first
 }
 
 /// Returns once the entries up to `index` may be purged.
