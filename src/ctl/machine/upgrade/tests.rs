@@ -235,7 +235,7 @@ fn space_that_would_leave_none_for_writes_gets_a_warning() {
     let tight = plan("kv-upgraded", |facts| {
         facts.start.as_mut().unwrap().space_for_migration = Some(samples::space(1 << 20))
     });
-    assert!(tight.unwrap().warnings[0].contains("refuses writes"));
+    assert!(tight.unwrap().text().contains("may refuse writes"));
 }
 
 #[test]
