@@ -3,6 +3,9 @@
 //! An undo is itself a list of steps. It is tried once, and is never undone. Whatever has happened, the
 //! error says which node serves now, as the machine shows it.
 
+#[cfg(test)]
+mod tests;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,6 +25,29 @@ struct FailedStep {
     /// Counted from 1.
     number: usize,
     error: Box<CtlError>,
+}
+
+/// What the steps act on.
+trait Machine {
+    fn reversal(&self, step: &Step) -> Result<Vec<Step>, CtlError>;
+    fn run(&self, step: &Step) -> Result<(), CtlError>;
+    fn reload_units(&self) -> Result<(), CtlError>;
+}
+
+struct ThisMachine;
+
+impl Machine for ThisMachine {
+    fn reversal(&self, step: &Step) -> Result<Vec<Step>, CtlError> {
+        step.reversal()
+    }
+
+    fn run(&self, step: &Step) -> Result<(), CtlError> {
+        step.run()
+    }
+
+    fn reload_units(&self) -> Result<(), CtlError> {
+        systemctl(&["daemon-reload"]).map(drop)
+    }
 }
 
 impl Plan {
@@ -52,7 +78,9 @@ impl Plan {
                     "If this is interrupted, the node may stay down until you run it again.",
                 );
             }
-            execute(self)?;
+            // A lost connection must not leave the node down. Without the handler, it only may.
+            let _ = signal_hook::flag::register(SIGHUP, Arc::default());
+            execute(self, &ThisMachine)?;
             let summary = summary();
             if !json {
                 output::line(&format!("\n{}", summary.text()))?;
@@ -76,13 +104,11 @@ impl Plan {
     }
 }
 
-fn execute(plan: &Plan) -> Result<(), CtlError> {
-    // A lost connection must not leave the node down. Without the handler, it only may.
-    let _ = signal_hook::flag::register(SIGHUP, Arc::default());
+fn execute(plan: &Plan, machine: &impl Machine) -> Result<(), CtlError> {
     let mut reversals = Vec::new();
-    let result = run_steps("step", &plan.steps, |number, step| {
+    let result = run_steps(machine, "step", &plan.steps, |number, step| {
         if let Some(Undo::Reverse) = plan.undo_of_step(number) {
-            reversals.push(step.reversal()?);
+            reversals.push(machine.reversal(step)?);
         }
         Ok(())
     });
@@ -101,7 +127,7 @@ fn execute(plan: &Plan) -> Result<(), CtlError> {
             failed.number,
             plan.steps.len()
         ));
-        match run_undo(undo, reversals) {
+        match run_undo(machine, undo, reversals) {
             Ok(()) => {
                 lines.push("The command was undone, and no write is lost.".to_owned());
                 advice = "Remove the cause, and run the command again.";
@@ -118,7 +144,7 @@ fn execute(plan: &Plan) -> Result<(), CtlError> {
 }
 
 /// `reversals` are those of the steps that have begun, in their order.
-fn run_undo(undo: &Undo, reversals: Vec<Vec<Step>>) -> Result<(), String> {
+fn run_undo(machine: &impl Machine, undo: &Undo, reversals: Vec<Vec<Step>>) -> Result<(), String> {
     let steps = match undo {
         Undo::Reverse => in_undo_order(reversals),
         Undo::Opposite(plan) => plan().map_err(|error| match error {
@@ -129,7 +155,7 @@ fn run_undo(undo: &Undo, reversals: Vec<Vec<Step>>) -> Result<(), String> {
             error => Chain(&error).to_string(),
         })?,
     };
-    let result = run_steps("undo", &steps, |_, _| Ok(()));
+    let result = run_steps(machine, "undo", &steps, |_, _| Ok(()));
     result.map_err(|failed| Chain(&*failed.error).to_string())
 }
 
@@ -142,6 +168,7 @@ fn in_undo_order(reversals: Vec<Vec<Step>>) -> Vec<Step> {
 
 /// Calls `before` with each step and its number. `kind` is `step` or `undo`.
 fn run_steps(
+    machine: &impl Machine,
     kind: &str,
     steps: &[Step],
     mut before: impl FnMut(usize, &Step) -> Result<(), CtlError>,
@@ -156,8 +183,12 @@ fn run_steps(
             point.map_err(CtlError::file("begin", Path::new(kind)))?;
             output::stderr_line(&format!("[{label}{number}/{}] {step}", steps.len()));
             before(number, step)?;
-            reload_for(step, &mut needs_reload)?;
-            step.run()
+            // As seldom as possible: a reload takes a while, and the node may be down.
+            if needs_reload && matches!(step, Step::Unit(step) if step.needs_current_unit()) {
+                machine.reload_units()?;
+                needs_reload = false;
+            }
+            machine.run(step)
         };
         run().map_err(|error| FailedStep {
             number,
@@ -167,7 +198,7 @@ fn run_steps(
     }
     if needs_reload {
         // All is done and durable. Without the reload, systemctl only reminds the operator of it.
-        let _ = systemctl(&["daemon-reload"]);
+        let _ = machine.reload_units();
     }
     Ok(())
 }
@@ -195,13 +226,4 @@ fn state_of(units: &[String]) -> Option<String> {
         }
     }
     Some("The node is down.".to_owned())
-}
-
-/// Reloads as seldom as possible: it takes a while, and the node may be down.
-fn reload_for(step: &Step, needs_reload: &mut bool) -> Result<(), CtlError> {
-    if *needs_reload && matches!(step, Step::Unit(step) if step.needs_current_unit()) {
-        systemctl(&["daemon-reload"])?;
-        *needs_reload = false;
-    }
-    Ok(())
 }

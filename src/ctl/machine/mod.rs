@@ -42,6 +42,8 @@ pub(super) mod rotate;
 #[cfg(test)]
 mod samples;
 mod service;
+#[cfg(test)]
+mod step_names;
 mod steps;
 mod summary;
 mod systemd;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use super::cluster::via::{MemberReport, MemberReports, RemoteMachines};
 use super::facts::files::FileListing;
 use super::facts::start::Space;
 use super::note::UpgradeNote;
@@ -11,6 +12,7 @@ use super::own_service::OwnService;
 use super::plan::Plan;
 use super::service::PackagedService;
 use crate::config::LoadedConfig;
+use crate::config::cluster_file::ClusterFile;
 use crate::config::launch::Launch;
 use crate::format::Kind;
 use crate::format::raft_metadata::{Membership, NodeAddress};
@@ -78,6 +80,31 @@ pub(super) fn own_service() -> OwnService {
         bound_units: Vec::new(),
         is_guarded: false,
     }
+}
+
+/// A file of three members that release 0.5.0 has written.
+pub(super) fn cluster_file() -> ClusterFile {
+    note("cluster-upgraded-3").cluster_file().unwrap()
+}
+
+pub(super) fn machines() -> RemoteMachines {
+    RemoteMachines::of_file("false {host}", &cluster_file())
+}
+
+/// The report of a member that has work to do.
+pub(super) fn report<F>(found: F) -> MemberReport<F> {
+    MemberReport {
+        message: String::new(),
+        lines: Vec::new(),
+        steps: vec![String::new()],
+        warnings: Vec::new(),
+        found,
+        whole: serde_json::Value::Null,
+    }
+}
+
+pub(super) fn reports<F>(found: [F; 3]) -> MemberReports<F> {
+    (1..).zip(found.map(report)).collect()
 }
 
 pub(super) fn steps(plan: &Plan) -> Vec<String> {

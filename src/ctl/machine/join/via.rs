@@ -92,3 +92,53 @@ pub(super) fn plan(
     }
     Ok(plan)
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::ctl::machine::samples;
+    use crate::ctl::machine::step_names::{names, undone};
+
+    type Change = fn(&mut MemberFacts);
+
+    /// `change` is for the second member.
+    fn plan_for(actions: [JoinAction; 3], change: Change) -> Result<Plan, Refusal> {
+        let mut found = actions.map(|action| MemberFacts {
+            action,
+            port: 8080,
+            changes_secret: false,
+            has_own_certificate: false,
+            left_out: Vec::new(),
+        });
+        change(&mut found[1]);
+        plan(&samples::machines(), &samples::reports(found), "join")
+    }
+
+    #[test]
+    fn members_act_one_at_a_time_unless_they_need_each_other() {
+        use JoinAction::{Found, Join, Keep};
+        let cases: [(_, Change, &str); 5] = [
+            ([Found; 3], |_| {}, "[1, 2, 3] join"),
+            ([Keep; 3], |_| {}, "[1] join; [2] join; [3] join"),
+            ([Join, Join, Keep], |_| {}, "[3] join; [1] join; [2] join"),
+            ([Found, Keep, Found], |_| {}, "[2] join; [1, 3] join"),
+            (
+                [Join, Keep, Keep],
+                |found| found.changes_secret = true,
+                "[2, 3] join; [1] join",
+            ),
+        ];
+        for (actions, change, expected) in cases {
+            let plan = plan_for(actions, change).unwrap();
+            assert_eq!(names(&plan.steps).join("; "), expected);
+            assert_eq!(undone(&plan), 0);
+        }
+    }
+
+    #[test]
+    fn a_change_that_would_miss_a_member_is_refused() {
+        let planned = plan_for([JoinAction::Keep; 3], |found| found.left_out = vec![4]);
+        assert!(matches!(planned, Err(Refusal::UnlistedMembers(_))));
+    }
+}

@@ -170,9 +170,11 @@ fn discard_step(
 
 /// All members must go forward on the same kind of files. So if one lacks those for the legacy release,
 /// the others discard theirs before any node starts. None has begun to swap then.
-fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
-    let reports = machines.dry_run("rollback --part check")?;
-    let started = with_state(&reports, &[MemberState::Runs]);
+fn begin_undo(
+    machines: &RemoteMachines,
+    reports: &MemberReports<MemberFacts>,
+) -> Result<Vec<Step>, CtlError> {
+    let started = with_state(reports, &[MemberState::Runs]);
     if 2 * started.len() > reports.len() {
         let why = format!(
             "the legacy nodes on {} run already.",
@@ -180,10 +182,16 @@ fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
         );
         return Err(CtlError::Transient(why));
     }
-    let mut steps = Vec::new();
-    if !with_state(&reports, &[MemberState::NeedsFiles]).is_empty() {
-        steps.extend(discard_step(machines, &reports).map(Step::from));
+    if with_state(reports, &[MemberState::NeedsFiles]).is_empty() {
+        return Ok(Vec::new());
     }
+    Ok(Vec::from_iter(
+        discard_step(machines, reports).map(Step::from),
+    ))
+}
+
+fn undo(machines: &RemoteMachines) -> Result<Vec<Step>, CtlError> {
+    let mut steps = begin_undo(machines, &machines.dry_run("rollback --part check")?)?;
     // The cluster has its addresses already, and may no longer take the tokens in the file.
     let arguments = &format!("{} --keep-credentials", upgrade_arguments(false));
     let ids = members_with(
@@ -259,5 +267,72 @@ fn state_of(note: &UpgradeNote, machine: &MachineFacts) -> MemberState {
         MemberState::Swapped
     } else {
         MemberState::NeedsFiles
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::MemberState::{HasFiles, NeedsFiles, Runs, Swapped};
+    use super::*;
+    use crate::ctl::machine::samples;
+    use crate::ctl::machine::step_names::{names, undone};
+
+    fn reports(states: [MemberState; 3]) -> MemberReports<MemberFacts> {
+        let mut reports = samples::reports(states.map(|state| MemberFacts {
+            state,
+            has_leader: None,
+        }));
+        for report in reports
+            .values_mut()
+            .filter(|report| report.found.state == Runs)
+        {
+            report.steps.clear();
+        }
+        reports
+    }
+
+    fn parts(steps: &[Step]) -> String {
+        names(steps).join("; ").replace("rollback --part ", "")
+    }
+
+    #[test]
+    fn no_legacy_node_starts_before_all_members_have_the_same_files() {
+        for (states, expected, undone_steps) in [
+            ([NeedsFiles; 3], "[1, 2, 3] prepare; [1, 2, 3] finish", 2),
+            (
+                [NeedsFiles, HasFiles, HasFiles],
+                "[2, 3] discard; [1, 2, 3] prepare; [1, 2, 3] finish",
+                0,
+            ),
+            (
+                [NeedsFiles, HasFiles, Swapped],
+                "[1, 2] prepare; [1, 2, 3] finish",
+                0,
+            ),
+            ([HasFiles; 3], "[1, 2, 3] finish", 0),
+            ([Runs, Swapped, HasFiles], "[2, 3] finish", 0),
+            ([Runs; 3], "", 0),
+        ] {
+            let plan = plan(&samples::machines(), &reports(states)).unwrap();
+            assert_eq!(parts(&plan.steps), expected);
+            assert_eq!(undone(&plan), undone_steps, "{states:?}");
+        }
+        for states in [[NeedsFiles, Runs, Runs], [NeedsFiles, NeedsFiles, Swapped]] {
+            let planned = plan(&samples::machines(), &reports(states));
+            assert!(matches!(planned, Err(Refusal::UpgradeUnfinished)));
+        }
+    }
+
+    #[test]
+    fn an_undo_leaves_all_members_on_the_same_files_and_spares_a_legacy_quorum() {
+        for (states, expected) in [
+            ([NeedsFiles, HasFiles, HasFiles], Some("[2, 3] discard")),
+            ([Runs, Swapped, HasFiles], Some("")),
+            ([Runs, Runs, HasFiles], None),
+        ] {
+            let steps = begin_undo(&samples::machines(), &reports(states)).ok();
+            assert_eq!(steps.as_deref().map(parts).as_deref(), expected);
+        }
     }
 }

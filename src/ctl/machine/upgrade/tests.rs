@@ -11,7 +11,9 @@ use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::samples::{self, LEGACY_PROGRAM, assert_order, assert_steps};
+use crate::ctl::machine::steps::{Step, UnitStep};
 use crate::format::Kind;
+use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::requests::Role;
 use crate::fs::durable::system_files::FileOwner;
 use crate::os::exit::Exit;
@@ -202,6 +204,46 @@ fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
     }
 }
 
+/// The entry that the started node must have applied, and whether it must serve keys.
+fn checked_data(plan: &Plan) -> Option<(Option<u64>, bool)> {
+    let data = plan.steps.iter().find_map(|step| match step {
+        Step::Unit(UnitStep::AwaitNode(node)) => node.data.as_ref(),
+        _ => None,
+    })?;
+    Some((data.applied, data.has_keys))
+}
+
+#[test]
+fn the_started_node_must_serve_the_data_that_was_found() {
+    const LAST: LogId = LogId {
+        term: 1,
+        node_id: 1,
+        index: 9,
+    };
+    let cases: [(Change, _); 4] = [
+        (
+            |facts| facts.data.as_mut().unwrap().applied = Some(LAST),
+            (Some(9), true),
+        ),
+        (|facts| resume(facts, &[UNIT_ASIDE, ACCESS]), (None, true)),
+        (|facts| facts.data.as_mut().unwrap().keys = 0, (None, false)),
+        (
+            |facts| facts.note.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
+            (None, false),
+        ),
+    ];
+    for (change, expected) in cases {
+        assert_eq!(
+            checked_data(&plan("cluster-upgraded-1", change).unwrap()),
+            Some(expected)
+        );
+    }
+    assert_eq!(
+        checked_data(&plan("kv-upgraded", |_| {}).unwrap()),
+        Some((None, true))
+    );
+}
+
 #[test]
 fn a_node_that_would_not_start_is_refused() {
     let cases: [(Change, Exit, &str); 3] = [
@@ -252,6 +294,10 @@ fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
     assert_steps(
         &to_sqlite::plan(&facts).unwrap(),
         &["Change the backend", "Restart", "Wait"],
+    );
+    assert_eq!(
+        checked_data(&to_sqlite::plan(&facts).unwrap()),
+        Some((None, true))
     );
     facts.files_that_choose_redb.clear();
     facts.start = None;

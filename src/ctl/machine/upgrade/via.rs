@@ -128,3 +128,94 @@ fn require_fitting_members(
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::ctl::machine::samples;
+    use crate::ctl::machine::step_names::{names, undone};
+
+    type Change = fn(&mut [MemberFacts; 3]);
+
+    fn plan_for(change: Change) -> Result<Plan, Refusal> {
+        let mut found = [10, 20, 30].map(|applied| MemberFacts {
+            port: Some(8080),
+            is_new: true,
+            running: true,
+            has_lost_writes: false,
+            applied: Some(applied),
+            members: Some([1, 2, 3].into()),
+            voters: [1, 2, 3].into(),
+        });
+        change(&mut found);
+        let mut reports = samples::reports(found);
+        for report in reports
+            .values_mut()
+            .filter(|report| report.found.port.is_none())
+        {
+            report.steps.clear();
+        }
+        plan(
+            &samples::machines(),
+            &samples::cluster_file(),
+            &reports,
+            "up",
+        )
+    }
+
+    #[test]
+    fn intact_members_go_together_and_only_a_running_legacy_cluster_is_brought_back() {
+        let cases: [(Change, &str, usize); 5] = [
+            (|_| {}, "[1, 2, 3] up", 1),
+            (|all| all[0].has_lost_writes = true, "[2, 3] up; [1] up", 2),
+            (|all| all[1].running = false, "[1, 2, 3] up", 0),
+            (|all| all[1].is_new = false, "[1, 2, 3] up", 0),
+            (|all| all[1] = MemberFacts::default(), "[1, 3] up", 0),
+        ];
+        for (change, remote, undone_steps) in cases {
+            let plan = plan_for(change).unwrap();
+            assert_eq!(
+                names(&plan.steps).join("; "),
+                format!("{remote}; StoreAddresses; CompareData")
+            );
+            assert_eq!(undone(&plan), undone_steps, "{remote}");
+        }
+    }
+
+    #[test]
+    fn the_most_advanced_intact_member_decides_whether_the_cluster_can_be_upgraded() {
+        let cases: [(Change, &str); 8] = [
+            (
+                |all| all[2].members = Some([1, 2].into()),
+                "Some(OtherMembers",
+            ),
+            (|all| all[0].members = Some([1, 2].into()), "None"),
+            (|all| all[2].members = Some([].into()), "None"),
+            (
+                |all| (all[2].members, all[2].has_lost_writes) = (Some([3].into()), true),
+                "None",
+            ),
+            (
+                |all| (all[2].members, all[0].is_new) = (Some([3].into()), false),
+                "None",
+            ),
+            (
+                |all| (all[0].has_lost_writes, all[1].has_lost_writes) = (true, true),
+                "Some(NoSoundMajority",
+            ),
+            (
+                |all| (all[0].has_lost_writes, all[2].voters) = (true, [1, 3].into()),
+                "Some(NoSoundMajority",
+            ),
+            (
+                |all| (all[0].has_lost_writes, all[2].voters) = (true, [2, 3].into()),
+                "None",
+            ),
+        ];
+        for (row, (change, expected)) in cases.into_iter().enumerate() {
+            let refusal = format!("{:?}", plan_for(change).err());
+            assert!(refusal.starts_with(expected), "row {row}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Names steps for the tests of plans: the variant, and what it acts on. The wording of a plan is no part
+//! of a name.
+
+use std::fmt::Debug;
+use std::path::Path;
+
+use super::plan::Plan;
+use super::samples::UNITS;
+use super::steps::{ClusterStep, FileStep, Step, UnitStep};
+
+/// Such as `Stop kv.service`. The path of a unit or a drop-in is relative.
+pub(super) fn name(step: &Step) -> String {
+    let variant: &dyn Debug = match step {
+        Step::File(step) => step,
+        Step::Unit(step) => step,
+        Step::Data(step) => step,
+        Step::Cluster(step) => step,
+    };
+    let variant = String::from_iter(
+        format!("{variant:?}")
+            .chars()
+            .take_while(char::is_ascii_alphabetic),
+    );
+    let short = |path: &Path| {
+        path.strip_prefix(UNITS)
+            .unwrap_or(path)
+            .display()
+            .to_string()
+    };
+    let target = match step {
+        Step::File(FileStep::Write { path, .. } | FileStep::Remove { path, .. }) => short(path),
+        Step::File(FileStep::Rename { from, to }) => format!("{} to {}", short(from), short(to)),
+        Step::Unit(
+            UnitStep::Enable { unit, .. }
+            | UnitStep::Disable(unit)
+            | UnitStep::Stop(unit)
+            | UnitStep::Start(unit),
+        ) => unit.clone(),
+        Step::Cluster(ClusterStep::RemoveMember { id, .. }) => id.to_string(),
+        Step::Cluster(ClusterStep::AddMember { role, .. }) => format!("{role:?}"),
+        Step::Cluster(ClusterStep::Remote { ids, arguments, .. }) => {
+            return format!("{ids:?} {arguments}");
+        }
+        _ => return variant,
+    };
+    format!("{variant} {target}")
+}
+
+pub(super) fn names(steps: &[Step]) -> Vec<String> {
+    steps.iter().map(name).collect()
+}
+
+/// How many steps are undone if one of them fails.
+pub(super) fn undone(plan: &Plan) -> usize {
+    (1..=plan.steps.len())
+        .filter(|number| plan.undo_of_step(*number).is_some())
+        .count()
+}
