@@ -1,14 +1,18 @@
-//! What this node tells other members of `[http]`. No token is read here.
+//! What this node tells other members of `[http]`.
 
 use std::collections::BTreeMap;
 
 use crate::config::sections::HttpSection;
-use crate::format::wire::member_settings::{ApiProtection, RoleSummary, hash_of_rights};
+use crate::config::settings::Secret;
+use crate::format::wire::member_settings::{
+    ApiProtection, RoleSummary, TokenDigest, hash_of_rights,
+};
 use crate::http::ListenerAccess;
 
 /// `access` must have applied `http`.
 pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProtection {
     let mut roles = BTreeMap::new();
+    let mut tokens = BTreeMap::new();
     for (name, token, second_token) in [
         ("http.token", &http.token, &http.second_token),
         (
@@ -23,6 +27,7 @@ pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProte
                 rights: 0,
             };
             roles.insert(name.to_owned(), role);
+            tokens.insert(name.to_owned(), digests(token.iter().chain(second_token)));
         }
     }
     for (name, client) in &http.clients {
@@ -30,11 +35,23 @@ pub(super) fn summarize(http: &HttpSection, access: &ListenerAccess) -> ApiProte
             has_second_token: client.second_token.is_some(),
             rights: hash_of_rights(&client.read, &client.write, client.monitor),
         };
-        roles.insert(format!("http.clients.{name}"), role);
+        let name = format!("http.clients.{name}");
+        tokens.insert(
+            name.clone(),
+            digests(client.token.iter().chain(&client.second_token)),
+        );
+        roles.insert(name, role);
     }
     ApiProtection {
         has_tls: http.tls().is_some(),
         are_keys_open: access.auth().are_keys_open(),
         roles,
+        tokens,
     }
+}
+
+fn digests<'a>(tokens: impl Iterator<Item = &'a Secret>) -> Vec<TokenDigest> {
+    tokens
+        .map(|token| TokenDigest::of(token.reveal()))
+        .collect()
 }

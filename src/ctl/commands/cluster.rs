@@ -324,7 +324,7 @@ fn problem_of_silent_node(
     {
         match status {
             503 => return Some(format!("does not serve: {message}")),
-            // Members cannot compare the tokens themselves, so only a client notices this.
+            // Members before release 0.7.0 do not compare their tokens.
             401 | 403 => {
                 return Some(format!(
                     "refuses a token that other members accept, or they need none: {message}"

@@ -1,9 +1,11 @@
 //! What a member tells another of its settings, so that they can notice a difference.
 //!
-//! Nothing here is derived from a token: a member learns which tokens are set, and no more.
+//! No token leaves its node. A member that asks for [`TokenFingerprints`] sends a new random key each time,
+//! so an answer shows only whether tokens are equal, and cannot be looked up or used again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 
 /// How a node protects its API.
@@ -14,6 +16,49 @@ pub(crate) struct ApiProtection {
     pub(crate) are_keys_open: bool,
     /// By the name of the setting: `http.token`, `http.admin_token` or `http.clients.NAME`.
     pub(crate) roles: BTreeMap<String, RoleSummary>,
+    /// By the same names.
+    #[serde(skip)]
+    pub(crate) tokens: BTreeMap<String, Vec<TokenDigest>>,
+}
+
+/// The SHA-256 of a token.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct TokenDigest(Vec<u8>);
+
+impl TokenDigest {
+    pub(crate) fn of(token: &str) -> Self {
+        Self(
+            digest::digest(&digest::SHA256, token.as_bytes())
+                .as_ref()
+                .to_vec(),
+        )
+    }
+}
+
+impl std::fmt::Debug for TokenDigest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(hidden)")
+    }
+}
+
+/// A member's answer to the question for its tokens: those that it accepts for each role.
+pub(crate) type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
+
+impl ApiProtection {
+    pub(crate) fn token_fingerprints(&self, key: &[u8]) -> TokenFingerprints {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+        let fingerprint =
+            |token: &TokenDigest| hmac::sign(&key, &token.0).as_ref().first_chunk().copied();
+        let roles = self.tokens.iter();
+        roles
+            .map(|(name, tokens)| {
+                (
+                    name.clone(),
+                    tokens.iter().filter_map(fingerprint).collect(),
+                )
+            })
+            .collect()
+    }
 }
 
 /// A role that has a token.
@@ -67,6 +112,7 @@ mod tests {
                 has_tls: true,
                 are_keys_open: false,
                 roles: BTreeMap::from([("a".to_owned(), role)]),
+                tokens: BTreeMap::new(),
             },
             round: 5,
             unreached: BTreeMap::from([(3, "b".to_owned())]),
@@ -77,6 +123,28 @@ mod tests {
         let bytes = [&[1, 0][..], &number(1), &role, &number(5), &unreached].concat();
         assert_eq!(encode(&settings).unwrap(), bytes);
         assert_eq!(decode::<MemberSettings>(&bytes).unwrap(), settings);
+    }
+
+    #[test]
+    fn tokens_are_sent_only_as_fingerprints_under_the_key_of_the_question() {
+        let api = ApiProtection {
+            tokens: BTreeMap::from([("a".to_owned(), vec![TokenDigest::of("token")])]),
+            ..ApiProtection::default()
+        };
+        assert_eq!(
+            encode(&api).unwrap(),
+            encode(&ApiProtection::default()).unwrap()
+        );
+        let one = 1_u64.to_le_bytes();
+        let fingerprint = [149, 183, 247, 180, 161, 222, 100, 135];
+        assert_eq!(
+            encode(&api.token_fingerprints(b"key")).unwrap(),
+            [&one[..], &one, b"a", &one, &fingerprint].concat()
+        );
+        assert_ne!(
+            api.token_fingerprints(b"key"),
+            api.token_fingerprints(b"other")
+        );
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub(crate) const COPY: &str = "/aspen.Peer/Copy";
 pub(crate) const READ: &str = "/aspen.Peer/Read";
 /// The question for a member's settings: an empty message, with one answer.
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
+/// The question for the fingerprints of a member's tokens: the key for them, with one answer.
+pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
 
 /// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]

@@ -31,7 +31,7 @@ use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{
-    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, SETTINGS, SNAPSHOT,
+    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, SETTINGS, SNAPSHOT, TOKENS,
 };
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::{self, Receiver};
@@ -93,6 +93,7 @@ impl StreamingService<Bytes> for Rpc {
             let answers = match path.as_str() {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
+                TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
                 APPEND => {
                     let gate = &service.leader.context.gate;
                     append::receive(&service.raft, service.local(), gate, from, messages)
@@ -201,6 +202,13 @@ impl Service {
             return Err(Status::unimplemented("this node has no API"));
         };
         let answer = encode(&settings).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(futures_util::stream::iter([Ok(answer.into())]).boxed())
+    }
+
+    async fn tokens(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
+        let key = messages.message().await?.unwrap_or_default();
+        let answer = encode(&self.settings.own_tokens(&key))
+            .map_err(|error| Status::internal(error.to_string()))?;
         Ok(futures_util::stream::iter([Ok(answer.into())]).boxed())
     }
 

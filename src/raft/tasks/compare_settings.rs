@@ -1,9 +1,10 @@
 //! Notices members that differ in the protection of their API, or whose address does not lead all
-//! members to them. A difference is only reported: it changes nothing that the cluster does.
+//! members to them. A difference between members is only reported, but a node with other tokens is not added.
 //!
 //! Each member asks all others, because any of them may be the one that an operator looks at, and
 //! because followers would otherwise find out only in an election that they cannot reach each other.
-//! A member that does not answer, as one of a release before 0.5.0, is left out.
+//! A member that does not answer, as one of a release before 0.5.0, is left out. One before 0.7.0 is
+//! left out of the comparison of tokens.
 
 mod differences;
 
@@ -19,7 +20,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use self::differences::{Difference, UnreachedAddresses};
-use crate::format::wire::member_settings::{ApiProtection, MemberSettings};
+use crate::format::wire::member_settings::{ApiProtection, MemberSettings, TokenFingerprints};
+use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::network::{CONNECT_TIME, PeerError, Peers, grpc};
 use crate::telemetry::events;
 
@@ -57,7 +59,15 @@ impl LastRound {
 struct Answers {
     /// Includes this node's own.
     settings: BTreeMap<u64, MemberSettings>,
+    /// All under the same key.
+    tokens: BTreeMap<u64, TokenFingerprints>,
     unreached: BTreeMap<u64, String>,
+}
+
+impl Answers {
+    fn in_protection(&self) -> BTreeSet<Difference> {
+        &differences::in_protection(&self.settings) | &differences::in_tokens(&self.tokens)
+    }
 }
 
 impl SettingsComparison {
@@ -93,6 +103,43 @@ impl SettingsComparison {
         })
     }
 
+    pub(crate) fn own_tokens(&self, key: &[u8]) -> TokenFingerprints {
+        let api = self.api.as_ref();
+        api.map(|api| api.borrow().token_fingerprints(key))
+            .unwrap_or_default()
+    }
+
+    /// Refuses a new member that has other tokens than this one, because they may have been revoked. A node
+    /// that cannot be asked passes.
+    pub(crate) async fn check_newcomer(&self, id: u64, peer: &str) -> Result<(), String> {
+        let local = self.peers.local();
+        let members = self.members();
+        let has_tokens = self
+            .api
+            .as_ref()
+            .is_some_and(|api| !api.borrow().tokens.is_empty());
+        if !has_tokens || members.is_empty() || members.contains_key(&id) {
+            return Ok(());
+        }
+        // The leader refuses a node that has lost its data, and says why. A connection would bar it.
+        match self.peers.identify_at(id, peer).await {
+            Ok(found)
+                if local.known.classify(id, found.process, &[]) != ProcessClass::OtherData => {}
+            _ => return Ok(()),
+        }
+        let own_id = local.id();
+        let both = BTreeMap::from([(own_id, String::new()), (id, peer.to_owned())]);
+        let tokens = self.ask(&both).await.tokens;
+        let both = tokens.get(&own_id).zip(tokens.get(&id));
+        match both.and_then(|(own, new)| differences::tokens_of_newcomer(own, new)) {
+            None => Ok(()),
+            Some(names) => Err(format!(
+                "node {id} has other tokens than node {own_id} for {names}, so it might accept a \
+                 revoked one. Give it the tokens of the members, restart it, and repeat the request"
+            )),
+        }
+    }
+
     /// How member `id` differed in the last round. Each text continues "node ID".
     pub(crate) fn differences_of(&self, id: u64) -> Vec<String> {
         differences::texts_of(&self.last_round.lock().differences(), id)
@@ -105,7 +152,7 @@ impl SettingsComparison {
         members: BTreeMap<u64, String>,
     ) -> BTreeMap<u64, Vec<String>> {
         let answers = self.ask(&members).await;
-        let found = differences::in_protection(&answers.settings);
+        let found = answers.in_protection();
         let ids = members.into_keys();
         ids.map(|id| (id, differences::texts_of(&found, id)))
             .collect()
@@ -121,7 +168,7 @@ impl SettingsComparison {
         let mut members = self.members();
         members.retain(|id, _| !unreached.contains_key(id));
         if let Ok(answers) = timeout(RECHECK_TIME, self.ask(&members)).await {
-            let found = differences::in_protection(&answers.settings);
+            let found = answers.in_protection();
             let mut last_round = self.last_round.lock();
             last_round.in_protection.retain(|it| found.contains(it));
         }
@@ -132,7 +179,7 @@ impl SettingsComparison {
         let mut last_round = self.last_round.lock();
         let round = LastRound {
             number: last_round.number + 1,
-            in_protection: differences::in_protection(&answers.settings),
+            in_protection: answers.in_protection(),
             in_addresses: BTreeSet::from_iter(addresses.confirm(&answers.settings)),
             unreached: answers.unreached,
         };
@@ -164,20 +211,35 @@ impl SettingsComparison {
             return answers;
         };
         let own_id = self.peers.local().id();
+        let key = &Bytes::copy_from_slice(&rand::random::<[u8; 32]>());
+        let own_tokens = self.own_tokens(key);
+        let has_tokens = !own_tokens.is_empty();
         if members.contains_key(&own_id) {
+            answers.tokens.insert(own_id, own_tokens);
             answers.settings.insert(own_id, own_settings);
         }
         let others = members.iter().filter(|(id, _)| **id != own_id);
         let asked = others.map(|(id, address)| async move {
-            let answer = match self.peers.link(*id, address, CONNECT_TIME).await {
-                Ok(link) => link.unary(grpc::SETTINGS, Bytes::new(), CONNECT_TIME).await,
-                Err(error) => Err(error),
+            let answer = async {
+                let link = self.peers.link(*id, address, CONNECT_TIME).await?;
+                let settings = link
+                    .unary(grpc::SETTINGS, Bytes::new(), CONNECT_TIME)
+                    .await?;
+                let mut tokens = None;
+                if has_tokens {
+                    tokens = link
+                        .unary(grpc::TOKENS, key.clone(), CONNECT_TIME)
+                        .await
+                        .ok();
+                }
+                Ok((settings, tokens))
             };
-            (*id, self.peers.address(*id, address), answer)
+            (*id, self.peers.address(*id, address), answer.await)
         });
         for (id, address, answer) in join_all(asked).await {
             match answer {
-                Ok(settings) => {
+                Ok((settings, tokens)) => {
+                    answers.tokens.extend(tokens.map(|tokens| (id, tokens)));
                     answers.settings.insert(id, settings);
                 }
                 Err(PeerError::Unreached { .. }) => {

@@ -120,6 +120,33 @@ fn a_member_that_lacks_a_client_or_has_another_token_is_named_and_the_next_node_
 }
 
 #[test(slow)]
+fn a_member_with_a_revoked_token_is_named_and_once_removed_is_not_added_again() {
+    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    cluster.settings[1] = admin_and_app();
+    let mut cluster = cluster.started();
+    let rotated = admin_and_app().replace("app-", "new-");
+    for id in [1, 2] {
+        reload_with(&mut cluster, id, rotated.clone());
+    }
+    let run = |cluster: &Cluster, arguments: &[&str]| ctl_as(ADMIN_TOKEN, cluster, &[1], arguments);
+    let named = "! node 3 differs from other members: it has another token for http.clients.app";
+    until_printed(|| run(&cluster, &["status"]), 1, named);
+
+    printed(&run(&cluster, &["members", "remove", "3"]), 0);
+    eventually("the removal", || {
+        !text(&run(&cluster, &["status"])).contains("node 3")
+    });
+    let add = ["members", "add", "3", &cluster.peer_address(3)];
+    let refusal = text(&run(&cluster, &add));
+    assert!(refusal.contains("node 3 has other tokens"), "{refusal}");
+    assert!(!printed(&run(&cluster, &["members"]), 0).contains(add[3]));
+
+    reload_with(&mut cluster, 3, rotated);
+    printed(&run(&cluster, &add), 0);
+    until_printed(|| run(&cluster, &["status"]), 0, "");
+}
+
+#[test(slow)]
 fn a_member_that_one_other_cannot_reach_is_named() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     until_printed(|| ctl(&cluster, &[1], &["status"], ""), 0, "");

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::wire::member_settings::{ApiProtection, MemberSettings, RoleSummary};
+use crate::format::wire::member_settings::{ApiProtection, MemberSettings, TokenFingerprints};
 use crate::raft::network::handshake::sanitize;
 
 /// How many settings a text names. A member may lack thousands of clients.
@@ -45,6 +45,38 @@ pub(super) fn in_protection(answers: &BTreeMap<u64, MemberSettings>) -> BTreeSet
     found
 }
 
+/// The members whose tokens for a role are not those of most members. [`in_protection`] has those that
+/// only have a token more or less.
+pub(super) fn in_tokens(answers: &BTreeMap<u64, TokenFingerprints>) -> BTreeSet<Difference> {
+    let mut found = BTreeSet::new();
+    for (&member, roles) in answers {
+        let mut names = Vec::new();
+        for (name, own) in roles {
+            let usual = most_common(answers.values().filter_map(|roles| roles.get(name)));
+            if usual.is_some_and(|usual| !own.is_subset(usual) && !own.is_superset(usual)) {
+                names.push(name);
+            }
+        }
+        if !names.is_empty() {
+            let text = format!(
+                "differs from other members: it has another token for {}",
+                listed(&names)
+            );
+            found.insert(Difference { member, text });
+        }
+    }
+    found
+}
+
+/// The roles of a `new` member for which this node has other tokens, or none.
+pub(super) fn tokens_of_newcomer(
+    own: &TokenFingerprints,
+    new: &TokenFingerprints,
+) -> Option<String> {
+    let names = Vec::from_iter(new.keys().filter(|name| own.get(*name) != new.get(*name)));
+    (!names.is_empty()).then(|| listed(&names))
+}
+
 fn weaker_protection(own: &ApiProtection, all: &[&ApiProtection]) -> Option<String> {
     let mut gaps = Vec::new();
     if own.roles.is_empty() && all.iter().any(|other| !other.roles.is_empty()) {
@@ -73,7 +105,7 @@ fn other_roles(own: &ApiProtection, all: &[&ApiProtection]) -> Vec<String> {
             continue;
         };
         let roles: Vec<_> = all.iter().filter_map(|api| api.roles.get(name)).collect();
-        if Some(role.rights) != usual_rights(&roles) {
+        if Some(role.rights) != most_common(roles.iter().map(|role| role.rights)) {
             other_rights.push(name);
         }
         if role.has_second_token && roles.iter().any(|other| !other.has_second_token) {
@@ -91,11 +123,10 @@ fn other_roles(own: &ApiProtection, all: &[&ApiProtection]) -> Vec<String> {
         .collect()
 }
 
-/// The rights that most members give; among equals, those of the member with the lowest id.
-fn usual_rights(roles: &[&RoleSummary]) -> Option<u64> {
-    let count = |rights: &u64| roles.iter().filter(|it| it.rights == *rights).count();
-    let rights = roles.iter().map(|role| role.rights);
-    rights.min_by_key(|rights| Reverse(count(rights)))
+/// The value that most members have; among equals, that of the member with the lowest id.
+fn most_common<T: PartialEq>(values: impl Iterator<Item = T> + Clone) -> Option<T> {
+    let count = |value: &T| values.clone().filter(|other| other == value).count();
+    values.clone().min_by_key(|value| Reverse(count(value)))
 }
 
 fn listed(names: &[&String]) -> String {
@@ -144,6 +175,7 @@ impl UnreachedAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::wire::member_settings::RoleSummary;
 
     /// The texts for three protected members, of which `change` alters the last.
     fn texts(change: impl Fn(&mut ApiProtection)) -> Vec<String> {
@@ -187,6 +219,49 @@ mod tests {
         assert_eq!(with_role(true, 0), differs("accepts a second token for"));
         let without = texts(|api| api.roles.retain(|name, _| name != "http.clients.app"));
         assert_eq!(without, differs("lacks"));
+    }
+
+    /// Each letter is a token.
+    fn tokens(letters: &str) -> TokenFingerprints {
+        BTreeMap::from([(
+            "http.token".to_owned(),
+            letters.bytes().map(|letter| [letter; 8]).collect(),
+        )])
+    }
+
+    #[test]
+    fn the_member_with_another_token_is_named_but_not_one_that_is_a_round_behind() {
+        for (members, expected) in [
+            (["a", "a", "a"], vec![]),
+            (["a", "ab", "ab"], vec![]),
+            (["b", "ab", "b"], vec![]),
+            (["a", "b", "b"], vec![1]),
+            (["ab", "ab", "ac"], vec![3]),
+            (["a", "b", "c"], vec![2, 3]),
+        ] {
+            let found = in_tokens(&(1..).zip(members.map(tokens)).collect());
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|found| found.member)),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn a_newcomer_needs_exactly_the_tokens_of_the_roles_that_it_has() {
+        for (own, new, is_refused) in [
+            ("ab", "ba", false),
+            ("b", "a", true),
+            ("b", "ab", true),
+            ("ab", "a", true),
+        ] {
+            assert_eq!(
+                tokens_of_newcomer(&tokens(own), &tokens(new)).is_some(),
+                is_refused
+            );
+        }
+        assert!(tokens_of_newcomer(&BTreeMap::new(), &tokens("a")).is_some());
+        assert!(tokens_of_newcomer(&tokens("a"), &BTreeMap::new()).is_none());
     }
 
     #[test]
