@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::{Deserialize, Serialize};
 use toml_edit::{Document, Item, TableLike};
 
 use super::keys::keys_and_defaults::SettingKind;
@@ -70,7 +71,7 @@ impl std::fmt::Debug for ApiAuthority {
 }
 
 /// The addresses of a member, each as `HOST:PORT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberLine {
     pub(crate) peer: String,
     /// `None` leaves the port to the command: a legacy node keeps its own.

@@ -12,7 +12,7 @@
 //! - `sections` and `values` have the types that the rest of the program sees.
 //! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
 //! - [`rewrite`] records a migration in the file, and sets keys there.
-//! - `cluster_file` has what the members of a cluster share.
+//! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
 //! - `launch` loads the settings of another process, and `translate` those of a legacy node.
 
 use std::ffi::OsString;
@@ -26,6 +26,7 @@ mod clients;
 pub(crate) mod cluster_file;
 mod cross_key_checks;
 mod keys;
+pub(crate) mod known_members;
 pub(crate) mod launch;
 pub(crate) mod legacy;
 mod legacy_rules;

@@ -6,6 +6,7 @@
 //! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
 //! - `api_protection`: what other members learn of the configuration.
+//! - `record_members`: keeps the list of members outside the data directory.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
 //!
@@ -19,6 +20,7 @@ mod log_replay;
 mod migration;
 mod preflight;
 mod progress;
+mod record_members;
 mod reload;
 mod serve;
 mod signals;

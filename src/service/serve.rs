@@ -9,7 +9,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, tim
 
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
-use super::{Lifecycle, reload};
+use super::{Lifecycle, record_members, reload};
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
@@ -61,6 +61,7 @@ impl Lifecycle {
         let mut data_loss = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
         let mut first_data = std::pin::pin!(notice_first_data(self.app_state.clone(), node));
+        let mut members = std::pin::pin!(record_members::run(&self.configuration.loaded, node));
         loop {
             tokio::select! {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
@@ -74,6 +75,7 @@ impl Lifecycle {
                 }
                 error = &mut data_loss => return Err(error),
                 never = &mut first_data => match never {},
+                never = &mut members => match never {},
                 _ = expiry_checks.tick() => reload::warn_of_expiry(self.settings()),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {

@@ -12,7 +12,7 @@ use crate::raft::Member;
 use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
 use crate::raft::start::force_new_cluster::RecoveryRecord;
-use crate::raft::types::{Types, to_log_id};
+use crate::raft::types::{Types, addresses, to_log_id};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 use crate::telemetry::milliseconds;
@@ -108,6 +108,21 @@ impl Node {
     /// The peer addresses in `cluster.initial_members`.
     pub(crate) fn configured_peers(&self) -> BTreeMap<u64, String> {
         self.0.context.peers.configured_addresses().clone()
+    }
+
+    /// Resolves once the cluster has other members than these, or other addresses for them.
+    pub(crate) async fn until_members_differ_from(&self, members: &[Member]) {
+        let known = BTreeMap::from_iter(
+            members
+                .iter()
+                .map(|member| (member.id, member.address.clone())),
+        );
+        let mut changes = self.0.context.raft.server_metrics();
+        while addresses(&changes.borrow_watched().membership_config) == known {
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
     }
 
     /// The other nodes that this one has met while they were members.
