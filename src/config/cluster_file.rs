@@ -21,7 +21,7 @@ use super::values::Secret;
 use crate::typed::{address, encoding, words};
 
 const NEWER_KEY: &str = "#:";
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 12] = [
     "secret",
     "admin_token",
     "token",
@@ -32,6 +32,7 @@ const KEYS: [&str; 11] = [
     "second_admin_token",
     "cluster_id",
     "history",
+    "history_head",
     "members",
 ];
 
@@ -53,6 +54,9 @@ pub(crate) struct ClusterFile {
     pub(crate) cluster_id: Option<String>,
     /// Fingerprints of the values that the file was written with, and of those that they have replaced.
     pub(crate) history: BTreeSet<String>,
+    /// Only in a file that was exported from a running cluster: the fingerprints of the names and addresses
+    /// at that time.
+    pub(crate) history_head: BTreeSet<String>,
     /// Never empty.
     pub(crate) members: BTreeMap<u64, MemberLine>,
 }
@@ -91,6 +95,7 @@ impl ClusterFile {
             second_admin_token: None,
             cluster_id: None,
             history: BTreeSet::new(),
+            history_head: BTreeSet::new(),
             members,
         }
     }
@@ -133,6 +138,10 @@ impl ClusterFile {
             second_admin_token: secret("second_admin_token", SettingKind::Token)?,
             cluster_id: read_words("cluster_id", items.get("cluster_id").copied())?.pop(),
             history: BTreeSet::from_iter(read_words("history", items.get("history").copied())?),
+            history_head: BTreeSet::from_iter(read_words(
+                "history_head",
+                items.get("history_head").copied(),
+            )?),
             members: read_members(items.get("members").copied())?,
         };
         file.require_distinct_addresses()?;
@@ -213,7 +222,8 @@ impl ClusterFile {
              \n# Do not edit these. They tell your changes from a file that is out of date.\n",
             toml_edit::Array::from_iter(&self.names)
         );
-        let history = Vec::from_iter(self.history.iter().map(String::as_str)).join(" ");
+        let [history, head] = [&self.history, &self.history_head]
+            .map(|words| Vec::from_iter(words.iter().map(String::as_str)).join(" "));
         for (name, value) in [
             (
                 "second_token",
@@ -225,6 +235,10 @@ impl ClusterFile {
             ),
             ("cluster_id", self.cluster_id.as_deref()),
             ("history", Some(history.as_str())),
+            (
+                "history_head",
+                Some(head.as_str()).filter(|head| !head.is_empty()),
+            ),
         ] {
             if let Some(value) = value {
                 let _ = writeln!(
@@ -391,6 +405,7 @@ mod tests {
             second_admin_token: Some(Secret::new("the-next-token-of-admins")),
             cluster_id: Some("c1".into()),
             history: BTreeSet::from(["0a".into(), "1b".into()]),
+            history_head: BTreeSet::from(["1b".into()]),
             members: BTreeMap::from([
                 (1, line("db1:7000", None)),
                 (12, line("[::1]:7000", Some("[::1]:81"))),

@@ -28,6 +28,9 @@ static IS_REPORT: AtomicBool = AtomicBool::new(false);
 /// login script.
 pub(super) const REPORT_MARK: &str = "aspenctl-report ";
 
+/// What precedes a line of progress on standard error, so that `--via` tells it from an error.
+pub(super) const PROGRESS_MARK: &str = "aspenctl-progress ";
+
 /// From now on, JSON is printed as a report for `--via`.
 pub(super) fn begin_report() {
     IS_REPORT.store(true, Ordering::Relaxed);
@@ -84,6 +87,12 @@ pub(super) fn raw_line(text: &str) -> Result<(), CtlError> {
 /// Writes a line to standard error. The command goes on even if that fails.
 pub(super) fn stderr_line(text: &str) {
     let _ = writeln!(io::stderr(), "{}", visible_lines(text));
+}
+
+/// Says what the command is doing or waiting for. `--via` passes it on at once.
+pub(super) fn progress(text: &str) {
+    let mark = if is_report() { PROGRESS_MARK } else { "" };
+    stderr_line(&format!("{mark}{text}"));
 }
 
 /// Names nodes for people: `node 1, node 2`.

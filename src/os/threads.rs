@@ -68,6 +68,12 @@ pub fn start_for_signals(
     without_signals(|| Ok(()))
 }
 
+/// A program inherits the blocked signals of the thread that starts it, and would then survive Ctrl-C. Only
+/// for a process that does not call [`start_for_signals`].
+pub(crate) fn unblock_signals() {
+    let _ = handled_signals().thread_unblock();
+}
+
 fn handled_signals() -> SigSet {
     SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP])
 }

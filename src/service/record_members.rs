@@ -73,7 +73,7 @@ fn record(
     config_file: &Path,
     cluster_id: &str,
     members: BTreeMap<u64, MemberLine>,
-) -> Result<(), durable::FileError> {
+) -> Result<(), durable::DurableError> {
     let former = KnownMembers::read(config_file);
     let was_always_alone = former.members.is_empty() && members.len() == 1;
     let known = former.updated(cluster_id, members);

@@ -156,7 +156,10 @@ fn the_migration_plan_does_no_input_or_output() {
 
 #[test]
 fn the_plans_of_aspenctl_do_no_input_or_output() {
-    let plans = ["upgrade", "rollback", "join", "restore", "repair"].map(|it| format!("{it}/plan"));
+    let plans = [
+        "upgrade", "rollback", "join", "restore", "repair", "renew", "rotate",
+    ]
+    .map(|it| format!("{it}/plan"));
     for name in plans
         .iter()
         .map(String::as_str)

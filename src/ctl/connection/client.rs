@@ -371,9 +371,9 @@ impl Seen {
 }
 
 /// Calls `ask` for all endpoints in parallel. Returns the answers in the order of the endpoints.
-pub(crate) fn ask_in_parallel<T: Send>(
-    endpoints: &[String],
-    ask: impl Fn(&str) -> Result<T, CtlError> + Sync,
+pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
+    endpoints: &[E],
+    ask: impl Fn(&E) -> Result<T, CtlError> + Sync,
 ) -> Vec<Result<T, CtlError>> {
     let ask = &ask;
     scope(|scope| {

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -87,6 +88,18 @@ impl ClientTls {
             config: OnceLock::new(),
         });
         Ok(Self { remote, local })
+    }
+
+    /// The certificate that `host` presents on `socket`, if it is trusted.
+    pub(crate) fn certificate_of(
+        &self,
+        host: &str,
+        mut socket: TcpStream,
+    ) -> Option<CertificateDer<'static>> {
+        let name = ServerName::try_from(host.to_owned()).ok()?;
+        let mut connection = ClientConnection::new(self.config_for(host).ok()?, name).ok()?;
+        connection.complete_io(&mut socket).ok()?;
+        connection.peer_certificates()?.first().cloned()
     }
 
     fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {

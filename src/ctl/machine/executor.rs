@@ -100,7 +100,10 @@ impl Plan {
             let why = "nothing was changed: the question was not answered with yes on a terminal (--yes answers it)";
             return Err(CtlError::Transient(why.to_owned()));
         }
-        Ok(())
+        match &self.recheck {
+            Some(recheck) if !consent.yes => recheck(),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -122,7 +125,7 @@ fn execute(plan: &Plan, machine: &impl Machine) -> Result<(), CtlError> {
     )];
     let mut advice = plan.after_failure.as_str();
     if let Some(undo) = plan.undo_of_step(failed.number) {
-        output::stderr_line(&format!(
+        output::progress(&format!(
             "[{}/{}] Failed. Undoing the command.",
             failed.number,
             plan.steps.len()
@@ -181,7 +184,7 @@ fn run_steps(
         let mut run = || {
             let point = system_files::step_point(kind, number);
             point.map_err(CtlError::file("begin", Path::new(kind)))?;
-            output::stderr_line(&format!("[{label}{number}/{}] {step}", steps.len()));
+            output::progress(&format!("[{label}{number}/{}] {step}", steps.len()));
             before(number, step)?;
             // As seldom as possible: a reload takes a while, and the node may be down.
             if needs_reload && matches!(step, Step::Unit(step) if step.needs_current_unit()) {

@@ -5,17 +5,20 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
 
 use fs2::FileExt;
 
 use super::refusal::Refusal;
-use super::systemd;
+use super::{systemd, wait};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::fs::durable;
 
 const MACHINE_LOCK: &str = "/run/aspenctl.lock";
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// Fails unless this process can read and change the machine.
 pub(super) fn require_root_and_systemd() -> Result<(), Refusal> {
@@ -29,13 +32,14 @@ pub(super) fn require_root_and_systemd() -> Result<(), Refusal> {
     Ok(())
 }
 
-/// No other command changes the machine while the result lives. `--via` starts the members of one host
-/// together, so its commands wait for their turn.
+/// No other command changes the machine while the result lives.
 pub(super) fn take_machine(consent: &ConsentOptions) -> Result<Option<File>, CtlError> {
-    if output::is_report() {
-        return take(MACHINE_LOCK, consent, FileExt::lock_exclusive);
-    }
     take(MACHINE_LOCK, consent, FileExt::try_lock_exclusive)
+}
+
+/// Like [`take_machine`], for a command that nobody would repeat.
+pub(super) fn wait_for_machine(consent: &ConsentOptions) -> Result<Option<File>, CtlError> {
+    take(MACHINE_LOCK, consent, FileExt::lock_exclusive)
 }
 
 /// Only rollbacks run while the result lives.
@@ -64,6 +68,23 @@ fn take(
     let path = Path::new(path);
     let file = durable::open_to_append(path, durable::FILE_MODE);
     let file = file.map_err(CtlError::file("open", path))?;
-    lock(&file).map_err(|_| Refusal::Busy)?;
+    let mut has_told = false;
+    while lock(&file).is_err() {
+        // `--via` starts the members of one host together, so its commands wait for their turn.
+        if !output::is_report() {
+            return Err(Refusal::Busy.into());
+        }
+        if !has_told {
+            output::progress(&format!(
+                "Waiting for another aspenctl, which holds {}",
+                path.display()
+            ));
+            has_told = true;
+        }
+        sleep(PAUSE);
+        if wait::is_abandoned() {
+            return Err(Refusal::Busy.into());
+        }
+    }
     Ok(Some(file))
 }

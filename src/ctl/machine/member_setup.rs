@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use crate::config::LoadedConfig;
-use crate::config::cluster_file::{ApiAuthority, ClusterFile};
+use crate::config::cluster_file::ClusterFile;
 use crate::config::rewrite::NewSetting;
 use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
@@ -75,7 +75,7 @@ impl MemberSetup {
                 settings.push(NewSetting::path("http.tls_certificate", &certificate));
                 let http = http_of(file, id);
                 let names = certificates::names_for([host_of(peer), host_of(&http)], &file.names);
-                files.extend(certificate_files(ca, names, service)?);
+                files.extend(certificate_files(file, names, service)?);
                 purpose = format!("Issue a certificate for the API in {}", dir.display());
             }
             steps.push(FileStep::Install { files, purpose });
@@ -146,12 +146,18 @@ pub(super) fn has_own_certificate(settings: &Sections, service: &PackagedService
 
 /// The key of the API, and a new certificate for `names`.
 pub(super) fn certificate_files(
-    ca: &ApiAuthority,
+    file: &ClusterFile,
     names: BTreeSet<String>,
     service: &PackagedService,
 ) -> Result<[InstalledFile; 2], CtlError> {
     let (certificate_path, key_path) = service.certificate_files();
-    let issued = certificates::issue(ca, names, &key_path)?;
+    let ca = file.ca.as_ref().filter(|ca| certificates::is_generated(ca));
+    let issued = certificates::issue(
+        ca.ok_or(Refusal::ForeignAuthority)?,
+        names,
+        &file.names,
+        &key_path,
+    )?;
     let key = InstalledFile {
         mode: 0o640,
         owner: Some(FileOwner {

@@ -10,7 +10,7 @@
 //!
 //! - `systemd` asks the service manager, and `drop_ins` has the files that are written for it.
 //! - `service` has the paths of a packaged service, and `own_service` its present state.
-//! - `lock` keeps two commands apart.
+//! - `lock` keeps two commands apart, and `wait` repeats a request until it succeeds.
 //! - `note` is what an upgrade records for a rollback.
 //! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
 //!   into a member's settings, and `reports` makes a plan of what the members answer.
@@ -48,6 +48,7 @@ mod steps;
 mod summary;
 mod systemd;
 pub(super) mod upgrade;
+mod wait;
 
 use std::path::Path;
 

@@ -55,10 +55,14 @@ pub(super) struct Plan {
     pub(super) units: Vec<String>,
     /// Whether no step stops a node.
     pub(super) spares_nodes: bool,
+    /// Fails if the facts have changed while the operator was asked. For those that no lock protects.
+    pub(super) recheck: Option<Recheck>,
     pub(super) on_failure: Option<OnFailure>,
     /// What the operator can do if a step fails, and is not undone.
     pub(super) after_failure: String,
 }
+
+type Recheck = Box<dyn Fn() -> Result<(), CtlError>>;
 
 /// How a plan is undone.
 pub(super) enum Undo {

@@ -209,6 +209,24 @@ pub(in crate::ctl) enum Refusal {
          run aspenctl join with --replace on it"
     )]
     Removed(u64),
+    #[error(
+        "node {0} works at another address than the cluster file gives it. If that line is a new machine, \
+         give it an ID that no member has had. To move node {0}, apply the file on it first, or use --via. \
+         {CURRENT_FILE}"
+    )]
+    IdInUse(u64),
+    #[error(
+        "the former members at {} still serve the old cluster, and the cluster file lacks them. Add a line \
+         for each and use --replace, or stop them for good",
+        .0.join(", ")
+    )]
+    LeftBehind(Vec<String>),
+    #[error(
+        "the cluster file has no CA that aspenctl has generated, so no certificate can be issued. Use the \
+         CA of a file from aspenctl cluster-file, or install certificates of your own: see \
+         /usr/share/doc/aspen/docs/operate/security.md"
+    )]
+    ForeignAuthority,
     #[error("no packaged service on this machine is node {0}")]
     NoSuchNode(u64),
     #[error("{why}. Run aspenctl rotate {command}")]
@@ -375,6 +393,9 @@ impl Refusal {
             | Self::DoubtfulFile(_)
             | Self::LessProtection(_)
             | Self::UnlistedMembers(_)
+            | Self::IdInUse(_)
+            | Self::LeftBehind(_)
+            | Self::ForeignAuthority
             | Self::RotationUnfinished { .. }
             | Self::NotRotatable(..)
             | Self::EarlierController

@@ -122,36 +122,3 @@ pub(super) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
             .all(|(step, start)| step.starts_with(start));
     assert!(fits, "expected {beginnings:#?}, found {steps:#?}");
 }
-
-/// The plan has steps with these `beginnings` in this order, and none that begins with one of `absent`.
-#[track_caller]
-pub(super) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
-    let steps = steps(plan);
-    let mut rest = steps.iter();
-    for start in beginnings {
-        assert!(
-            rest.any(|step| step.starts_with(start)),
-            "{start}: {steps:#?}"
-        );
-    }
-    for start in absent {
-        assert!(
-            !steps.iter().any(|step| step.starts_with(start)),
-            "{start}: {steps:#?}"
-        );
-    }
-}
-
-/// `last` is how the last step begins whose failure is undone.
-#[track_caller]
-pub(super) fn assert_undone_up_to(plan: &Plan, last: Option<&str>) {
-    let numbered = (1..).zip(steps(plan));
-    let undone = numbered.filter(|(number, _)| plan.undo_of_step(*number).is_some());
-    match (undone.last(), last) {
-        (Some((_, step)), Some(start)) => assert!(step.starts_with(start), "{step}"),
-        (found, expected) => assert!(
-            found.is_none() && expected.is_none(),
-            "{found:?}, {expected:?}"
-        ),
-    }
-}

@@ -27,6 +27,16 @@ pub(super) fn name(step: &Step) -> String {
             .display()
             .to_string()
     };
+    if let Step::File(FileStep::Write { path, .. } | FileStep::Remove { path, .. }) = step
+        && let Some(unit) = short(path).strip_suffix(".d/zz-aspenctl-guard.conf")
+    {
+        let verb = if variant == "Write" {
+            "Guard"
+        } else {
+            "Unguard"
+        };
+        return format!("{verb} {unit}");
+    }
     let target = match step {
         Step::File(FileStep::Write { path, .. } | FileStep::Remove { path, .. }) => short(path),
         Step::File(FileStep::Rename { from, to }) => format!("{} to {}", short(from), short(to)),
@@ -55,4 +65,49 @@ pub(super) fn undone(plan: &Plan) -> usize {
     (1..=plan.steps.len())
         .filter(|number| plan.undo_of_step(*number).is_some())
         .count()
+}
+
+/// The plan has exactly one step for each of `beginnings`, in their order.
+#[track_caller]
+pub(super) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
+    let steps = names(&plan.steps);
+    let fits = steps.len() == beginnings.len()
+        && steps
+            .iter()
+            .zip(beginnings)
+            .all(|(step, start)| step.starts_with(start));
+    assert!(fits, "expected {beginnings:#?}, found {steps:#?}");
+}
+
+/// The plan has steps with these `beginnings` in this order, and none that begins with one of `absent`.
+#[track_caller]
+pub(super) fn assert_order(plan: &Plan, beginnings: &[&str], absent: &[&str]) {
+    let steps = names(&plan.steps);
+    let mut rest = steps.iter();
+    for start in beginnings {
+        assert!(
+            rest.any(|step| step.starts_with(start)),
+            "{start}: {steps:#?}"
+        );
+    }
+    for start in absent {
+        assert!(
+            !steps.iter().any(|step| step.starts_with(start)),
+            "{start}: {steps:#?}"
+        );
+    }
+}
+
+/// `last` is how the last step begins whose failure is undone.
+#[track_caller]
+pub(super) fn assert_undone_up_to(plan: &Plan, last: Option<&str>) {
+    let numbered = (1..).zip(names(&plan.steps));
+    let undone = numbered.filter(|(number, _)| plan.undo_of_step(*number).is_some());
+    match (undone.last(), last) {
+        (Some((_, step)), Some(start)) => assert!(step.starts_with(start), "{step}"),
+        (found, expected) => assert!(
+            found.is_none() && expected.is_none(),
+            "{found:?}, {expected:?}"
+        ),
+    }
 }

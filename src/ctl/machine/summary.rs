@@ -1,5 +1,6 @@
 //! What a command says about the data when it is done. This reads the data directory.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -74,4 +75,18 @@ pub(super) fn add_result(sheet: &mut FactSheet, dir: &DataDir) {
 
 pub(super) fn modified(path: &Path) -> Option<SystemTime> {
     durable::metadata(path).and_then(|it| it.modified()).ok()
+}
+
+/// Says "Done" only if no former member, at these peer addresses, serves the cluster from before a restore.
+pub(super) fn done_unless_left_behind(outcome: &str, peers: &BTreeSet<String>) -> FactSheet {
+    if peers.is_empty() {
+        return FactSheet::new(format!("Done. {outcome}"));
+    }
+    let mut sheet = FactSheet::new(format!(
+        "{outcome}\nThe former members at {} still serve the old cluster, and writes to them will be \
+         lost. Run aspenctl join with --replace on each, or stop them.",
+        Vec::from_iter(peers.iter().map(String::as_str)).join(", ")
+    ));
+    sheet.add_fields(json!({"left_behind": peers}));
+    sheet
 }

@@ -154,6 +154,10 @@ impl Machine {
         ok(&mut rig(&["address", &self.name, address]));
     }
 
+    pub fn remove_address(&self, address: &str) {
+        ok(&mut rig(&["address", &self.name, address, "delete"]));
+    }
+
     /// Runs `test` while a firewall drops what other machines send to `port`. Needs `nft`.
     pub fn with_closed_port(&self, port: u16, test: impl FnOnce()) {
         ok(&mut rig(&["close", &self.name, &port.to_string()]));

@@ -207,11 +207,11 @@ plug() {
   ip link set host0 up
 }
 
-# address NAME ADDRESS/PREFIX: gives the machine another address, which it can use at once.
+# address NAME ADDRESS/PREFIX [delete]: gives the machine an address, which it can use at once, or takes it away.
 address() {
   local options=()
   case $2 in *:*) options=(nodad) ;; esac
-  nsenter -t "$(cat "$rig/$1/leader")" -n ip address add "$2" dev host0 "${options[@]}"
+  nsenter -t "$(cat "$rig/$1/leader")" -n ip address "${3:-add}" "$2" dev host0 "${options[@]}"
 }
 
 # close NAME [PORT]: a firewall drops what other machines send to this TCP port, and to no other.

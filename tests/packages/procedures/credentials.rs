@@ -151,6 +151,37 @@ pub(super) fn let_expire_in(machine: &Machine, days: u32, variables: &str) {
     ));
 }
 
+fn assert_renewal_reaches_the_node(machine: &Machine) {
+    let is_renewed = "openssl s_client -connect 127.0.0.1:8080 </dev/null 2>&1 | openssl x509 -checkend 50000000";
+    let make_due = || {
+        let_expire_in(machine, 30, "");
+        machine.wait_until(&format!("! {is_renewed}"));
+    };
+    make_due();
+    refused(
+        machine,
+        "{ ASPEN_TEST_CRASH_AT='step 2' aspenctl renew || exit $?; }",
+        137,
+    );
+    machine.ok(&format!("systemctl start aspen-renew; {is_renewed}"));
+    make_due();
+    machine.ok("systemctl stop aspen-node; systemctl start aspen-node");
+    machine.wait_until(is_renewed);
+    machine.wait_until(
+        "test $(systemctl show -P ActiveState aspen-renew) = inactive && aspenctl status",
+    );
+}
+
+fn assert_an_interrupted_via_stops_waiting(machine: &Machine) {
+    machine.ok("systemd-run -q --unit holder flock /run/aspenctl.lock sleep infinity");
+    machine.wait_until("! flock -n /run/aspenctl.lock true");
+    machine.ok(&format!("systemd-run -q --unit via -p KillSignal=SIGINT -p StandardError=file:/root/via aspenctl join /root/cluster.toml {VIA}"));
+    machine.wait_until("grep 'db1: Waiting for another aspenctl' /root/via");
+    machine.ok("systemctl stop via");
+    machine.wait_until("! grep -qsx aspenctl /proc/[0-9]*/comm");
+    machine.ok("systemctl stop holder");
+}
+
 #[test]
 fn certificates_cover_the_machine_and_renew_themselves_unless_they_are_the_operators() {
     on_machines(2, |machines| {
@@ -194,6 +225,8 @@ fn certificates_cover_the_machine_and_renew_themselves_unless_they_are_the_opera
         first.wait_until("aspenctl status");
         assert_covers(&["db1", "10.0.0.1", "10.0.1.1", "[fd00::1]", "lb.example.org"]);
         assert_eq!(first.ok(PROCESS), process);
+        assert_renewal_reaches_the_node(first);
+        assert_an_interrupted_via_stops_waiting(first);
 
         first.ok(&format!(
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 3 -subj /CN=mine \

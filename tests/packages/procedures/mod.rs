@@ -1,5 +1,6 @@
 //! The commands of `aspenctl` that change a machine.
 
+mod changed_cluster;
 mod cluster_interruptions;
 mod clusters;
 mod credentials;

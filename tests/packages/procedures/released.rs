@@ -31,12 +31,12 @@ fn put_recorded_files(machine: &Machine, release: &str, name: &str) {
     );
 }
 
-/// The recorded certificate expires, so the recorded CA signs another one.
+/// The recorded certificate expires, so the recorded CA signs another one, which is not due for renewal.
 fn renew_certificate(machine: &Machine, id: u16) {
     machine.ok(&format!(
         "cd /etc/aspen-api; sed -n 's/^ca_key = \"\\(.*\\)\"/\\1/p' {CLUSTER_FILE} | base64 -d >/root/ca.key
          openssl req -x509 -key node.key -CA ca.crt -CAkey /root/ca.key -subj '/CN=Aspen member' -out node.crt \\
-           -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:10.0.0.{id},IP:127.0.0.1
+           -days 700 -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:10.0.0.{id},IP:127.0.0.1,IP:::1,DNS:localhost
          cat ca.crt >>node.crt"
     ));
 }

@@ -3,9 +3,8 @@
 //! They may be starting, or still be legacy nodes, or belong to several clusters. So each request goes to
 //! one member, and is repeated for minutes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
@@ -20,26 +19,23 @@ use crate::ctl::connection::client::{Client, HttpRequest, STATUS, ask_in_paralle
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::error::CtlError;
-use crate::ctl::output;
+use crate::ctl::machine::wait::{patiently, wait_for};
 use crate::format::wire::api::answers::{Members, Status};
 use crate::format::wire::api::requests::{NewMember, Role};
-use crate::os::exit::Exit;
 
-/// How long a member waits for the others: an operator may be going from machine to machine.
-pub(in crate::ctl::machine) const PATIENCE: Duration = Duration::from_secs(10 * 60);
-/// From then on, the operator is told why the command waits.
-pub(in crate::ctl::machine) const NOTICE_DELAY: Duration = Duration::from_secs(10);
 const ELECTION_TIME: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(300);
+
+/// What the nodes say of themselves, by the addresses of their APIs.
+pub(in crate::ctl::machine) type Answers = BTreeMap<String, Result<Status, CtlError>>;
 
 /// Some members of a cluster file.
 #[derive(Clone, Debug)]
 pub(in crate::ctl::machine) struct ClusterAccess {
     file: Box<ClusterFile>,
-    /// The ids of their lines.
-    lines: BTreeSet<u64>,
-    /// A line that is this machine's, and the settings of its node.
-    local: Option<(u64, Box<Sections>)>,
+    /// Of their APIs.
+    addresses: Vec<String>,
+    /// The address of this machine's line, and the settings of its node.
+    local: Option<(String, Box<Sections>)>,
 }
 
 impl ClusterAccess {
@@ -50,29 +46,37 @@ impl ClusterAccess {
     pub(crate) fn to_lines(file: &ClusterFile, lines: impl IntoIterator<Item = u64>) -> Self {
         Self {
             file: Box::new(file.clone()),
-            lines: lines.into_iter().collect(),
+            addresses: lines.into_iter().map(|line| http_of(file, line)).collect(),
             local: None,
         }
     }
 
     /// Also asks the node on this machine, with its own token and certificate. They need not be the file's.
     pub(crate) fn with_local(mut self, line: u64, settings: &Sections) -> Self {
-        self.lines.insert(line);
-        self.local = Some((line, Box::new(settings.clone())));
+        let address = http_of(&self.file, line);
+        if !self.addresses.contains(&address) {
+            self.addresses.push(address.clone());
+        }
+        self.local = Some((address, Box::new(settings.clone())));
         self
     }
 
-    /// A client for these `lines` that sends `token`.
-    pub(crate) fn client_with(
-        &self,
-        lines: impl IntoIterator<Item = u64>,
-        token: Option<&Secret>,
-    ) -> Result<Client, CtlError> {
+    /// The same access to other nodes, which need no line in the file.
+    pub(crate) fn at(&self, addresses: &[String]) -> Self {
+        Self {
+            addresses: addresses.to_vec(),
+            ..self.clone()
+        }
+    }
+
+    /// A client for these members that sends `token`.
+    pub(crate) fn client_with(&self, token: Option<&Secret>) -> Result<Client, CtlError> {
         let file = &self.file;
         let scheme = if file.ca.is_some() { "https" } else { "http" };
-        let urls = lines
-            .into_iter()
-            .map(|id| format!("{scheme}://{}", http_of(file, id)));
+        let urls = self
+            .addresses
+            .iter()
+            .map(|address| format!("{scheme}://{address}"));
         let authority = file.ca.as_ref().map(|ca| ca.certificate.clone().into());
         let endpoints = Endpoints::named(urls.collect(), token, authority);
         Client::for_endpoints(endpoints, &ConnectionOptions::default())
@@ -82,28 +86,26 @@ impl ClusterAccess {
         self.file.admin_token.as_ref().or(self.file.token.as_ref())
     }
 
-    fn client_of(&self, line: u64) -> Result<Client, CtlError> {
+    fn client_of(&self, address: &str) -> Result<Client, CtlError> {
         match &self.local {
-            Some((own, settings)) if *own == line => Client::of_node(settings),
-            _ => self.client_with([line], self.token()),
+            Some((own, settings)) if own == address => Client::of_node(settings),
+            _ => self.at(&[address.to_owned()]).client_with(self.token()),
         }
     }
 
-    /// What each line's node says of itself now.
-    pub(crate) fn statuses(&self) -> BTreeMap<u64, Result<Status, CtlError>> {
-        let lines = Vec::from_iter(self.lines.iter().copied());
-        let answers = in_parallel(&lines, |line| {
-            let client = self.client_of(line)?;
+    pub(crate) fn statuses(&self) -> Answers {
+        let answers = ask_in_parallel(&self.addresses, |address| {
+            let client = self.client_of(address)?;
             client.ask_briefly(&client.endpoints()[0], STATUS)
         });
-        lines.into_iter().zip(answers).collect()
+        self.addresses.iter().cloned().zip(answers).collect()
     }
 
     /// Waits until all members answer, and fails unless they hold the same data.
     pub(crate) fn compare_data(&self) -> Result<(), CtlError> {
         let compared = patiently(|| {
             self.members_now()?;
-            let client = self.client_with(self.lines.iter().copied(), self.token())?;
+            let client = self.client_with(self.token())?;
             let endpoints = Survey::of(&client)?.all_members(&client);
             compare(
                 &client,
@@ -128,14 +130,7 @@ impl ClusterAccess {
 
     /// `None` if the cluster has no leader for longer than an election takes.
     pub(crate) fn members_soon(&self) -> Option<Members> {
-        let began = Instant::now();
-        loop {
-            let members = self.members_now().ok();
-            if members.is_some() || began.elapsed() > ELECTION_TIME {
-                return members;
-            }
-            sleep(PAUSE);
-        }
+        wait_for("a leader", ELECTION_TIME, || self.members_now()).ok()
     }
 
     /// Adds a member, or stores its address. A member keeps its role; `role` is for a new one.
@@ -146,7 +141,8 @@ impl ClusterAccess {
             if role.is_none() && known.is_some_and(|member| member.address == peer) {
                 return Ok(());
             }
-            if role.is_none() {
+            // `join` asks its own node too. A member that it moves may be unreachable until this request.
+            if role.is_none() && self.local.is_none() {
                 require_all_met(&members)?;
             }
             let role = match (known, role) {
@@ -195,16 +191,23 @@ impl ClusterAccess {
         })
     }
 
-    /// The answer of the first member that knows a leader.
+    /// The answer of the leader, or else of a member that knows one. No member can forward a request to a
+    /// leader that has moved.
     fn ask_any<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
         let mut why = Vec::new();
         let mut refusal = None;
         let mut has_answer = false;
-        for (line, status) in self.statuses() {
+        let mut answers = Vec::from_iter(self.statuses());
+        answers.sort_by_key(|(_, answer)| {
+            !answer
+                .as_ref()
+                .is_ok_and(|status| status.leader == Some(status.node_id))
+        });
+        for (address, status) in answers {
             has_answer |= status.is_ok();
             match status {
                 Ok(status) if status.leader.is_some() && status.is_member() => {
-                    let client = self.client_of(line)?;
+                    let client = self.client_of(&address)?;
                     return client.ask_one(&client.endpoints()[0], request);
                 }
                 Ok(status) => why.push(why_no_leader(&status)),
@@ -235,16 +238,6 @@ pub(in crate::ctl::machine) fn why_no_leader(status: &Status) -> String {
     format!("node {id} knows no leader (it must reach its peers at {peers})")
 }
 
-/// Calls `ask` for all `ids` at the same time. Returns the answers in their order.
-pub(in crate::ctl::machine) fn in_parallel<T: Send>(
-    ids: &[u64],
-    ask: impl Fn(u64) -> Result<T, CtlError> + Sync,
-) -> Vec<Result<T, CtlError>> {
-    ask_in_parallel(&Vec::from_iter(ids.iter().map(u64::to_string)), |id| {
-        ask(id.parse().unwrap_or_default())
-    })
-}
-
 /// A legacy member recognises its cluster by the stored addresses, until it has met it once. So these
 /// must not change before.
 fn require_all_met(members: &Members) -> Result<(), CtlError> {
@@ -255,34 +248,5 @@ fn require_all_met(members: &Members) -> Result<(), CtlError> {
             absent.id
         ))),
         None => Ok(()),
-    }
-}
-
-/// Repeats `attempt` until it succeeds, or fails for a reason that will not pass.
-pub(in crate::ctl::machine) fn patiently<T>(
-    mut attempt: impl FnMut() -> Result<T, CtlError>,
-) -> Result<T, CtlError> {
-    let began = Instant::now();
-    let mut has_told = false;
-    loop {
-        let error = match attempt() {
-            Ok(value) => return Ok(value),
-            Err(error) => error,
-        };
-        // Members change one at a time, and an election or a member that starts late refuses a change.
-        let is_conflict = matches!(error, CtlError::Refused { status: 409, .. })
-            && began.elapsed() < 3 * NOTICE_DELAY;
-        let may_pass =
-            matches!(error, CtlError::NoAnswer(_)) || error.exit() == Exit::TemporaryFailure.code();
-        if !(may_pass || is_conflict) || began.elapsed() > PATIENCE {
-            return Err(error);
-        }
-        if !has_told && may_pass && began.elapsed() > NOTICE_DELAY {
-            output::stderr_line(&format!(
-                "Waiting for the other members. Run the command there too, if you have not. So far: {error}"
-            ));
-            has_told = true;
-        }
-        sleep(PAUSE);
     }
 }

@@ -21,6 +21,7 @@ use x509_cert::der::Decode as _;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
+use super::history::{Subject, fingerprint};
 use super::{machine_addresses, resolve};
 use crate::config::cluster_file::ApiAuthority;
 use crate::ctl::machine::read_text;
@@ -35,14 +36,41 @@ const BACKDATED_BY: Duration = Duration::days(1);
 const MEMBER_NAME: &str = "Aspen member";
 const CA_NAME: &str = "Aspen CA";
 
+/// A serial number has so many random bytes, and then as many of [`mark_of`].
+const SERIAL_PART_BYTES: usize = 8;
+
 /// A certificate that `aspenctl` has made.
 pub(in crate::ctl::machine) struct GeneratedCertificate {
     pub(crate) names: BTreeSet<String>,
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
+    serial_number: Vec<u8>,
+}
+
+/// A certificate does not show which of its names are a cluster file's. So its serial number has this
+/// fingerprint of them.
+fn mark_of(extra_names: &[String]) -> [u8; SERIAL_PART_BYTES] {
+    let hex = fingerprint(Subject::Names, &extra_names.join(", "));
+    u64::from_str_radix(&hex, 16)
+        .unwrap_or_default()
+        .to_be_bytes()
 }
 
 impl GeneratedCertificate {
+    /// Whether it was issued from a file with these `extra_names`, to the member at `hosts`.
+    pub(crate) fn is_issued_with(&self, extra_names: &[String], hosts: [&str; 2]) -> bool {
+        if self.serial_number.len() == 2 * SERIAL_PART_BYTES {
+            return self.serial_number.ends_with(&mark_of(extra_names));
+        }
+        // Release 0.6.0 leaves no mark. Any IP address may be one of the member's own.
+        let expected = names_for(hosts, extra_names);
+        extra_names.iter().all(|name| self.names.contains(name))
+            && self
+                .names
+                .difference(&expected)
+                .all(|name| name.parse::<IpAddr>().is_ok())
+    }
+
     /// Whether a third of its lifetime is left at most, or a wrong clock has dated it ahead.
     pub(crate) fn is_due(&self, now: SystemTime) -> bool {
         now < self.not_before || now + LIFETIME / 3 > self.not_after
@@ -63,7 +91,11 @@ pub(in crate::ctl::machine) fn examine(path: &Path) -> FoundCertificate {
     else {
         return FoundCertificate::Missing;
     };
-    let Ok(parsed) = Certificate::from_der(&der) else {
+    examine_der(&der)
+}
+
+pub(in crate::ctl::machine) fn examine_der(der: &[u8]) -> FoundCertificate {
+    let Ok(parsed) = Certificate::from_der(der) else {
         return FoundCertificate::OfOperator;
     };
     let content = parsed.tbs_certificate();
@@ -92,6 +124,7 @@ pub(in crate::ctl::machine) fn examine(path: &Path) -> FoundCertificate {
         names: names.collect(),
         not_before: content.validity().not_before.to_system_time(),
         not_after: content.validity().not_after.to_system_time(),
+        serial_number: content.serial_number().as_bytes().to_vec(),
     })
 }
 
@@ -133,14 +166,28 @@ pub(in crate::ctl::machine) fn new_authority() -> Result<ApiAuthority, rcgen::Er
 
 /// The name of the CA follows from its key. So it signs without parsing its certificate, and a client
 /// can tell the CAs of two clusters apart.
-fn authority_params(key: &KeyPair) -> CertificateParams {
+fn authority_name(key: &KeyPair) -> String {
     let mark: String = key
         .public_key_raw()
         .iter()
         .take(8)
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    let mut params = valid_for(CA_LIFETIME, &format!("{CA_NAME} {mark}"));
+    format!("{CA_NAME} {mark}")
+}
+
+/// Whether [`issue`] gives a certificate the name of this CA as its issuer.
+pub(in crate::ctl::machine) fn is_generated(ca: &ApiAuthority) -> bool {
+    match (key_of(ca), Certificate::from_der(&ca.certificate)) {
+        (Ok(key), Ok(parsed)) => {
+            parsed.tbs_certificate().subject().to_string() == format!("CN={}", authority_name(&key))
+        }
+        _ => false,
+    }
+}
+
+fn authority_params(key: &KeyPair) -> CertificateParams {
+    let mut params = valid_for(CA_LIFETIME, &authority_name(key));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
@@ -180,13 +227,17 @@ pub(in crate::ctl::machine) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcge
 pub(in crate::ctl::machine) fn issue(
     ca: &ApiAuthority,
     names: BTreeSet<String>,
+    extra_names: &[String],
     key_file: &Path,
 ) -> Result<IssuedCertificate, rcgen::Error> {
     let ca_key = key_of(ca)?;
     let issuer = Issuer::new(authority_params(&ca_key), ca_key);
     let mut params = valid_for(LIFETIME, MEMBER_NAME);
     // It would follow from the key, and Firefox refuses two certificates with the same number.
-    params.serial_number = Some((rand::random::<u64>() >> 1).into());
+    let mut random: [u8; SERIAL_PART_BYTES] = rand::random();
+    // DER would drop a leading zero, and add one before a high bit.
+    random[0] = 1;
+    params.serial_number = Some([random, mark_of(extra_names)].concat().into());
     params.subject_alt_names = CertificateParams::new(Vec::from_iter(names))?.subject_alt_names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
@@ -218,4 +269,42 @@ fn pem(label: &str, der: &[u8]) -> String {
         "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
         lines.join("\n")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_certificate_shows_whether_a_file_has_the_names_that_it_was_issued_with() {
+        let listed = ["10.9.9.9", "lb.example.org", "later.example.org"].map(str::to_owned);
+        let hosts = ["127.0.0.2"; 2];
+        let issued = issue(
+            &new_authority().unwrap(),
+            names_for(hosts, &listed[..2]),
+            &listed[..2],
+            Path::new(""),
+        )
+        .unwrap();
+        let der = CertificateDer::from_pem_slice(issued.chain.as_bytes()).unwrap();
+        let FoundCertificate::Generated(mut found) = examine_der(&der) else {
+            unreachable!()
+        };
+        let verdicts = |found: &GeneratedCertificate| {
+            [0..2, 0..1, 0..3, 1..2].map(|range| found.is_issued_with(&listed[range], hosts))
+        };
+        assert_eq!(verdicts(&found), [true, false, false, false]);
+        found.serial_number.truncate(SERIAL_PART_BYTES);
+        assert_eq!(verdicts(&found), [true, false, false, true]);
+    }
+
+    #[test]
+    fn a_ca_with_another_name_is_not_taken_for_a_generated_one() {
+        let mut ca = new_authority().unwrap();
+        assert!(is_generated(&ca));
+        let own = valid_for(CA_LIFETIME, "Example CA").self_signed(&key_of(&ca).unwrap());
+        ca.certificate = own.unwrap().der().to_vec();
+        assert!(key_of(&ca).is_ok() && !is_generated(&ca));
+    }
 }

@@ -214,7 +214,7 @@ pub(in crate::ctl::machine) fn accepts_secret(
     }
 }
 
-/// Connects to a peer port.
+/// Connects to a port of a member.
 pub(in crate::ctl::machine) fn connect(peer: &str) -> io::Result<TcpStream> {
     let mut connected = Err(io::ErrorKind::NotFound.into());
     for address in peer.to_socket_addrs()? {

@@ -9,6 +9,7 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::credentials::{self, Credential, CredentialPair};
+use super::survey::line_of;
 use super::{certificates, history, port_of};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::sections::Sections;
@@ -99,8 +100,7 @@ pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError
         .as_ref()
         .is_some_and(|ca| certificates::key_of(ca).is_err())
     {
-        let why =
-            "ca_key and ca_certificate are damaged, or do not belong together; copy the file again";
+        let why = "ca_key and ca_certificate are damaged, or do not belong together; copy the file again. Only a CA that aspenctl has generated can be used";
         return Err(invalid(why.to_owned()).into());
     }
     Ok(file)
@@ -135,7 +135,10 @@ pub(in crate::ctl::machine) fn history_of(
 ) -> BTreeSet<String> {
     let copy = copy_of(service);
     if let Some(copy) = copy.as_ref().filter(|copy| !copy.history.is_empty()) {
-        return copy.history.clone();
+        let mut history = copy.history.clone();
+        // Every file begins without names, which release 0.6.0 does not record.
+        history.insert(history::fingerprint(history::Subject::Names, ""));
+        return history;
     }
     // Release 0.5.0 records no history, but it keeps each copy that it replaces.
     let replaced = with_suffix(&service.cluster_file(), ".replaced");
@@ -258,7 +261,9 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
     }
     let loaded = LoadedConfig::of_local_node(std::env::vars_os(), Path::new(DEFAULT_FILE))?;
     let service = PackagedService::with_config(loaded.file.as_deref());
-    of_member(&service, &loaded.settings)
+    let mut file = of_member(&service, &loaded.settings)?;
+    history::mark_as_current(&mut file);
+    Ok(file)
 }
 
 /// The file of the cluster as it is now. The member's copy gives only what no node knows.
@@ -267,14 +272,8 @@ pub(in crate::ctl::machine) fn of_member(
     settings: &Sections,
 ) -> Result<ClusterFile, CtlError> {
     let survey = Survey::of(&Client::of_node(settings)?)?;
-    let mut members = BTreeMap::new();
-    for member in &survey.require_members()?.members {
-        let line = MemberLine {
-            peer: member.address.clone(),
-            http: member.http.clone(),
-        };
-        members.insert(member.id, line);
-    }
+    let members = survey.require_members()?.members.iter();
+    let members = members.map(|member| (member.id, line_of(member))).collect();
     let secret = settings.cluster.secret.clone();
     let secret = secret.ok_or(Refusal::NoClusterFile("it has no cluster.secret"))?;
     let http = &settings.http;

@@ -4,7 +4,9 @@
 //! Each file has a history: fingerprints of the values that it was written with, and of all earlier ones.
 //! So has each member, in its copy of the file. For a value in which they differ:
 //!
-//! - If the member has had the file's value, the file is out of date.
+//! - If the member has had the file's value, the file is out of date. The exception is a name or an address
+//!   that was edited in an export of the member's present value. The history records that edit, so it counts
+//!   only once.
 //! - If the file has had the member's value, the file is newer, or was edited since.
 //! - Otherwise neither knows the other, and only a member that has seen the whole life of its cluster can
 //!   tell: see [`MemberHistory::is_complete`].
@@ -52,6 +54,10 @@ impl fmt::Display for Subject {
 }
 
 impl Subject {
+    fn is_address(self) -> bool {
+        matches!(self, Self::Peer(_) | Self::Http(_))
+    }
+
     pub(crate) fn is_credential(self) -> bool {
         matches!(
             self,
@@ -119,9 +125,7 @@ fn certificate_values(file: &ClusterFile) -> Values {
     let mut values = Values::new();
     if let Some(ca) = &file.ca {
         values.insert(Subject::Ca, BASE64.encode(&ca.certificate));
-        if !file.names.is_empty() {
-            values.insert(Subject::Names, file.names.join(", "));
-        }
+        values.insert(Subject::Names, file.names.join(", "));
     }
     values
 }
@@ -142,6 +146,19 @@ pub(in crate::ctl::machine) fn fingerprints(values: &Values) -> BTreeSet<String>
 /// Adds the present values of `file` to its history.
 pub(in crate::ctl::machine) fn record(file: &mut ClusterFile) {
     file.history.extend(fingerprints(&values_of(file)));
+}
+
+/// Makes `file` an export, in which the operator may go back to an earlier name or address.
+pub(in crate::ctl::machine) fn mark_as_current(file: &mut ClusterFile) {
+    let mut values = values_of(file);
+    values.retain(|subject, _| !subject.is_credential());
+    file.history_head = fingerprints(&values);
+}
+
+/// Stands for this edit of this export. A later export has it in its history, and so gives another one.
+fn fingerprint_of_edit(file: &ClusterFile, subject: Subject, value: &str) -> String {
+    let history = String::from_iter(file.history.iter().map(String::as_str));
+    fingerprint(subject, &format!("{value} after {history}"))
 }
 
 /// What a member has, and has had.
@@ -174,41 +191,70 @@ impl fmt::Display for Change {
                 )
             }
             (from, to) => {
-                let [from, to] = [from, to].map(|value| value.as_deref().unwrap_or("none"));
+                let [from, to] = [from, to].map(|value| {
+                    value
+                        .as_deref()
+                        .filter(|value| !value.is_empty())
+                        .unwrap_or("none")
+                });
                 write!(f, "the {subject} changes from {from} to {to}")
             }
         }
     }
 }
 
+/// `join` neither adds nor removes another member, so an address that one side lacks is no difference.
+fn differs(subject: Subject, present: Option<&String>, wanted: Option<&String>) -> bool {
+    let is_unset = |value: Option<&String>| value.is_none_or(String::is_empty);
+    match (is_unset(present), is_unset(wanted)) {
+        (true, true) => false,
+        (false, false) => present != wanted,
+        _ => !subject.is_address(),
+    }
+}
+
 impl MemberHistory {
-    /// The deliberate changes in `file`. Fails if any other difference is among them.
+    /// The subjects for which `file` has a value that this member has replaced.
+    pub(crate) fn outdated_in(&self, file: &ClusterFile) -> Vec<Subject> {
+        if self.is_new_file(file) {
+            return Vec::new();
+        }
+        let mut values = values_of(file);
+        values.retain(|&subject, value| {
+            let present = self.in_force.get(&subject);
+            let goes_back = present
+                .is_some_and(|present| file.history_head.contains(&fingerprint(subject, present)))
+                && !self
+                    .fingerprints
+                    .contains(&fingerprint_of_edit(file, subject, value));
+            differs(subject, present, Some(value)) && self.has_had(subject, value) && !goes_back
+        });
+        values.into_keys().collect()
+    }
+
+    /// The deliberate changes in `file`, of which nothing is outdated. Fails if it has another difference.
     pub(crate) fn changes_in(&self, file: &ClusterFile) -> Result<Vec<Change>, Refusal> {
         let wanted = values_of(file);
-        // `aspenctl cluster-file` with members makes such a file, with new credentials.
-        let is_new_file = file.cluster_id.is_none()
-            && !wanted
-                .iter()
-                .any(|(subject, value)| subject.is_credential() && self.has_had(*subject, value));
+        let is_new_file = self.is_new_file(file);
         let mut changes = Vec::new();
-        let mut outdated = Vec::new();
         let mut doubtful = Vec::new();
         for subject in BTreeSet::from_iter(wanted.keys().chain(self.in_force.keys()).copied()) {
             let from = self.in_force.get(&subject);
             let to = wanted.get(&subject);
-            // `join` neither adds nor removes another member.
-            let is_address = matches!(subject, Subject::Peer(_) | Subject::Http(_));
-            if from == to || is_address && (from.is_none() || to.is_none()) {
+            if !differs(subject, from, to) {
                 continue;
             }
-            let is_based_on_present =
-                from.is_none_or(|value| file.history.contains(&fingerprint(subject, value)));
+            // Release 0.6.0 records no fingerprint of an empty list of names.
+            let is_based_on_present = from.is_none_or(|value| {
+                value.is_empty() || file.history.contains(&fingerprint(subject, value))
+            });
             match to {
                 None if subject.is_credential() => {
                     return Err(Refusal::LessProtection(subject.to_string()));
                 }
-                Some(value) if self.has_had(subject, value) => outdated.push(subject.to_string()),
-                _ if is_based_on_present || self.is_complete && (is_address || is_new_file) => {
+                _ if is_based_on_present
+                    || self.is_complete && (subject.is_address() || is_new_file) =>
+                {
                     changes.push(Change {
                         subject,
                         from: from.cloned(),
@@ -218,13 +264,19 @@ impl MemberHistory {
                 _ => doubtful.push(subject.to_string()),
             }
         }
-        if !outdated.is_empty() {
-            return Err(Refusal::OutdatedFile(outdated));
-        }
+
         if !doubtful.is_empty() {
             return Err(Refusal::DoubtfulFile(doubtful));
         }
         Ok(changes)
+    }
+
+    /// `aspenctl cluster-file` with members makes such a file, with new credentials.
+    fn is_new_file(&self, file: &ClusterFile) -> bool {
+        file.cluster_id.is_none()
+            && !values_of(file)
+                .iter()
+                .any(|(subject, value)| subject.is_credential() && self.has_had(*subject, value))
     }
 
     fn has_had(&self, subject: Subject, value: &str) -> bool {
@@ -233,16 +285,27 @@ impl MemberHistory {
 
     /// The member's copy of `file` once it is applied.
     pub(crate) fn copy_after(&self, file: &ClusterFile) -> ClusterFile {
-        let mut copy = file.clone();
-        copy.history.extend(self.fingerprints.iter().cloned());
-        copy.history.extend(fingerprints(&self.in_force));
-        record(&mut copy);
+        let mut copy = self.copy_during(file, &[]);
+        for (subject, value) in values_of(file) {
+            let head = &file.history_head;
+            if !head.is_empty()
+                && !subject.is_credential()
+                && !head.contains(&fingerprint(subject, &value))
+            {
+                copy.history
+                    .insert(fingerprint_of_edit(file, subject, &value));
+            }
+        }
         copy
     }
 
     /// Its copy until then. A repeated command must not take its own `changes` for earlier values.
     pub(crate) fn copy_during(&self, file: &ClusterFile, changes: &[Change]) -> ClusterFile {
-        let mut copy = self.copy_after(file);
+        let mut copy = file.clone();
+        copy.history_head.clear();
+        copy.history.extend(self.fingerprints.iter().cloned());
+        copy.history.extend(fingerprints(&self.in_force));
+        record(&mut copy);
         for change in changes {
             if let Some(value) = &change.to {
                 copy.history.remove(&fingerprint(change.subject, value));

@@ -14,13 +14,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::access::in_parallel;
 use super::host_of;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::settings::Secret;
+use crate::ctl::connection::client::ask_in_parallel;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::output::{self, REPORT_MARK};
+use crate::ctl::output::{self, PROGRESS_MARK, REPORT_MARK};
 use crate::fs::shell_quote;
 use crate::os::exit::Exit;
 use crate::os::threads;
@@ -158,7 +158,7 @@ impl RemoteMachines {
         ids: &[u64],
         arguments: &str,
     ) -> Result<(MemberReports<F>, Vec<MemberFailure>), CtlError> {
-        let results = in_parallel(ids, |id| {
+        let results = ask_in_parallel(ids, |&id| {
             self.run_one(id, arguments)
                 .map_err(CtlError::file("run", Path::new("sh")))
         });
@@ -185,6 +185,7 @@ impl RemoteMachines {
             "-c",
             &format!("{via} aspenctl {arguments} --id {id} --report"),
         ]);
+        threads::unblock_signals();
         let mut child = shell
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -201,7 +202,7 @@ impl RemoteMachines {
         std::thread::scope(|scope| {
             threads::start_in(scope, "via", || {
                 for line in lines_of(stderr) {
-                    if line.starts_with('[') || line.starts_with("Waiting") {
+                    if let Some(line) = line.strip_prefix(PROGRESS_MARK) {
                         output::stderr_line(&format!("{host}: {line}"));
                     } else {
                         errors.push(line);
@@ -328,6 +329,17 @@ mod tests {
         let reports =
             dry_run(&format!("{noise}; {}; {noise}", reporting(VERSION, REPORT))).unwrap();
         assert_eq!(reports[&1].found, 7);
+    }
+
+    #[test]
+    fn the_thread_that_starts_a_command_passes_no_blocked_signal_on() {
+        use nix::sys::signal::{SigSet, Signal};
+        let machines = crate::ctl::machine::samples::machines();
+        let masks = ask_in_parallel(&[1], |&id| {
+            machines.run_one(id, "").unwrap();
+            Ok(SigSet::thread_get_mask().unwrap())
+        });
+        assert!(!masks[0].as_ref().unwrap().contains(Signal::SIGINT));
     }
 
     #[test]

@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::facts::{JoinFacts, JoinRequest, NodeState, UnfinishedJoin};
+use super::facts::{Caller, JoinFacts, JoinRequest, NodeState, UnfinishedJoin};
 use super::probe::Problem;
-use super::survey::RunningCluster;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::machine::cluster::history::{self, Change, Subject};
+use crate::ctl::machine::cluster::survey::RunningCluster;
 use crate::ctl::machine::refusal::Refusal;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::wire::api::answers::Member;
@@ -37,6 +37,12 @@ pub(super) struct JoinDecision {
     pub(super) differences: Vec<String>,
     /// The members that the operator's file lacks.
     pub(super) unlisted: Vec<u64>,
+    /// Whether the cluster has stored another address for it.
+    pub(super) moves: bool,
+    /// Whether its line has the id of a member that works on another machine.
+    pub(super) is_line_taken: bool,
+    /// The peer addresses of the other nodes that still serve an older cluster.
+    pub(super) left_behind: BTreeSet<String>,
     /// The lines of the cluster that is to add it, or to store its address. `None` if there is none to ask.
     pub(super) cluster_lines: Option<BTreeSet<u64>>,
     /// Set if it is to be added.
@@ -67,26 +73,92 @@ impl JoinDecision {
 
 impl JoinFacts {
     pub(super) fn decide(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
+        self.require_current_file(request)?;
+        self.choose_action(request)
+    }
+
+    /// No action may undo a later change. A machine that is going to join may have missed changes itself, so
+    /// the members judge what they share: see `probe`. Otherwise the machine's own history does.
+    fn require_current_file(&self, request: JoinRequest) -> Result<(), Refusal> {
+        let mut outdated = self.history_with_stored_addresses().outdated_in(&self.file);
+        let mut elsewhere = self
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster.elsewhere.clone())
+            .unwrap_or_default();
+        if self.keeps_data(request) {
+            elsewhere.remove(&self.line);
+        } else if let Some(cluster) = &self.cluster {
+            let member = cluster.member_of_line(&self.file, self.line);
+            let is_member_here = member.is_some_and(|member| member.address == self.peer());
+            outdated.retain(|subject| *subject == Subject::Peer(self.line) && !is_member_here);
+            // With --via, the members may be about to get the file's names.
+            if self.probes.has_other_names && request.caller == Caller::Operator {
+                outdated.push(Subject::Names);
+            }
+            elsewhere.retain(|line| *line == self.line);
+        } else {
+            outdated.retain(|subject| subject.is_credential());
+        }
+        if !outdated.is_empty() {
+            let rejection = self.refusal_by(|problem| matches!(problem, Problem::Rejects(_)));
+            return Err(rejection.unwrap_or_else(|| {
+                Refusal::OutdatedFile(outdated.iter().map(ToString::to_string).collect())
+            }));
+        }
+        if let Some(line) = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.misnumbered_line(&self.file))
+        {
+            return Err(Refusal::IdInUse(line));
+        }
+        match elsewhere.first() {
+            Some(line) if request.caller == Caller::Operator => Err(Refusal::IdInUse(*line)),
+            _ => Ok(()),
+        }
+    }
+
+    fn has_fitting_id(&self) -> bool {
+        self.configured_id == self.line || self.is_joining
+    }
+
+    fn is_removed(&self) -> bool {
+        let members = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.members.as_ref());
+        self.is_own()
+            && members
+                .is_some_and(|members| members.iter().all(|member| member.id != self.configured_id))
+    }
+
+    fn keeps_data(&self, request: JoinRequest) -> bool {
+        let has_data = match &self.cluster {
+            Some(cluster) => self.is_own() && self.resumable(cluster, request).is_none(),
+            None => self.own.exists,
+        };
+        has_data
+            && self.has_fitting_id()
+            && !self.is_removed()
+            && (!request.may_replace || self.own.node == NodeState::Works)
+    }
+
+    fn choose_action(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
+        if self.keeps_data(request) {
+            return self.keep(request);
+        }
         let cluster = self.cluster.as_ref();
         if let Some(cluster) = cluster
             && let Some(unfinished) = self.resumable(cluster, request)
         {
             return self.join(cluster, unfinished.clone());
         }
-        let has_fitting_id = self.configured_id == self.line || self.is_joining;
-        if self.own.exists && (self.is_own() || cluster.is_none()) && has_fitting_id {
-            let members = cluster.and_then(|cluster| cluster.members.as_ref());
-            let is_removed = members.is_some_and(|members| {
-                members.iter().all(|member| member.id != self.configured_id)
-            });
-            if is_removed && !request.may_replace {
-                return Err(Refusal::Removed(self.configured_id));
-            }
-            if !is_removed && (!request.may_replace || self.own.node == NodeState::Works) {
-                return self.keep(request);
-            }
+        if self.is_removed() && self.has_fitting_id() && !request.may_replace {
+            return Err(Refusal::Removed(self.configured_id));
         }
-        if self.own.exists && !has_fitting_id && (cluster.is_none() || !request.may_replace) {
+        if self.own.exists && !self.has_fitting_id() && (cluster.is_none() || !request.may_replace)
+        {
             return Err(Refusal::OtherNode {
                 found: self.configured_id,
                 line: self.line,
@@ -115,6 +187,8 @@ impl JoinFacts {
 
     fn decision(&self, id: u64, action: JoinAction, file: &ClusterFile) -> JoinDecision {
         let file = self.history.copy_after(file);
+        let mut cluster = self.cluster.clone().unwrap_or_default();
+        cluster.left_behind.remove(self.peer());
         JoinDecision {
             id,
             action,
@@ -123,6 +197,9 @@ impl JoinFacts {
             changes: Vec::new(),
             differences: self.corrections.lines(),
             unlisted: self.corrections.unlisted.keys().copied().collect(),
+            moves: false,
+            is_line_taken: action == JoinAction::Join && cluster.elsewhere.contains(&self.line),
+            left_behind: cluster.left_behind,
             cluster_lines: None,
             joins: None,
             sets_data_aside: false,
@@ -159,7 +236,16 @@ impl JoinFacts {
     }
 
     fn found(&self, request: JoinRequest) -> Result<JoinDecision, Refusal> {
-        let has_run = self.own.exists || self.is_joining || self.file.cluster_id.is_some();
+        // The file with which a cluster was founded says nothing of the members that have joined since.
+        let is_listed = |peer: &String| self.file.members.values().any(|line| line.peer == *peer);
+        let has_grown = self
+            .history
+            .in_force
+            .get(&Subject::Secret)
+            .is_some_and(|secret| secret == self.file.secret.reveal())
+            && !self.known.lines().all(|line| is_listed(&line.peer));
+        let has_run =
+            has_grown || self.own.exists || self.is_joining || self.file.cluster_id.is_some();
         if has_run || request.may_replace || self.refusal_by(|_| true).is_some() {
             return Err(self.why_no_cluster());
         }
@@ -198,8 +284,20 @@ impl JoinFacts {
         file.cluster_id = self.own.cluster_id.clone().or(file.cluster_id);
         let mut decision = self.decision(self.configured_id, JoinAction::Keep, &file);
         decision.interim_file = self.history.copy_during(&file, &changes);
+        decision.moves = changes
+            .iter()
+            .any(|change| change.subject == Subject::Peer(self.line))
+            || self.own.node == NodeState::WithoutLeader
+                && self
+                    .own
+                    .address
+                    .as_deref()
+                    .is_some_and(|address| address != self.peer());
         decision.changes = changes;
-        if let Some(cluster) = &self.cluster {
+        if request.caller == Caller::ViaBeforeOthers {
+            // The move is complete only when the cluster has stored the address.
+            decision.file = decision.interim_file.clone();
+        } else if let Some(cluster) = &self.cluster {
             // A new secret cuts the node off until the others have it.
             let has_leader = cluster.members.is_some() && !decision.changes_secret();
             if has_leader || self.own.is_alone {
@@ -223,7 +321,7 @@ impl JoinFacts {
             .iter()
             .flat_map(|cluster| cluster.members.iter().flatten())
         {
-            if member.id == self.configured_id && member.address != self.peer() {
+            if self.is_own() && member.id == self.configured_id && member.address != self.peer() {
                 history
                     .in_force
                     .insert(Subject::Peer(self.line), member.address.clone());
@@ -376,7 +474,7 @@ impl JoinFacts {
         cluster: &RunningCluster,
         differences: &mut Vec<String>,
     ) -> ClusterFile {
-        let mut file = self.file.clone();
+        let mut file = cluster.with_present_addresses(&self.file, self.line);
         file.cluster_id = Some(cluster.id.clone());
         for credential in Credential::ALL {
             if let Some(pair) = credential.of_file(&file)
@@ -385,16 +483,13 @@ impl JoinFacts {
                 credential.set_in_file(&mut file, CredentialPair::new(&pair.current, None));
             }
         }
-        for (id, line) in file.members.iter_mut().filter(|(id, _)| **id != self.line) {
-            if let Some(member) = cluster.member_of_line(&self.file, *id)
-                && member.address != line.peer
-            {
+        for (id, line) in &self.file.members {
+            let present = &file.members[id].peer;
+            if *present != line.peer {
                 differences.push(format!(
-                    "node {id} is at {}, and not at {}",
-                    member.address, line.peer
+                    "node {id} is at {present}, and not at {}",
+                    line.peer
                 ));
-                line.peer.clone_from(&member.address);
-                line.http.clone_from(&member.http);
             }
         }
         file

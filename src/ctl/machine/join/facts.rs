@@ -3,12 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::probe::{self, ProbeResults};
-use super::survey::{ClusterSurvey, Corrections, RunningCluster};
 use crate::config::cluster_file::ClusterFile;
+use crate::config::known_members::KnownMembers;
 use crate::config::sections::Sections;
+use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::machine::cluster::file;
 use crate::ctl::machine::cluster::history::{self, MemberHistory};
+use crate::ctl::machine::cluster::survey::{ClusterSurvey, Corrections, RunningCluster};
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::read_text;
 use crate::ctl::machine::steps::aside;
@@ -22,6 +24,18 @@ use crate::migration::summary::DataSummary;
 pub(super) struct JoinRequest {
     pub(super) may_replace: bool,
     pub(super) is_learner: bool,
+    pub(super) caller: Caller,
+}
+
+/// Who runs the command on this machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Caller {
+    #[default]
+    Operator,
+    /// `--via`, which has every member check the file.
+    Via,
+    /// `--via`, before the other members have the new address of this one.
+    ViaBeforeOthers,
 }
 
 /// What the decision depends on.
@@ -34,6 +48,7 @@ pub(super) struct JoinFacts {
     pub(super) configured_id: u64,
     pub(super) is_joining: bool,
     pub(super) own: OwnData,
+    pub(super) known: KnownMembers,
     pub(super) history: MemberHistory,
     /// The credentials of the service that have a second value.
     pub(super) rotating: Vec<(Credential, CredentialPair)>,
@@ -63,6 +78,8 @@ pub(super) struct OwnData {
     pub(super) cluster_id: Option<String>,
     pub(super) applied: Option<u64>,
     pub(super) node: NodeState,
+    /// Its peer address in its own list of members, if its node runs.
+    pub(super) address: Option<String>,
     /// Whether its node runs, and is the only member of its cluster.
     pub(super) is_alone: bool,
 }
@@ -89,7 +106,12 @@ impl JoinFacts {
         let is_joining = settings.is_some_and(|it| it.cluster.join);
         // A node that was started alone by mistake is node 1 of a cluster that does not count.
         let counts = service.is_up && (configured_id == line || is_joining);
-        let survey = ClusterSurvey::read(&mut file, Some(line), settings.filter(|_| counts));
+        let mut access = ClusterAccess::to_all(&file);
+        if let Some(settings) = settings {
+            access = access.with_local(line, settings);
+        }
+        let known = KnownMembers::read(&service.config_file());
+        let survey = ClusterSurvey::read(&access, &mut file, Some(line), counts, known.lines());
         let unfinished = read_text(&service.service.unfinished_join_file());
         let unfinished: Option<UnfinishedJoin> =
             unfinished.and_then(|text| serde_json::from_str(&text).ok());
@@ -104,6 +126,7 @@ impl JoinFacts {
             configured_id,
             is_joining,
             own,
+            known,
             history: settings
                 .map(|settings| read_history(service, settings))
                 .unwrap_or_default(),
@@ -150,6 +173,11 @@ impl OwnData {
                 cluster_id: status.cluster_id.clone(),
                 applied: status.last_applied,
                 node,
+                address: status
+                    .members
+                    .iter()
+                    .find(|member| member.id == status.node_id)
+                    .map(|member| member.address.clone()),
                 is_alone: status.members.len() == 1,
             };
         }

@@ -1,7 +1,7 @@
 //! `aspenctl join`: makes this machine a member of the cluster in a file.
 //!
-//! The running cluster is the source of truth, and the file may be out of date. `survey` asks the members,
-//! and corrects the file's lines by them. `probe` tries the file's credentials on them. `facts` adds this
+//! The running cluster is the source of truth, and the file may be out of date. `cluster::survey` asks the
+//! members, and corrects its lines by them. `probe` tries the file's credentials on them. `facts` adds this
 //! machine, `decision` chooses the id and the way to join, `config` works out the settings, and `plan` has
 //! the steps. `via` does it on all members.
 
@@ -12,7 +12,6 @@ mod facts;
 mod model;
 mod plan;
 mod probe;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod via;
@@ -23,7 +22,7 @@ use clap::Args;
 use serde_json::json;
 
 use self::decision::{JoinAction, JoinDecision};
-use self::facts::{JoinFacts, JoinRequest};
+use self::facts::{Caller, JoinFacts, JoinRequest};
 use super::cluster::via::parse_template;
 use super::cluster::{file, host_of, is_local, port_of};
 use super::facts::nodes::MachineFacts;
@@ -37,6 +36,7 @@ use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::ctl::output;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]
@@ -56,6 +56,9 @@ pub(crate) struct JoinOptions {
     /// Do it on every member, through this command, such as 'ssh {host}'
     #[arg(long, value_name = "COMMAND", value_parser = parse_template)]
     via: Option<String>,
+    /// --via moves this member, and has its address stored once the others have it too
+    #[arg(long, hide = true)]
+    with_others: bool,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -81,6 +84,11 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let request = JoinRequest {
         may_replace: options.replace,
         is_learner: options.learner,
+        caller: match (output::is_report(), options.with_others) {
+            (_, true) => Caller::ViaBeforeOthers,
+            (true, false) => Caller::Via,
+            (false, false) => Caller::Operator,
+        },
     };
     let decision = JoinFacts::read(file, line, &own, request).decide(request)?;
     let config = config::read(line, &own, &decision)?;
@@ -147,15 +155,14 @@ fn take_known_ports(file: &mut ClusterFile, own: &OwnService) {
 fn summary(own: &OwnService, decision: &JoinDecision) -> FactSheet {
     let unit = own.service.unit();
     let id = decision.id;
-    let mut sheet = FactSheet::new(if decision.cluster_lines.is_some() {
-        format!("Done. {unit} is node {id} of the cluster.")
+    let outcome = if decision.cluster_lines.is_some() {
+        format!("{unit} is node {id} of the cluster.")
     } else if decision.action == JoinAction::Keep && decision.changes_secret() {
-        format!(
-            "Done. {unit} runs as node {id}. It reaches only the members that have the new secret."
-        )
+        format!("{unit} runs as node {id}. It reaches only the members that have the new secret.")
     } else {
-        format!("Done. {unit} runs as node {id}. The cluster serves once most of its members do.")
-    });
+        format!("{unit} runs as node {id}. The cluster serves once most of its members do.")
+    };
+    let mut sheet = summary::done_unless_left_behind(&outcome, &decision.left_behind);
     if decision.sets_data_aside {
         summary::add_result(&mut sheet, &own.data_dir());
     }

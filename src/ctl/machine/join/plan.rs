@@ -3,6 +3,8 @@
 //! The cluster removes a former member only once its successor runs, so no failure on the machine costs
 //! the cluster a member. The new id and role are noted first, for a run that has to be repeated.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -26,6 +28,9 @@ pub(super) struct MemberFacts {
     pub(super) has_own_certificate: bool,
     /// The members that the file lacks, if it has changes that they need too.
     pub(super) left_out: Vec<u64>,
+    pub(super) moves: bool,
+    pub(super) is_line_taken: bool,
+    pub(super) left_behind: BTreeSet<String>,
 }
 
 /// `line` is the machine's line in the cluster file.
@@ -166,6 +171,9 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
         port: config.settings.http.listen.port(),
         changes_secret: decision.changes_secret(),
         has_own_certificate: config.has_own_certificate,
+        moves: decision.moves,
+        is_line_taken: decision.is_line_taken,
+        left_behind: decision.left_behind.clone(),
         left_out: if decision.changes.is_empty() {
             Vec::new()
         } else {

@@ -5,14 +5,17 @@
 
 use std::collections::BTreeSet;
 
-use super::survey::ClusterSurvey;
 use crate::config::cluster_file::ClusterFile;
+use crate::ctl::connection::client::ask_in_parallel;
+use crate::ctl::connection::tls::ClientTls;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::{ClusterAccess, in_parallel, why_no_leader};
+use crate::ctl::machine::cluster::access::{ClusterAccess, why_no_leader};
+use crate::ctl::machine::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::machine::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
 };
-use crate::ctl::machine::cluster::http_of;
+use crate::ctl::machine::cluster::survey::ClusterSurvey;
+use crate::ctl::machine::cluster::{host_of, http_of};
 use crate::format::wire::api::answers::Status;
 
 /// What stands between this machine and the node of a line.
@@ -34,35 +37,38 @@ pub(super) struct ProbeResults {
     pub(super) problems: Vec<(u64, Problem)>,
     /// The tokens of which a member has a second one.
     pub(super) rotating: BTreeSet<Credential>,
+    /// Whether the members' certificates are from a file with other names.
+    pub(super) has_other_names: bool,
 }
 
 pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> ProbeResults {
+    let cluster = survey.cluster.clone().unwrap_or_default();
+    let file = &cluster.with_present_addresses(file, own_line);
+    let answer_of = |line| survey.answers.get(&http_of(file, line));
     let lines = Vec::from_iter(
-        survey
-            .answers
+        file.members
             .keys()
             .copied()
             .filter(|line| *line != own_line),
     );
-    let found = in_parallel(&lines, |line| match &survey.answers[&line] {
-        Ok(status)
-            if survey
-                .cluster
-                .as_ref()
-                .is_some_and(|it| it.lines.contains(&line)) =>
-        {
-            try_member(file, line, status)
-        }
-        Ok(status) => Ok(Some(Problem::Silent(why_no_leader(status)))),
-        Err(error) => Ok(Some(problem_of_error(file, line, error))),
+    let found = ask_in_parallel(&lines, |&line| match answer_of(line) {
+        Some(Ok(status)) if cluster.lines.contains(&line) => try_member(file, line, status),
+        Some(Ok(status)) => Ok(Some(Problem::Silent(why_no_leader(status)))),
+        Some(Err(error)) => Ok(Some(problem_of_error(file, line, error))),
+        None => Ok(None),
     });
-    let mut results = ProbeResults::default();
+    let members = lines.iter().filter(|line| cluster.lines.contains(line));
+    let has_names = Vec::from_iter(members.filter_map(|line| has_names_of_file(file, *line)));
+    let mut results = ProbeResults {
+        has_other_names: !has_names.is_empty() && !has_names.contains(&true),
+        ..ProbeResults::default()
+    };
     for (line, problem) in lines.into_iter().zip(found) {
         let problem = problem.unwrap_or_else(|error| Some(Problem::Unusable(error.node_message())));
         results
             .problems
             .extend(problem.map(|problem| (line, problem)));
-        if let Ok(status) = &survey.answers[&line] {
+        if let Some(Ok(status)) = answer_of(line) {
             let has_second = |credential: &Credential| {
                 has_setting(status, credential.second_key()) == Some(true)
             };
@@ -72,6 +78,25 @@ pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> 
         }
     }
     results
+}
+
+/// `None` unless the member of `line` serves a generated certificate.
+fn has_names_of_file(file: &ClusterFile, line: u64) -> Option<bool> {
+    let tls = ClientTls::new(
+        None,
+        None,
+        Some(file.ca.as_ref()?.certificate.clone().into()),
+    )
+    .ok()?;
+    let http = http_of(file, line);
+    let served = tls.certificate_of(host_of(&http), credentials::connect(&http).ok()?)?;
+    let FoundCertificate::Generated(served) = certificates::examine_der(&served) else {
+        return None;
+    };
+    Some(served.is_issued_with(
+        &file.names,
+        [host_of(&http), host_of(&file.members[&line].peer)],
+    ))
 }
 
 /// `None` for a node of release 0.5.0, which does not say.
@@ -95,7 +120,7 @@ fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem 
             // A node opens its API first. So ask again: it may have started since.
             let is_silent = || {
                 let answers = ClusterAccess::to_lines(file, [line]).statuses();
-                matches!(answers.get(&line), Some(Err(CtlError::NoAnswer(_))))
+                matches!(answers.values().next(), Some(Err(CtlError::NoAnswer(_))))
             };
             if credentials::connect(peer).is_ok() && is_silent() {
                 let http = http_of(file, line);
@@ -111,7 +136,7 @@ fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem 
 
 fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<Problem>, CtlError> {
     let rejects = |why| Ok(Some(Problem::Rejects(why)));
-    let access = ClusterAccess::to_all(file);
+    let access = ClusterAccess::to_lines(file, [line]);
     let in_file = credentials::by_key(file);
     for credential in [Credential::AdminToken, Credential::Token] {
         for key in [credential.key(), credential.second_key()] {
@@ -123,7 +148,7 @@ fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<P
                 (Some(_), Some(false)) if !is_second => return rejects(format!("it has no {key}")),
                 (None, _) | (Some(_), Some(false)) => {}
                 (token @ Some(_), _) => {
-                    if !accepts_token(&access.client_with([line], token)?)? {
+                    if !accepts_token(&access.client_with(token)?)? {
                         return rejects(format!("it answers 401 to the file's {key}"));
                     }
                 }

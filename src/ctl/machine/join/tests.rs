@@ -7,13 +7,14 @@ use super::config::MemberConfig;
 use super::decision::{JoinAction, JoinDecision};
 use super::facts::{JoinFacts, JoinRequest, NodeState, OwnData};
 use super::probe::{ProbeResults, Problem};
-use super::survey::{Corrections, RunningCluster};
-use crate::config::cluster_file::ClusterFile;
+use crate::config::known_members::KnownMembers;
 use crate::config::settings::Secret;
 use crate::ctl::machine::cluster::history::{self, MemberHistory, Subject};
+use crate::ctl::machine::cluster::survey::{Corrections, RunningCluster};
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::samples::{self, assert_steps};
+use crate::ctl::machine::samples::{self, cluster_file as file};
+use crate::ctl::machine::step_names::{assert_steps, assert_undone_up_to};
 use crate::ctl::machine::steps::FileStep;
 use crate::format::wire::api::answers::Member;
 
@@ -40,11 +41,6 @@ fn member(id: u64) -> Member {
     let address = format!("10.0.0.{id}:7000");
     serde_json::from_value(json!({"id": id, "address": address, "voter": true, "last_heard_ms": 1}))
         .unwrap()
-}
-
-/// A file that release 0.5.0 has written.
-fn file() -> ClusterFile {
-    samples::note("cluster-upgraded-3").cluster_file().unwrap()
 }
 
 fn facts(disk: Disk, others: Others) -> JoinFacts {
@@ -80,6 +76,7 @@ fn facts(disk: Disk, others: Others) -> JoinFacts {
             in_force,
             is_complete: true,
         },
+        known: KnownMembers::default(),
         rotating: Vec::new(),
         unfinished: None,
         cluster: match others {
@@ -95,7 +92,7 @@ fn facts(disk: Disk, others: Others) -> JoinFacts {
 fn decide(disk: Disk, others: Others, may_replace: bool) -> Result<JoinDecision, Refusal> {
     facts(disk, others).decide(JoinRequest {
         may_replace,
-        is_learner: false,
+        ..JoinRequest::default()
     })
 }
 
@@ -204,6 +201,26 @@ fn no_cluster_is_founded_if_there_is_a_sign_of_one() {
     ));
 }
 
+#[test]
+fn the_file_that_founded_a_cluster_founds_no_other_once_that_has_changed() {
+    let mut grown = facts(Disk::Empty, Others::Silent);
+    grown.known.members = file().members;
+    grown.file.members.retain(|id, _| *id == 3);
+    assert!(matches!(
+        grown.decide(JoinRequest::default()),
+        Err(Refusal::NoLeader(_))
+    ));
+    let mut rotated = facts(Disk::Empty, Others::Silent);
+    rotated
+        .history
+        .in_force
+        .insert(Subject::Token, "newer".to_owned());
+    assert!(matches!(
+        rotated.decide(JoinRequest::default()),
+        Err(Refusal::OutdatedFile(_))
+    ));
+}
+
 /// What a founder that release 0.5.0 has set up, or a later member, makes of a file after `edit`.
 fn verdict(is_founder: bool, edit: impl FnOnce(&mut JoinFacts)) -> String {
     let mut facts = facts(Disk::Working, ALL);
@@ -280,52 +297,49 @@ fn a_member_is_restarted_only_if_it_must_be_and_is_removed_only_once_its_success
         &[
             "Write",
             "Reload",
-            "Check its directory",
-            "Check its tokens",
-            "Have the cluster store",
+            "AwaitNode",
+            "AwaitCredentials",
+            "AddMember None",
         ],
     );
     assert_steps(
         &plan(Disk::Working, false, true),
         &[
-            "Keep",
+            "Guard",
             "Stop",
             "Write",
-            "Allow",
+            "Unguard",
             "Enable",
             "Start",
-            "Check its directory",
-            "Check its tokens",
-            "Have the cluster store",
+            "AwaitNode",
+            "AwaitCredentials",
+            "AddMember None",
         ],
     );
     assert_steps(
         &plan(Disk::Stopped, true, false),
         &[
-            "Note that this machine becomes node 4",
-            "Keep",
+            "Write /etc/credstore/aspen-node.join.json",
+            "Guard",
             "Stop",
             "Write",
             "Create",
-            "Set the data aside",
-            "Let the node join only",
-            "Allow",
+            "SetAside",
+            "AssignCluster",
+            "Unguard",
             "Enable",
             "Start",
-            "Check its directory",
-            "Check its tokens",
-            "Have the other members remove node 3",
-            "Have the cluster add",
-            "Note that the node has joined",
+            "AwaitNode",
+            "AwaitCredentials",
+            "RemoveMember 3",
+            "AddMember Some(Voter)",
+            "Remove /etc/credstore/aspen-node.join.json",
         ],
     );
 }
 
 #[test]
 fn a_failure_is_undone_until_the_cluster_removes_the_former_member() {
-    samples::assert_undone_up_to(
-        &plan(Disk::Working, false, true),
-        Some("Have the cluster store"),
-    );
-    samples::assert_undone_up_to(&plan(Disk::Stopped, true, false), Some("Check its tokens"));
+    assert_undone_up_to(&plan(Disk::Working, false, true), Some("AddMember None"));
+    assert_undone_up_to(&plan(Disk::Stopped, true, false), Some("AwaitCredentials"));
 }

@@ -1,12 +1,14 @@
 //! `aspenctl join --via`. It works on the members that the cluster has, and on the new lines of the file.
 
+use std::collections::BTreeSet;
+
 use super::decision::JoinAction;
 use super::plan::MemberFacts;
-use super::survey::ClusterSurvey;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::ctl::machine::cluster::survey::ClusterSurvey;
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
@@ -25,22 +27,18 @@ pub(super) fn run_on_all(
     } else {
         "join -"
     };
-    let mut survey = ClusterSurvey::read(&mut file, None, None);
+    let mut survey = ClusterSurvey::read(&ClusterAccess::to_all(&file), &mut file, None, false, []);
     if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
         // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
         let reports: MemberReports<MemberFacts> =
             RemoteMachines::of_file(template, &file).ask(arguments)?;
         reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
-        survey = ClusterSurvey::read(&mut file, None, None);
+        survey = ClusterSurvey::read(&ClusterAccess::to_all(&file), &mut file, None, false, []);
     }
     let reports: MemberReports<MemberFacts> =
         RemoteMachines::of_file(template, &file).dry_run(arguments)?;
     reports::take_ports(&mut file, |id| Some(reports[&id].found.port));
-    let mut plan = plan(
-        &RemoteMachines::of_file(template, &file),
-        &reports,
-        arguments,
-    )?;
+    let mut plan = plan(template, &file, &reports, arguments)?;
     let differences = survey.corrections.lines();
     for difference in &differences {
         plan.found.add_text(
@@ -63,7 +61,8 @@ pub(super) fn run_on_all(
 /// Members with data and founders go first. The others are added one at a time, so that each gets an id
 /// of its own.
 pub(super) fn plan(
-    machines: &RemoteMachines,
+    template: &str,
+    file: &ClusterFile,
     reports: &MemberReports<MemberFacts>,
     arguments: &str,
 ) -> Result<Plan, Refusal> {
@@ -73,18 +72,54 @@ pub(super) fn plan(
     {
         return Err(Refusal::UnlistedMembers(report.found.left_out.clone()));
     }
+    if let Some(id) = members_with(reports, |report| report.found.is_line_taken).first() {
+        return Err(Refusal::IdInUse(*id));
+    }
+    let mut left_behind = BTreeSet::from_iter(
+        reports
+            .values()
+            .flat_map(|report| &report.found.left_behind),
+    );
+    left_behind.retain(|peer| file.members.values().all(|line| line.peer != **peer));
+    if !left_behind.is_empty() {
+        return Err(Refusal::LeftBehind(
+            left_behind.into_iter().cloned().collect(),
+        ));
+    }
+    let machines = &RemoteMachines::of_file(template, file);
     let mut plan = plan_of(machines, reports, "join");
     let with_action = |action| members_with(reports, |report| report.found.action == action);
     let step = |ids, what| remote_step(machines, ids, arguments, what);
     let apply = "Apply the file and renew the certificate";
+    // The leader may dial a member's old address until its own turn, so a member that moves waits for
+    // nobody at first.
+    let has_others = with_action(JoinAction::Keep).len() > 1;
+    let moving = members_with(reports, |report| report.found.moves && has_others);
     if reports.values().any(|report| report.found.changes_secret) {
         // Members with different secrets cannot talk to each other.
         plan.add_all(step(with_action(JoinAction::Keep), apply));
     } else {
         // A restart of all at once would interrupt the cluster.
-        for id in with_action(JoinAction::Keep) {
+        for id in &moving {
+            plan.add_all(remote_step(
+                machines,
+                vec![*id],
+                &format!("{arguments} --with-others"),
+                apply,
+            ));
+        }
+        for id in with_action(JoinAction::Keep)
+            .into_iter()
+            .filter(|id| !moving.contains(id))
+        {
             plan.add_all(step(vec![id], apply));
         }
+    }
+    for id in moving {
+        plan.add_all(step(
+            vec![id],
+            "Have the cluster store the new address of the node",
+        ));
     }
     plan.add_all(step(with_action(JoinAction::Found), "Found the cluster"));
     for id in with_action(JoinAction::Join) {
@@ -110,15 +145,28 @@ mod tests {
             changes_secret: false,
             has_own_certificate: false,
             left_out: Vec::new(),
+            moves: false,
+            is_line_taken: false,
+            left_behind: BTreeSet::new(),
         });
         change(&mut found[1]);
-        plan(&samples::machines(), &samples::reports(found), "join")
+        plan(
+            "false {host}",
+            &samples::cluster_file(),
+            &samples::reports(found),
+            "join",
+        )
     }
 
     #[test]
     fn members_act_one_at_a_time_unless_they_need_each_other() {
         use JoinAction::{Found, Join, Keep};
-        let cases: [(_, Change, &str); 5] = [
+        let cases: [(_, Change, &str); 6] = [
+            (
+                [Keep; 3],
+                |found| found.moves = true,
+                "[2] join --with-others; [1] join; [3] join; [2] join",
+            ),
             ([Found; 3], |_| {}, "[1, 2, 3] join"),
             ([Keep; 3], |_| {}, "[1] join; [2] join; [3] join"),
             ([Join, Join, Keep], |_| {}, "[3] join; [1] join; [2] join"),

@@ -1,32 +1,43 @@
 //! `aspenctl restore --replace`: a backup takes the place of the service's own data.
 
+pub(super) mod members;
 mod plan;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use self::members::MemberSources;
 use self::plan::RestoreFacts;
+use super::cluster::access::ClusterAccess;
+use super::cluster::survey::{ClusterSurvey, api_of, line_of};
+use super::cluster::{file, is_local};
 use super::facts::nodes::{FoundNode, MachineFacts};
 use super::facts::start::Space;
 use super::lock::take_machine;
 use super::own_service::OwnService;
-use super::plan::FactSheet;
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::steps::data;
 use super::summary;
+use crate::config::cluster_file::MemberLine;
+use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
+use crate::config::sections::Sections;
 use crate::config::settings::Backend;
 use crate::ctl::commands::restore::RestoreOptions;
 use crate::ctl::commands::verify_backup;
+use crate::ctl::connection::client::{Client, STATUS, ask_in_parallel};
 use crate::ctl::error::CtlError;
+use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::migration::summary::DataSummary;
+use crate::statefile::reader::{FileRole, Source};
 use crate::typed::standard_stream;
 
 pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
@@ -37,14 +48,15 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let own = OwnService::choose(&machine, unit, "restore --from BACKUP --replace")?;
     let facts = read_facts(&own, from, &machine)?;
     plan::plan(&own, &facts)?.carry_out(consent, json, || {
-        let mut sheet = FactSheet::new(format!(
-            "Done. {} serves the backup. Make a new backup now: a repair cannot use older ones.",
+        let outcome = format!(
+            "{} serves the backup. Make a new backup now: a repair cannot use older ones.",
             own.service.unit()
-        ));
+        );
+        let mut sheet = summary::done_unless_left_behind(&outcome, &left_behind(&own, &facts));
         summary::add_result(&mut sheet, &own.data_dir());
         if facts.is_member() {
             let join = plan::join_command(&own);
-            let text = format!("on each other member: {join}");
+            let text = format!("on each other member, or here with --via 'ssh {{host}}': {join}");
             sheet.add("next", &text, json!({"next": join}));
         }
         sheet
@@ -66,13 +78,16 @@ fn read_facts(
     let backup = verify_backup::examine(&path)?;
     let bytes = durable::metadata(&path).map_or(0, |file| file.len());
     let files_that_choose_redb = machine.node(&unit).map(FoundNode::files_that_choose_redb);
+    let data = DataSummary::read(&dir).ok().flatten();
+    let sources = read_members(own, &loaded.settings, data.as_ref(), &path);
     Ok(RestoreFacts {
+        former: sources.choose(is_local),
         settings: loaded.settings.clone(),
         backup_keys: backup.keys,
         backed_up_at: backup.backed_up_at.clone(),
         backup_report: json!(backup),
         backup: path,
-        data: DataSummary::read(&dir).ok().flatten(),
+        data,
         space: Space::read(dir.path(), bytes + RESERVE_BYTES),
         files_that_choose_redb: files_that_choose_redb.unwrap_or_default(),
         config_names_other_backend: rewrite::names_other_backend(
@@ -80,6 +95,90 @@ fn read_facts(
             Backend::Sqlite,
         ),
     })
+}
+
+fn read_members(
+    own: &OwnService,
+    settings: &Sections,
+    data: Option<&DataSummary>,
+    backup: &Path,
+) -> MemberSources {
+    let lines_of = |membership: Membership| {
+        let nodes = membership.nodes.into_iter();
+        BTreeMap::from_iter(nodes.map(|(id, node)| {
+            (
+                id,
+                MemberLine {
+                    peer: node.addr,
+                    http: None,
+                },
+            )
+        }))
+    };
+    let copy = file::copy_of(&own.service);
+    let known = KnownMembers::read(&own.config_file());
+    let running = copy.clone().and_then(|mut file| {
+        ClusterSurvey::read(
+            &ClusterAccess::to_all(&file),
+            &mut file,
+            None,
+            false,
+            known.lines(),
+        )
+        .cluster?
+        .members
+    });
+    let backup = Source::peek(backup, FileRole::StateMachine).ok();
+    let in_backup = backup.and_then(|source| source.metadata_without_ttls().ok()?.membership);
+    let id = settings.node.id;
+    MemberSources {
+        id,
+        listen: settings.cluster.peer_listen,
+        configured: settings
+            .cluster
+            .initial_members
+            .get(&id)
+            .map(|line| line.peer.clone()),
+        running: running
+            .iter()
+            .flatten()
+            .map(|member| (member.id, line_of(member)))
+            .collect(),
+        in_data: lines_of(data.map(|data| data.membership.clone()).unwrap_or_default()),
+        in_backup: lines_of(in_backup.unwrap_or_default().membership),
+        known,
+        copy,
+    }
+}
+
+/// The peer addresses of the former members that still serve their cluster. They are asked with the node's
+/// own token, because a cluster that was set up manually has no file.
+fn left_behind(own: &OwnService, facts: &RestoreFacts) -> BTreeSet<String> {
+    let settings = &facts.settings;
+    let scheme = if settings.http.tls().is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let configured = settings
+        .cluster
+        .initial_members
+        .values()
+        .map(|line| line.http.clone());
+    let others = facts
+        .former
+        .members
+        .values()
+        .filter(|line| line.peer != facts.former.own_peer);
+    let mut survey = ClusterSurvey::default();
+    survey.explore(others.map(api_of).chain(configured), |addresses| {
+        let answers = ask_in_parallel(addresses, |address| {
+            Client::of_node(settings)?.ask_briefly(&format!("{scheme}://{address}"), STATUS)
+        });
+        addresses.iter().cloned().zip(answers).collect()
+    });
+    let restored = own.status().and_then(|status| status.cluster_id);
+    survey.outside_of(&restored.unwrap_or_default(), None)
 }
 
 /// The absolute path of the backup.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use super::members::FormerCluster;
 use crate::config::rewrite::NewSetting;
 use crate::config::sections::Sections;
 use crate::ctl::machine::facts::start::Space;
@@ -27,6 +28,7 @@ pub(super) struct RestoreFacts {
     pub(super) backup_report: Value,
     /// The present data, if it can be read.
     pub(super) data: Option<DataSummary>,
+    pub(super) former: FormerCluster,
     pub(super) space: Space,
     /// Scripts, units and environment files.
     pub(super) files_that_choose_redb: Vec<PathBuf>,
@@ -39,14 +41,25 @@ impl RestoreFacts {
             .data
             .as_ref()
             .map_or(0, |data| data.membership.nodes.len());
-        self.settings.cluster.initial_members.len() > 1 || stored > 1
+        self.settings.cluster.initial_members.len() > 1
+            || stored > 1
+            || self.former.members.len() > 1
     }
 }
 
 pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refusal> {
     let dir = own.data_dir();
-    let peer = peer_address(&facts.settings, facts.data.as_ref());
+    let peer = facts.former.own_peer.clone();
     let mut plan = describe(own, facts, &peer)?;
+    if let Some(copy) = &facts.former.new_copy {
+        let peers = Vec::from_iter(copy.members.values().map(|line| line.peer.as_str()));
+        let purpose = format!("List {} in the member's cluster file", peers.join(", "));
+        plan.add(FileStep::write_private(
+            own.service.cluster_file(),
+            copy.to_text(),
+            &purpose,
+        ));
+    }
     plan.add_all(own.stop_steps());
     if facts.data.is_none() {
         plan.add(DataStep::Create(dir.clone()));
@@ -130,20 +143,4 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
         after_failure: "The former data is set aside, not deleted. Remove the cause, and run the command again.".to_owned(),
         ..Plan::default()
     })
-}
-
-/// Where the other members reach this node: as it is configured, else as it is stored.
-fn peer_address(settings: &Sections, data: Option<&DataSummary>) -> String {
-    let id = settings.node.id;
-    let listen = settings.cluster.peer_listen;
-    let configured = settings
-        .cluster
-        .initial_members
-        .get(&id)
-        .map(|it| it.peer.clone());
-    let stored = data
-        .and_then(|it| it.membership.nodes.get(&id))
-        .map(|it| it.addr.clone());
-    let stored = stored.filter(|address| address.ends_with(&format!(":{}", listen.port())));
-    configured.or(stored).unwrap_or_else(|| listen.to_string())
 }

@@ -82,14 +82,15 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
                 legacy.find(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
             let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
             let mut plan = Plan::nothing_to_do(&format!("{} is a legacy node", legacy.unit.name));
+            let mut has_leader = None;
             if options.part == Some(RollbackPart::Leader) {
                 let addresses = legacy
                     .process
                     .iter()
                     .flat_map(|process| &process.listens_on);
-                let has_leader = addresses.copied().find_map(leader::has_leader);
-                plan.found.add_fields(json!({"has_leader": has_leader}));
+                has_leader = addresses.copied().find_map(leader::has_leader);
             }
+            via::report_legacy_node(&mut plan, has_leader);
             plan.carry_out(&options.consent, json, FactSheet::default)
         }
         [note] => {

@@ -5,7 +5,8 @@ use super::facts::{DataFigures, DataState, RollbackFacts};
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::samples::{self, LEGACY_PROGRAM, assert_order, assert_steps};
+use crate::ctl::machine::samples::{self, LEGACY_PROGRAM};
+use crate::ctl::machine::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::format::Kind;
 use crate::migration::legacy::limits::DataShape;
 
@@ -72,24 +73,24 @@ fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
     assert_steps(
         &plan("aspen-node-upgraded", |_| {}).unwrap(),
         &[
-            "Note that the rollback has begun",
+            "Write /etc/aspen-upgrade/",
             "Rename /usr/local/bin/aspen-node.legacy",
-            "Keep aspen-node.service from starting",
+            "Guard aspen-node.service",
             "Disable aspen-node.service",
             "Stop aspen-node.service",
-            "Copy all keys",
-            "Set the present data files aside",
-            "Give the data",
-            "End the packaged service's access",
+            "ConvertForLegacy",
+            "Swap",
+            "Give",
+            "Remove aspen-node.service.d/10-",
             "Rename /etc/aspen/config.toml to",
             "Rename /etc/aspen/config.toml.before-upgrade",
-            "Rename /etc/systemd/system/aspen-node.service.before-upgrade",
-            "Choose the backend sqlite",
-            "Have aspen-node.service read that file",
-            "Allow aspen-node.service to start",
+            "Rename aspen-node.service.before-upgrade",
+            "Write aspen-node.service.d/zz-aspenctl-rollback.env",
+            "Write aspen-node.service.d/zz-aspenctl-rollback.conf",
+            "Unguard aspen-node.service",
             "Enable aspen-node.service",
             "Start aspen-node.service",
-            "Wait until the legacy node",
+            "AwaitLegacy",
             "Rename /etc/aspen-upgrade/aspen-node.service.json",
         ],
     );
@@ -103,53 +104,53 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
             |_| {},
             &[
                 "Stop aspen-node",
-                "Allow aspen-node",
-                "Allow kv",
+                "Unguard aspen-node",
+                "Unguard kv",
                 "Start kv",
             ],
-            &["Keep kv"],
+            &["Guard kv"],
         ),
         (
             "kv-upgraded",
             |facts| without(facts, "guard"),
-            &["Keep kv", "Stop kv", "Copy"],
+            &["Guard kv", "Stop kv", "ConvertForLegacy"],
             &[],
         ),
         (
             "kv-upgraded",
             |facts| facts.data = DataState::InUseByLegacyNode,
-            &["Allow kv"],
-            &["Stop", "Start", "Copy"],
+            &["Unguard kv"],
+            &["Stop", "Start", "ConvertForLegacy"],
         ),
         (
             "kv-upgraded",
             |facts| facts.data = DataState::Swapping,
-            &["Set the present"],
-            &["Copy"],
+            &["Swap"],
+            &["ConvertForLegacy"],
         ),
         (
             "kv-upgraded",
             |facts| facts.data = DataState::FitsLegacyNode,
             &["Give"],
-            &["Copy", "Set the present"],
+            &["ConvertForLegacy", "Swap"],
         ),
         (
             "kv-upgraded",
             |facts| facts.files_that_choose_redb = vec!["/opt/run".into()],
-            &["Change the backend", "Allow kv"],
+            &["ChooseSqlite", "Unguard kv"],
             &[],
         ),
         (
             "cluster-upgraded-2",
             |_| {},
-            &["Stop", "Wait until all members", "Set the present"],
-            &["Copy"],
+            &["Stop", "ExchangeLegacyFiles", "Swap"],
+            &["ConvertForLegacy"],
         ),
         (
             "cluster-rollback-interrupted-2",
             |facts| facts.data = DataState::Swapping,
-            &["Set the present"],
-            &["Wait until all"],
+            &["Swap"],
+            &["ExchangeLegacyFiles"],
         ),
     ];
     for (note, change, present, absent) in cases {
@@ -210,12 +211,12 @@ fn a_rollback_that_could_not_end_is_refused() {
 #[test]
 fn a_failure_is_undone_unless_other_members_may_rely_on_this_one() {
     let cases: [(&str, Change, Option<&str>); 4] = [
-        ("kv-upgraded", |_| {}, Some("Wait until the legacy node")),
+        ("kv-upgraded", |_| {}, Some("AwaitLegacy")),
         ("kv-upgraded", |facts| facts.is_service_up = false, None),
         ("cluster-upgraded-1", |_| {}, Some("Stop")),
         ("cluster-rollback-interrupted-1", |_| {}, None),
     ];
     for (note, change, last) in cases {
-        samples::assert_undone_up_to(&plan(note, change).unwrap(), last);
+        assert_undone_up_to(&plan(note, change).unwrap(), last);
     }
 }

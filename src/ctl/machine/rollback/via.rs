@@ -48,7 +48,7 @@ pub(super) enum RollbackPart {
 }
 
 /// How far a member has come.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum MemberState {
     NeedsFiles,
@@ -57,15 +57,20 @@ enum MemberState {
     /// They are in place, at least in part.
     Swapped,
     /// It is a legacy node.
-    #[default]
     Runs,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+/// What a member reports.
+#[derive(Debug, Serialize, Deserialize)]
 struct MemberFacts {
     state: MemberState,
     has_leader: Option<bool>,
+}
+
+pub(super) fn report_legacy_node(plan: &mut Plan, has_leader: Option<bool>) {
+    let state = MemberState::Runs;
+    plan.found
+        .add_fields(json!(MemberFacts { state, has_leader }));
 }
 
 pub(super) fn run_on_all(
@@ -244,7 +249,10 @@ pub(super) fn plan_of_part(
         };
     }
     let mut plan = super::plan::plan(&facts, machine, None)?;
-    plan.found.add_fields(json!({"state": state}));
+    plan.found.add_fields(json!(MemberFacts {
+        state,
+        has_leader: None
+    }));
     if part == RollbackPart::Prepare {
         let swap = plan
             .steps

@@ -1,8 +1,5 @@
 //! A member's part in a rotation.
 
-use std::collections::BTreeMap;
-
-use super::plan::{self, Fingerprints, Round};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
@@ -79,16 +76,6 @@ impl RotatingMember {
             pair,
             file,
         })
-    }
-
-    /// The rounds that the members with these `states` go through.
-    pub(super) fn rounds(
-        &self,
-        is_finish: bool,
-        states: &BTreeMap<u64, Fingerprints>,
-    ) -> Result<Vec<Round>, Refusal> {
-        let fresh = file::random_secret();
-        plan::rounds(self.credential, is_finish, &self.pair, states, &fresh)
     }
 
     /// The steps that give the node `pair` in place of `former`. The current value is written first: it is

@@ -11,11 +11,13 @@ use std::io::Read as _;
 use std::path::Path;
 
 use clap::Args;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use self::member::RotatingMember;
-use self::plan::{Fingerprints, Round};
+use self::plan::{Fingerprints, Round, holder_of_new_token, rounds};
 use super::cluster::credentials::{Credential, CredentialPair};
+use super::cluster::file::random_secret;
 use super::cluster::host_of;
 use super::cluster::via::{MemberReports, RemoteMachines, parse_template};
 use super::facts::nodes::MachineFacts;
@@ -47,8 +49,18 @@ pub(crate) struct RotateOptions {
     /// --via gives this member the values on standard input
     #[arg(long, hide = true, conflicts_with_all = ["via", "unit", "finish"])]
     id: Option<u64>,
+    /// --via needs the new token that this member has
+    #[arg(long, hide = true, requires = "id")]
+    send_new_token: bool,
     #[command(flatten)]
     consent: ConsentOptions,
+}
+
+/// What a member reports.
+#[derive(Serialize, Deserialize)]
+struct MemberFacts {
+    values: Fingerprints,
+    new_token: Option<String>,
 }
 
 pub(crate) fn run(options: &RotateOptions, json: bool) -> Result<bool, CtlError> {
@@ -63,7 +75,7 @@ pub(crate) fn run(options: &RotateOptions, json: bool) -> Result<bool, CtlError>
         ));
     }
     if let Some(id) = options.id {
-        return run_as_member(*credential, id, consent, json);
+        return run_as_member(options, id, json);
     }
     require_root_and_systemd()?;
     // With --via, the command of this machine's own member needs the lock.
@@ -92,9 +104,15 @@ fn plan_for_one(member: &RotatingMember, is_finish: bool) -> Result<Plan, CtlErr
         )));
     }
     let states = BTreeMap::from([(member.id, Fingerprints::of(credential, &member.pair))]);
-    let mut plan = describe(member, is_finish);
+    let mut plan = describe(member, is_finish, None);
     let mut former = member.pair.clone();
-    for round in member.rounds(is_finish, &states)? {
+    for round in rounds(
+        credential,
+        is_finish,
+        &member.pair,
+        &states,
+        &random_secret(),
+    )? {
         plan.add_all(member.steps(&former, &round.pair));
         former = round.pair;
     }
@@ -117,40 +135,70 @@ fn plan_for_all(
         input: Secret::new(""),
     };
     let arguments = format!("rotate {}", credential.name());
-    let reports: MemberReports<Fingerprints> = machines.dry_run(&arguments)?;
-    let states = reports
-        .into_iter()
-        .map(|(id, report)| (id, report.found))
-        .collect();
-    let mut plan = describe(member, is_finish);
-    for Round { pair, purpose } in member.rounds(is_finish, &states)? {
+    let states = states_of(&machines, &arguments)?;
+    let mut pending = None;
+    if let Some(holder) = holder_of_new_token(credential, &member.pair, &states) {
+        let mut machine = machines.clone();
+        machine.hosts.retain(|id, _| *id == holder);
+        let reports = machine.dry_run::<MemberFacts>(&format!("{arguments} --send-new-token"))?;
+        pending = reports[&holder].found.new_token.as_deref().map(Secret::new);
+    }
+    let mut plan = describe(member, is_finish, pending.as_ref());
+    let fresh = pending.unwrap_or_else(random_secret);
+    for Round { pair, purpose } in rounds(credential, is_finish, &member.pair, &states, &fresh)? {
         machines.input =
             Secret::new(&json!(Vec::from_iter(pair.values().map(Secret::reveal))).to_string());
         plan.add_all(remote_step(&machines, machines.ids(), &arguments, purpose));
     }
+    plan.recheck = Some(Box::new(move || {
+        if states_of(&machines, &arguments)? != states {
+            return Err(changed_meanwhile(credential));
+        }
+        Ok(())
+    }));
     Ok(plan)
 }
 
+fn states_of(
+    machines: &RemoteMachines,
+    arguments: &str,
+) -> Result<BTreeMap<u64, Fingerprints>, CtlError> {
+    let reports: MemberReports<MemberFacts> = machines.dry_run(arguments)?;
+    Ok(reports
+        .into_iter()
+        .map(|(id, report)| (id, report.found.values))
+        .collect())
+}
+
+fn changed_meanwhile(credential: Credential) -> CtlError {
+    let why = "another command has changed it meanwhile. Run this one again".to_owned();
+    Refusal::NotRotatable(credential.key(), why).into()
+}
+
 /// A dry run only reports which values the member has.
-fn run_as_member(
-    credential: Credential,
-    id: u64,
-    consent: &ConsentOptions,
-    json: bool,
-) -> Result<bool, CtlError> {
+fn run_as_member(options: &RotateOptions, id: u64, json: bool) -> Result<bool, CtlError> {
+    let (credential, consent) = (options.credential, &options.consent);
     let _lock = take_machine(consent)?;
     let member = RotatingMember::read(
         OwnService::with_id(&MachineFacts::read(None)?, id)?,
         credential,
     )?;
     let mut plan = Plan::default();
-    plan.found
-        .add_fields(json!(Fingerprints::of(credential, &member.pair)));
+    let second = member.pair.second.as_ref();
+    let mut found = MemberFacts {
+        values: Fingerprints::of(credential, &member.pair),
+        new_token: None,
+    };
+    if options.send_new_token {
+        found.new_token = second.map(|token| token.reveal().to_owned());
+    }
+    plan.found.add_fields(json!(found));
     if !consent.dry_run {
         let pair = read_pair()?;
-        if !member.pair.values().any(|value| *value == pair.current) {
-            let why = "another command has changed it meanwhile".to_owned();
-            return Err(Refusal::NotRotatable(credential.key(), why).into());
+        let drops_new_token = credential != Credential::Secret
+            && second.is_some_and(|new| pair.values().all(|value| value != new));
+        if drops_new_token || !member.pair.values().any(|value| *value == pair.current) {
+            return Err(changed_meanwhile(credential));
         }
         plan.add_all(member.steps(&member.pair, &pair));
     }
@@ -170,11 +218,12 @@ fn read_pair() -> Result<CredentialPair, CtlError> {
     Ok(CredentialPair::new(current, values.get(1)))
 }
 
-/// A plan without steps.
-fn describe(member: &RotatingMember, is_finish: bool) -> Plan {
+/// A plan without steps. `pending` is a new token that only other members have.
+fn describe(member: &RotatingMember, is_finish: bool, pending: Option<&Secret>) -> Plan {
+    let new_token = member.pair.second.as_ref().or(pending);
     let key = member.credential.key();
     let mut plan = Plan {
-        found: FactSheet::new(match (member.credential, is_finish, &member.pair.second) {
+        found: FactSheet::new(match (member.credential, is_finish, new_token) {
             (Credential::Secret, ..) => {
                 format!("The members get a new {key}. No node is restarted.")
             }

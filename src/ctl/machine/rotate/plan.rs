@@ -40,7 +40,24 @@ pub(in crate::ctl::machine) struct Round {
     pub(crate) purpose: &'static str,
 }
 
-/// `own` are the values on this machine, and `members` those of all. `fresh` has never been used.
+/// A member that has the new token of a rotation, if this machine has missed it. Clients may use it already.
+pub(in crate::ctl::machine) fn holder_of_new_token(
+    credential: Credential,
+    own: &CredentialPair,
+    members: &BTreeMap<u64, Fingerprints>,
+) -> Option<u64> {
+    if credential == Credential::Secret || own.second.is_some() {
+        return None;
+    }
+    let current = Fingerprints::of(credential, own).current;
+    let holder = members
+        .iter()
+        .find(|(_, member)| member.current == current && member.second.is_some());
+    holder.map(|(id, _)| *id)
+}
+
+/// `own` are the values on this machine, and `members` those of all. `fresh` is the token of
+/// [`holder_of_new_token`], or else a value that has never been used.
 pub(in crate::ctl::machine) fn rounds(
     credential: Credential,
     is_finish: bool,
@@ -98,6 +115,15 @@ pub(in crate::ctl::machine) fn rounds(
             ));
         }
         let new = own.second.as_ref().unwrap_or(fresh);
+        let wanted = Fingerprints::of(credential, &CredentialPair::new(&own.current, Some(new)));
+        if let Some(id) = find(&|member| member.second.is_some() && *member != wanted) {
+            let why = format!(
+                "node {id} has another new token than other members. Keep the one that your clients have: \
+                 where {} differs, remove it from /etc/credstore, and restart the node",
+                credential.second_key()
+            );
+            return Err(Refusal::NotRotatable(key, why));
+        }
         return Ok(vec![round(
             &own.current,
             Some(new),

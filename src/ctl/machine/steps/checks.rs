@@ -111,9 +111,7 @@ fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {
     let client = Client::of_node(settings)?;
     let endpoint = &client.endpoints()[0];
     if durable::exists(&DataDir::new(&settings.node.data_dir).live_migration_unfinished()) {
-        output::stderr_line(
-            "The node serves while it migrates. If you end this command, it goes on.",
-        );
+        output::progress("The node serves while it migrates. If you end this command, it goes on.");
         // If the migration has failed again, the wait says why.
         let _ = wait_migration::retry(&client, endpoint);
     }

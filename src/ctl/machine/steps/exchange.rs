@@ -24,10 +24,10 @@ use super::{FileStep, legacy_files};
 use crate::config::cluster_file::ClusterFile;
 use crate::config::settings::Protection;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::NOTICE_DELAY;
 use crate::ctl::machine::cluster::credentials::{self, Credential};
 use crate::ctl::machine::cluster::listen_address;
 use crate::ctl::machine::note::{MemberNote, UpgradeNote};
+use crate::ctl::machine::wait::NOTICE_DELAY;
 use crate::ctl::output;
 use crate::fs::names::DataDir;
 use crate::os::threads::{self, SetOnDrop};
@@ -168,7 +168,7 @@ impl Exchange<'_> {
                         )));
                     }
                     if !has_told && heard_at.elapsed() > NOTICE_DELAY {
-                        output::stderr_line(&format!(
+                        output::progress(&format!(
                             "Waiting for the other members. Run the command there too, if you have not. So far: {why}"
                         ));
                         has_told = true;

@@ -7,8 +7,9 @@ use crate::config::sections::Sections;
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::{ClusterAccess, patiently};
+use crate::ctl::machine::cluster::access::ClusterAccess;
 use crate::ctl::machine::cluster::via::RemoteMachines;
+use crate::ctl::machine::wait::patiently;
 use crate::format::wire::api::requests::Role;
 
 /// A request to the cluster, or to the machines of its members.

@@ -23,7 +23,7 @@ pub(super) use self::checks::{ExpectedData, ExpectedNode};
 pub(super) use self::data::DataStep;
 pub(super) use self::files::FileStep;
 pub(super) use self::members::ClusterStep;
-pub(super) use self::reload::ExpectedCredentials;
+pub(super) use self::reload::{ExpectedCredentials, serves_other_certificate};
 pub(super) use self::units::UnitStep;
 use crate::ctl::error::CtlError;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use super::running::POLL_INTERVAL;
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
-use crate::config::{CredentialUpdate, credential_update_file};
-use crate::ctl::connection::client::Client;
+use crate::config::{CredentialUpdate, LoadedConfig, credential_update_file};
+use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::credentials::{
@@ -16,6 +16,7 @@ use crate::ctl::machine::cluster::credentials::{
 };
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::systemd::{UnitFacts, systemctl};
+use crate::ctl::machine::wait::{PATIENCE, wait_for};
 use crate::fs::durable::system_files;
 use crate::os::exit::Exit;
 
@@ -45,6 +46,45 @@ pub(super) fn reload(unit: &str) -> Result<(), CtlError> {
         system_files::write_file(&file, &json, 0o400, Some(service::owner()?))?;
     }
     systemctl(&["reload", "--", unit]).map(drop)
+}
+
+/// The state of the unit is read only now: at a boot, the node starts while its certificate is renewed.
+pub(super) fn reload_certificate(service: &PackagedService) -> Result<(), CtlError> {
+    let name = service.unit();
+    let unit = wait_for(&name, PATIENCE, || match UnitFacts::of(&name)? {
+        unit if unit.sub_state.starts_with("start") => {
+            Err(CtlError::Transient(format!("{name} is starting")))
+        }
+        unit => Ok(unit),
+    })?;
+    // After a rollback, a unit of this name is the legacy node's, which a reload would end.
+    if !matches!(unit.active_state.as_str(), "active" | "reloading") || !unit.reports_readiness {
+        return Ok(());
+    }
+    systemctl(&["reload", "--", &name])?;
+    wait_for(&name, RELOAD_TIMEOUT, || {
+        if serves_other_certificate(service) {
+            return Err(CtlError::Transient(format!(
+                "{name} still serves its former certificate. journalctl -u {name} may say why"
+            )));
+        }
+        Ok(())
+    })
+}
+
+/// Whether a running node may not have loaded the certificate in its file.
+pub(in crate::ctl::machine) fn serves_other_certificate(service: &PackagedService) -> bool {
+    if !UnitFacts::of(&service.unit()).is_ok_and(|unit| unit.is_up() && unit.reports_readiness) {
+        return false;
+    }
+    let Ok(loaded) = LoadedConfig::of_local_node([], &service.config_file()) else {
+        // No reload succeeds with such a configuration.
+        return true;
+    };
+    // This client takes only the certificate that is in the node's file now.
+    let answer = Client::of_node(&loaded.settings)
+        .and_then(|client| client.send(&client.endpoints()[0], HttpRequest::get("/livez")));
+    matches!(answer, Err(CtlError::Protocol { .. }))
 }
 
 /// The tokens, the secret and the certificate that a node must have.

@@ -5,20 +5,18 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::checks::{self, ExpectedNode};
-use super::reload::{ExpectedCredentials, reload};
+use super::reload::{ExpectedCredentials, reload, reload_certificate};
 use super::running::{POLL_INTERVAL, failure_of, stop};
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::service::LOCAL_UNITS;
+use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService};
 use crate::ctl::machine::systemd::{self, UnitFacts, systemctl};
+use crate::ctl::machine::wait::NOTICE_DELAY;
 use crate::ctl::{output, progress};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-
-/// From then on, the operator is told what a start waits for.
-const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 /// A command to systemd, or a wait for the node of a unit.
 #[derive(Debug)]
@@ -38,7 +36,7 @@ pub(in crate::ctl::machine) enum UnitStep {
     /// Has a running node load its secrets and its certificate.
     Reload(String),
     /// Has it load only its certificate. An unattended command must not apply a half-edited credential.
-    ReloadCertificate(String),
+    ReloadCertificate(PackagedService),
     /// Waits until a node of this release serves, and checks it.
     AwaitNode(Box<ExpectedNode>),
     /// Waits until a node has these credentials, and no others.
@@ -78,14 +76,14 @@ impl UnitStep {
             Self::StartAgain(units) => {
                 for unit in units {
                     if let Err(error) = systemctl(&["start", "--no-block", "--", unit]) {
-                        output::stderr_line(&format!("Warning: {error}"));
+                        output::progress(&format!("Warning: {error}"));
                     }
                 }
                 Ok(())
             }
             Self::Restart(unit) => run_job("restart", unit),
             Self::Reload(unit) => reload(unit),
-            Self::ReloadCertificate(unit) => systemctl(&["reload", "--", unit]).map(drop),
+            Self::ReloadCertificate(service) => reload_certificate(service),
             Self::AwaitCredentials(expected) => expected.wait_and_check(),
             Self::AwaitNode(node) => node.wait_and_check(),
             Self::AwaitLegacy { unit, dir, listen } => checks::await_legacy(unit, dir, *listen),
@@ -108,7 +106,7 @@ impl UnitStep {
                 steps
             }
             Self::Reload(unit) => vec![Self::Reload(unit.clone())],
-            Self::ReloadCertificate(unit) => vec![Self::ReloadCertificate(unit.clone())],
+            Self::ReloadCertificate(service) => vec![Self::ReloadCertificate(service.clone())],
             // The unit is in that state already.
             Self::Enable { .. } | Self::Disable(_) | Self::Stop(_) | Self::Start(_) => Vec::new(),
             Self::StartAgain(_)
@@ -149,7 +147,8 @@ impl fmt::Display for UnitStep {
             Self::Start(unit) => write!(f, "Start {unit}"),
             Self::StartAgain(units) => write!(f, "Start {} again", units.join(", ")),
             Self::Restart(unit) => write!(f, "Restart {unit}"),
-            Self::Reload(unit) | Self::ReloadCertificate(unit) => write!(f, "Reload {unit}"),
+            Self::Reload(unit) => write!(f, "Reload {unit}"),
+            Self::ReloadCertificate(service) => write!(f, "Reload {} if it runs, and check its certificate", service.unit()),
             Self::AwaitNode(node) if node.data.is_some() => {
                 f.write_str("Wait until it serves from SQLite, and check its directory, address and keys")
             }
@@ -205,7 +204,7 @@ fn run_job(verb: &str, unit: &str) -> Result<(), CtlError> {
         if notice_at.take_if(|at| Instant::now() > *at).is_some() {
             let notice =
                 format!("Waiting for {unit}. systemctl status {unit} shows how far it is.");
-            bar.suspend(|| output::stderr_line(&notice));
+            bar.suspend(|| output::progress(&notice));
         }
         if !bar.is_hidden() {
             let status = UnitFacts::of(unit)?.status_text;

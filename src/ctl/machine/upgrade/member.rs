@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::config::cluster_file::ClusterFile;
@@ -18,6 +19,19 @@ use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::summary::DataSummary;
+
+/// What a member reports to `--via`. One that has no legacy node reports the default.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct MemberFacts {
+    pub(super) port: Option<u16>,
+    /// Whether no upgrade has begun there.
+    pub(super) is_new: bool,
+    pub(super) running: bool,
+    pub(super) has_lost_writes: bool,
+    pub(super) applied: Option<u64>,
+    pub(super) members: Option<BTreeSet<u64>>,
+    pub(super) voters: BTreeSet<u64>,
+}
 
 /// Checks `file` against the legacy node's data, and notes it in `note`.
 pub(super) fn note(
@@ -93,22 +107,33 @@ fn guess_ports(file: &mut ClusterFile, membership: &Membership, own_id: u64, own
     }
 }
 
-/// Adds the member's place in its cluster, also for the command that compares all members.
-pub(super) fn describe(sheet: &mut FactSheet, note: &MemberNote, data: Option<&DataSummary>) {
-    let membership = data.map(|it| it.membership.clone()).unwrap_or_default();
-    let members: Vec<_> = membership.nodes.keys().collect();
+/// Adds the node's place in its cluster, also for the command that compares all members.
+pub(super) fn describe(
+    sheet: &mut FactSheet,
+    note: &UpgradeNote,
+    data: Option<&DataSummary>,
+    is_new: bool,
+    running: bool,
+) {
+    let membership = data.map(|data| data.membership.clone()).unwrap_or_default();
+    let members = Vec::from_iter(membership.nodes.keys().copied());
     let voters = voters_of(&membership);
     let mut text = format!("the members {members:?}, of which {} vote", voters.len());
     if members.is_empty() {
         "this node was never reached, and gets all data from the others".clone_into(&mut text);
     }
-    let fields = json!({
-        "members": members,
-        "voters": voters,
-        "applied": data.and_then(|it| it.applied).map(|it| it.index),
-        "has_lost_writes": note.rejoins_as.is_some(),
-    });
-    sheet.add("cluster", &text, fields);
+    if note.member.is_some() {
+        sheet.add("cluster", &text, json!({}));
+    }
+    sheet.add_fields(json!(MemberFacts {
+        port: Some(note.listen.port()),
+        is_new,
+        running,
+        has_lost_writes: note.must_rejoin(),
+        applied: data.and_then(|data| data.applied).map(|id| id.index),
+        members: Some(BTreeSet::from_iter(members)),
+        voters,
+    }));
 }
 
 /// Removes a member that has lost writes, and sets its data aside, once the others have a leader.

@@ -153,9 +153,14 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
     }
     figures::add_clients(&mut plan.found, settings);
     let data = facts.data.as_ref();
-    if let Some(member) = &note.member {
-        member::describe(&mut plan.found, member, data);
-    }
+    let is_running = machine.running_legacy_node(&note.legacy.unit).is_some();
+    member::describe(
+        &mut plan.found,
+        note,
+        data,
+        facts.stage == UpgradeStage::New,
+        is_running,
+    );
     if note.must_rejoin() {
         plan.warnings.push(
             "This member has lost writes under the legacy release. Once the others have a leader, its \
@@ -174,7 +179,6 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
 }
 
 fn describe_node(note: &UpgradeNote, machine: &MachineFacts, stage: UpgradeStage) -> FactSheet {
-    let is_new = stage == UpgradeStage::New;
     let legacy = &note.legacy;
     let is_running = machine.running_legacy_node(&legacy.unit).is_some();
     let state = if is_running { "running" } else { "stopped" };
@@ -188,13 +192,14 @@ fn describe_node(note: &UpgradeNote, machine: &MachineFacts, stage: UpgradeStage
     });
     let program = legacy.program.display().to_string();
     let text = format!("{program}, as the user {}", legacy.user_name());
-    let fields = json!({"unit": legacy.unit, "running": is_running, "program": program, "user": legacy.user_name()});
+    let fields = json!({"unit": legacy.unit, "program": program, "user": legacy.user_name()});
     sheet.add("program", &text, fields);
     let mut text = format!("id {}, listening on {}", note.node_id, legacy.listen);
     if note.listen != legacy.listen {
         text += &format!("; will listen on {}, for the other members", note.listen);
     }
-    let fields = json!({"node_id": note.node_id, "listen": note.listen, "port": note.listen.port(), "is_new": is_new, "service": note.service.unit()});
+    let fields =
+        json!({"node_id": note.node_id, "listen": note.listen, "service": note.service.unit()});
     sheet.add("node", &text, fields);
     let carried_over: Vec<_> = note.carried_over.iter().map(ToString::to_string).collect();
     for (at, line) in carried_over.iter().enumerate() {

@@ -10,7 +10,8 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
 use crate::ctl::machine::plan::Plan;
-use crate::ctl::machine::samples::{self, LEGACY_PROGRAM, assert_order, assert_steps};
+use crate::ctl::machine::samples::{self, LEGACY_PROGRAM};
+use crate::ctl::machine::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::ctl::machine::steps::{Step, UnitStep};
 use crate::format::Kind;
 use crate::format::raft_metadata::LogId;
@@ -75,20 +76,20 @@ fn the_legacy_unit_is_guarded_from_before_its_stop_until_its_file_is_aside() {
     assert_steps(
         &plan("aspen-node-upgraded", |_| {}).unwrap(),
         &[
-            "Save the facts for a rollback",
-            "Keep aspen-node.service from starting",
+            "Write /etc/aspen-upgrade/",
+            "Guard aspen-node.service",
             "Rename /etc/aspen/config.toml",
-            "Write the legacy node's settings",
+            "Write /etc/aspen/config.toml",
             "Stop aspen-node.service",
-            "Rename /etc/systemd/system/aspen-node.service",
-            "Give the data to the user aspen",
-            "Let the packaged",
-            "Allow aspen-node.service to start",
+            "Rename aspen-node.service",
+            "Give",
+            "Write aspen-node.service.d/10-",
+            "Unguard aspen-node.service",
             "Enable aspen-node.service",
             "Start aspen-node.service",
             "Rename /usr/local/bin/aspen-node",
-            "Wait until it serves",
-            "Note that the upgrade is complete",
+            "AwaitNode",
+            "Write /etc/aspen-upgrade/",
         ],
     );
 }
@@ -99,8 +100,8 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
         (
             "kv-upgraded",
             |_| {},
-            &["Keep kv", "Stop kv", "Start aspen-node", "Disable kv"],
-            &["Allow", "Stop aspen-node"],
+            &["Guard kv", "Stop kv", "Start aspen-node", "Disable kv"],
+            &["Unguard", "Stop aspen-node"],
         ),
         (
             "kv-upgraded",
@@ -117,26 +118,26 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
         (
             "kv-upgraded",
             |facts| facts.process_with_program = Some(7),
-            &["Keep the running program", "Stop kv"],
+            &["KeepProgram", "Stop kv"],
             &[],
         ),
         (
             "aspen-node-upgraded",
             |facts| resume(facts, &[GUARD, UNIT_ASIDE]),
-            &["Stop", "Give", "Allow"],
-            &["Rename", "Write"],
+            &["Stop", "Give", "Unguard"],
+            &["Rename", "Write /etc/aspen/"],
         ),
         (
             "aspen-node-upgraded",
             |facts| resume(facts, &[GUARD, UNIT_ASIDE, ACCESS]),
-            &["Stop", "Allow", "Start"],
+            &["Stop", "Unguard", "Start"],
             &[],
         ),
         (
             "aspen-node-upgraded",
             |facts| resume(facts, &[UNIT_ASIDE, ACCESS]),
-            &["Enable", "Start", "Wait"],
-            &["Stop", "Keep"],
+            &["Enable", "Start", "AwaitNode"],
+            &["Stop", "Guard"],
         ),
         (
             "aspen-node-upgraded",
@@ -151,7 +152,7 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
                 );
                 facts.is_swapping = true;
             },
-            &["Stop", "Set the present data files aside", "Remove", "Give"],
+            &["Stop", "Swap", "Remove", "Give"],
             &[],
         ),
         (
@@ -159,10 +160,10 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
             |facts| facts.note.member.as_mut().unwrap().rejoins_as = Some(Role::Voter),
             &[
                 "Stop",
-                "Have the other members remove node 1",
-                "Set the data aside",
+                "RemoveMember 1",
+                "SetAside",
                 "Start",
-                "Have the cluster add",
+                "AddMember Some(Voter)",
             ],
             &[],
         ),
@@ -175,12 +176,8 @@ fn each_state_of_the_machine_gets_the_steps_that_it_lacks() {
 #[test]
 fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
     let cases: [(&str, Change, Option<&str>); 7] = [
-        ("kv-upgraded", |_| {}, Some("Wait until it serves")),
-        (
-            "kv-upgraded",
-            |facts| resume(facts, &[]),
-            Some("Wait until it serves"),
-        ),
+        ("kv-upgraded", |_| {}, Some("AwaitNode")),
+        ("kv-upgraded", |facts| resume(facts, &[]), Some("AwaitNode")),
         (
             "kv-upgraded",
             |facts| facts.config.loaded.settings.migration.mode = MigrationMode::Live,
@@ -189,7 +186,7 @@ fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
         (
             "cluster-upgraded-1",
             |_| {},
-            Some("Write the legacy node's settings"),
+            Some("Write /etc/aspen/config.toml"),
         ),
         ("kv-upgraded", |facts| facts.running_units.clear(), None),
         ("kv-upgraded", |facts| facts.is_service_up = true, None),
@@ -200,7 +197,7 @@ fn a_failure_is_undone_as_long_as_that_brings_back_what_ran() {
         ),
     ];
     for (note, change, last) in cases {
-        samples::assert_undone_up_to(&plan(note, change).unwrap(), last);
+        assert_undone_up_to(&plan(note, change).unwrap(), last);
     }
 }
 
@@ -293,7 +290,7 @@ fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
     };
     assert_steps(
         &to_sqlite::plan(&facts).unwrap(),
-        &["Change the backend", "Restart", "Wait"],
+        &["ChooseSqlite", "Restart", "AwaitNode"],
     );
     assert_eq!(
         checked_data(&to_sqlite::plan(&facts).unwrap()),
@@ -301,5 +298,5 @@ fn a_node_of_this_release_is_restarted_unless_it_migrates_already() {
     );
     facts.files_that_choose_redb.clear();
     facts.start = None;
-    assert_steps(&to_sqlite::plan(&facts).unwrap(), &["Start", "Wait"]);
+    assert_steps(&to_sqlite::plan(&facts).unwrap(), &["Start", "AwaitNode"]);
 }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::Deserialize;
-
+use super::member::MemberFacts;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -14,20 +13,6 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::reports::{self, has_steps, members_with, plan_of, remote_step};
 use crate::ctl::machine::rollback;
 use crate::ctl::machine::steps::{ClusterStep, Step};
-
-/// What a member has found. One that has nothing to do reports none of it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct MemberFacts {
-    port: Option<u16>,
-    /// Whether no upgrade has begun there.
-    is_new: bool,
-    running: bool,
-    has_lost_writes: bool,
-    applied: Option<u64>,
-    members: Option<BTreeSet<u64>>,
-    voters: BTreeSet<u64>,
-}
 
 pub(super) fn run_on_all(
     template: &str,

@@ -98,6 +98,7 @@ pub(crate) struct Event {
 
 /// The state of a node, and what it knows of its cluster.
 #[derive(Serialize, Deserialize, ToSchema)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Status {
     pub(crate) version: String,
     pub(crate) uptime_seconds: f64,
@@ -270,6 +271,7 @@ impl Status {
 
 /// Sizes of the files of a node.
 #[derive(Serialize, Deserialize, ToSchema)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Storage {
     /// The engine: `sqlite`, `redb` or `memory`.
     pub(crate) backend: String,

@@ -1,29 +1,35 @@
-//! A seeded model test of `join` and `rotate`. An operator takes random actions, is interrupted in them, and
-//! uses any file that has ever been written. After each action, the cluster must be as the operator has asked.
+//! A seeded model test of `join`, `rotate` and `restore`. An operator takes random actions, is interrupted in
+//! them, and uses any file that has ever been written.
+//!
+//! After each action, the cluster must be as the operator has asked.
 #![allow(clippy::unwrap_used)]
 
 mod world;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::world::{Machine, World, line_at};
-use super::facts::JoinRequest;
-use crate::config::cluster_file::ClusterFile;
+use super::facts::{Caller, JoinRequest};
+use crate::config::cluster_file::{ApiAuthority, ClusterFile};
 use crate::config::settings::Secret;
 use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::machine::cluster::history::{self, Subject};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::rotate::plan::{Fingerprints, rounds};
+use crate::ctl::machine::restore::members::MemberSources;
+use crate::ctl::machine::rotate::plan::{Fingerprints, holder_of_new_token, rounds};
+use crate::ctl::machine::samples;
+use crate::ctl::machine::steps::{ClusterStep, Step};
 
 const SEQUENCES: u64 = 60;
 const ACTIONS: usize = 25;
 const REPLACE: JoinRequest = JoinRequest {
     may_replace: true,
     is_learner: false,
+    caller: Caller::Operator,
 };
 
 struct Operator {
@@ -35,6 +41,10 @@ struct Operator {
     wanted: BTreeMap<usize, bool>,
     /// The credentials that are to work. All others are revoked.
     valid: world::Credentials,
+    /// The names that the certificates are to have.
+    certified: Vec<String>,
+    /// What every member has recorded at the last change of names.
+    history_of_names: BTreeSet<String>,
     names: u64,
 }
 
@@ -49,6 +59,8 @@ impl Operator {
             files: Vec::new(),
             wanted: BTreeMap::new(),
             valid: BTreeMap::new(),
+            certified: Vec::new(),
+            history_of_names: BTreeSet::new(),
             names: 0,
         };
         let mut file = ClusterFile::new(Secret::new(""), BTreeMap::new());
@@ -57,18 +69,24 @@ impl Operator {
             credential.set_in_file(&mut file, pair.clone());
             operator.valid.insert(credential, pair);
         }
-        for id in 1..=3 {
+        file.ca = Some(ApiAuthority {
+            certificate: vec![1],
+            key: vec![2],
+        });
+        let founders = if seed.is_multiple_of(2) { 1 } else { 3 };
+        for id in 1..=founders {
             let machine = operator.new_machine();
             file.members
                 .insert(id, line_at(&operator.world.machines[machine].host));
             operator.wanted.insert(machine, true);
         }
         history::record(&mut file);
-        operator.join_via(&file).unwrap();
+        operator.join_via(&file, "join").unwrap();
         for (machine, (id, line)) in file.members.iter().enumerate() {
             operator.world.add_member(*id, &line.peer, true);
             operator.world.machines[machine].data = Some(("first".to_owned(), *id));
         }
+        operator.world.record_members();
         operator.files.push(file);
         operator
     }
@@ -125,6 +143,7 @@ impl Operator {
         request: JoinRequest,
     ) -> Result<(), Refusal> {
         let mut noted_id = None;
+        self.world.election = self.rng.random_range(0..60);
         let mut planned = self.world.plan_join(machine, file, request)?;
         while self.rng.random_bool(0.5) {
             let count = self.rng.random_range(0..planned.plan.steps.len());
@@ -140,22 +159,95 @@ impl Operator {
         Ok(())
     }
 
-    fn join_via(&mut self, file: &ClusterFile) -> Result<(), Refusal> {
+    fn join_via(&mut self, file: &ClusterFile, arguments: &str) -> Result<(), Refusal> {
+        let request_of = |arguments: &str| JoinRequest {
+            may_replace: arguments.contains("--replace"),
+            is_learner: false,
+            caller: if arguments.contains("--with-others") {
+                Caller::ViaBeforeOthers
+            } else {
+                Caller::Via
+            },
+        };
         let mut file = file.clone();
-        if let Some(cluster) = self.world.survey(&file, None) {
-            cluster.correct(&mut file, None);
-        }
-        let mut machines = Vec::new();
-        for line in file.members.values() {
+        self.world.survey(&mut file, None);
+        let mut reports = BTreeMap::new();
+        for (id, line) in &file.members {
             let machine = self.world.machine_at(&line.peer).ok_or(Refusal::NoNode)?;
-            self.world
-                .plan_join(machine, &file, JoinRequest::default())?;
-            machines.push(machine);
+            let found = self
+                .world
+                .plan_join(machine, &file, request_of(arguments))?
+                .plan
+                .found
+                .fields;
+            reports.insert(
+                *id,
+                samples::report(serde_json::from_value(found.into()).unwrap()),
+            );
         }
-        for machine in machines {
-            self.join(machine, &file, JoinRequest::default()).unwrap();
+        for step in super::via::plan("false {host}", &file, &reports, arguments)?.steps {
+            let Step::Cluster(ClusterStep::Remote {
+                ids,
+                arguments: remote,
+                ..
+            }) = step
+            else {
+                unreachable!()
+            };
+            for id in ids {
+                let machine = self.world.machine_at(&file.members[&id].peer).unwrap();
+                self.join(machine, &file, request_of(&remote)).unwrap();
+            }
+            // The command is interrupted, and run again.
+            if self.rng.random_bool(0.05) {
+                self.join_via(&file, arguments).unwrap();
+                break;
+            }
         }
         Ok(())
+    }
+
+    /// A new machine gets the id of a member that works.
+    fn add_under_used_id(&mut self) {
+        let mut file = self.current_file();
+        let (member, other, new) = (self.any_member(), self.any_member(), self.new_machine());
+        file.members.insert(
+            self.world.member_on(member).unwrap(),
+            line_at(&self.world.machines[new].host),
+        );
+        for arguments in ["join", "join --replace"] {
+            assert!(
+                self.join_via(&file, arguments).is_err(),
+                "an id is given twice"
+            );
+        }
+        for machine in [other, new] {
+            assert!(self.join(machine, &file, JoinRequest::default()).is_err());
+        }
+    }
+
+    /// A removed machine comes back, with whatever credentials it had.
+    fn bring_back(&mut self) {
+        let at = self.rng.random_range(0..self.world.machines.len());
+        let mut file = self.current_file();
+        let machine = &self.world.machines[at];
+        if let Some(id) = machine.id
+            && !file.members.contains_key(&id)
+        {
+            file.members.insert(id, line_at(&machine.host));
+            self.join(at, &file, REPLACE).unwrap();
+            self.wanted.insert(at, true);
+        }
+    }
+
+    /// There are few names, so the operator often goes back to earlier ones.
+    fn change_names(&mut self) {
+        let mut file = self.current_file();
+        file.names = ["a", "b"].map(str::to_owned)[..self.rng.random_range(0..3)].to_vec();
+        self.join_via(&file, "join").unwrap();
+        self.certified.clone_from(&file.names);
+        self.history_of_names = history::MemberHistory::default().copy_after(&file).history;
+        self.files.push(file);
     }
 
     fn add(&mut self) {
@@ -164,6 +256,7 @@ impl Operator {
         let request = JoinRequest {
             may_replace: false,
             is_learner: self.rng.random_bool(0.3),
+            caller: Caller::Operator,
         };
         // The operator does not know which ids have been used.
         for id in 1.. {
@@ -208,18 +301,56 @@ impl Operator {
             };
         }
         if self.join(at, &earlier, REPLACE).is_err() {
-            self.join(at, &current, REPLACE).unwrap();
+            let file = self.world.machines[at]
+                .copy
+                .clone()
+                .unwrap_or_else(|| current.clone());
+            self.replace_with_copy(at, &file);
         }
+        // A new machine knows only the history in its file. If the names have changed and changed back since,
+        // it could not tell the files in between from newer ones.
+        if !self.world.machines[at]
+            .copy
+            .as_ref()
+            .unwrap()
+            .history
+            .is_superset(&self.history_of_names)
+        {
+            self.join(at, &current, JoinRequest::default()).unwrap();
+        }
+    }
+
+    /// A member's copy works, unless a restore has given one of its ids to another machine.
+    fn replace_with_copy(&mut self, at: usize, copy: &ClusterFile) {
+        match self.join(at, copy, REPLACE) {
+            Err(Refusal::IdInUse(_)) if !self.world.old.1.is_empty() => {}
+            result => return result.unwrap(),
+        }
+        let working = self
+            .wanted
+            .keys()
+            .find(|other| self.world.member_on(**other).is_some());
+        let mut file = self.world.export(*working.unwrap());
+        let line = line_at(&self.world.machines[at].host);
+        if !file.members.values().any(|listed| *listed == line) {
+            file.members
+                .insert(file.members.keys().max().unwrap() + 1, line);
+        }
+        self.join(at, &file, REPLACE).unwrap();
     }
 
     fn move_member(&mut self) {
         let mut file = self.current_file();
         let machine = self.any_member();
-        let host = self.new_name();
+        // Each machine has two addresses, so every other move goes back.
+        let present = &self.world.machines[machine].host;
+        let host = present
+            .strip_suffix("-b")
+            .map_or_else(|| format!("{present}-b"), str::to_owned);
         file.members
             .insert(self.world.member_on(machine).unwrap(), line_at(&host));
         self.world.machines[machine].host = host;
-        self.join_via(&file).unwrap();
+        self.join_via(&file, "join").unwrap();
         self.files.push(file);
     }
 
@@ -228,7 +359,7 @@ impl Operator {
         let mut file = self.current_file();
         let pair = CredentialPair::new(&self.new_secret(), None);
         credential.set_in_file(&mut file, pair.clone());
-        match self.join_via(&file) {
+        match self.join_via(&file, "join") {
             Ok(()) => drop(self.valid.insert(credential, pair)),
             Err(refusal) => return assert!(self.valid[&credential].second.is_some(), "{refusal}"),
         }
@@ -236,17 +367,58 @@ impl Operator {
     }
 
     fn restore(&mut self) {
-        let file = self.current_file();
-        let first = self.any_member();
+        let (first, cluster_id) = (self.any_member(), self.new_name());
         let id = self.world.member_on(first).unwrap();
-        self.world.cluster_id = self.new_name();
-        self.world.former.clear();
-        self.world.members.retain(|member, _| *member == id);
-        self.world.members.get_mut(&id).unwrap().voter = true;
-        self.world.machines[first].data = Some((self.world.cluster_id.clone(), id));
-        for machine in Vec::from_iter(self.wanted.keys().copied()) {
-            self.wanted.insert(machine, true);
-            self.join(machine, &file, REPLACE).unwrap();
+        // The disk may be lost, and the others may not answer.
+        let [running, in_data] = [(); 2].map(|()| {
+            if self.rng.random() {
+                self.world.lines()
+            } else {
+                BTreeMap::new()
+            }
+        });
+        let in_backup = self.any_file().members;
+        let world = &mut self.world;
+        let machine = &mut world.machines[first];
+        let sources = MemberSources {
+            id,
+            listen: ([0; 4], 7000).into(),
+            configured: machine.addresses.get(&Subject::Peer(id)).cloned(),
+            running,
+            in_data,
+            known: machine.known.clone(),
+            in_backup,
+            copy: machine.copy.clone(),
+        };
+        let former = sources.choose(|peer| peer == line_at(&machine.host).peer);
+        assert_eq!(former.own_peer, line_at(&machine.host).peer);
+        machine.copy = former.new_copy.or(machine.copy.take());
+        machine.data = Some((cluster_id.clone(), id));
+        world.old = (
+            std::mem::replace(&mut world.cluster_id, cluster_id),
+            std::mem::take(&mut world.members),
+        );
+        world.former.clear();
+        world.add_member(id, &former.own_peer, true);
+        world.record_members();
+        self.wanted
+            .values_mut()
+            .for_each(|is_voter| *is_voter = true);
+
+        let only_first = self.world.export(first);
+        assert_eq!(
+            self.join_via(&only_first, "join --replace").is_ok(),
+            self.wanted.len() == 1,
+            "the old cluster serves on"
+        );
+        let is_via = self.rng.random();
+        for at in Vec::from_iter(self.wanted.keys().copied()) {
+            let copy = self.world.machines[at].copy.clone().unwrap();
+            if is_via && at == first {
+                self.join_via(&copy, "join --replace").unwrap();
+            } else if !is_via && at != first {
+                self.replace_with_copy(at, &copy);
+            }
         }
     }
 
@@ -277,7 +449,19 @@ impl Operator {
             .map(|at| (*at as u64, Fingerprints::of(credential, stored(*at))))
             .collect();
         let own = stored(*members.choose(&mut self.rng).unwrap()).clone();
-        for round in rounds(credential, is_finish, &own, &states, &self.new_secret()).unwrap() {
+        let handed_out = members.iter().find_map(|at| stored(*at).second.clone());
+        let holder = holder_of_new_token(credential, &own, &states);
+        let pending = holder.and_then(|at| stored(at.try_into().unwrap()).second.clone());
+        let fresh = pending.unwrap_or_else(|| self.new_secret());
+        for round in rounds(credential, is_finish, &own, &states, &fresh).unwrap() {
+            if let Some(token) = &handed_out
+                && credential != Credential::Secret
+            {
+                assert!(
+                    round.pair.values().any(|value| value == token),
+                    "the new token is replaced"
+                );
+            }
             members.shuffle(&mut self.rng);
             for at in &members {
                 let machine = &mut self.world.machines[*at];
@@ -318,7 +502,7 @@ impl Operator {
         let file = self.any_file();
         let machine = self.rng.random_range(0..self.world.machines.len());
         let _ = if self.rng.random() {
-            self.join_via(&file)
+            self.join_via(&file, "join")
         } else {
             self.join(machine, &file, JoinRequest::default())
         };
@@ -326,16 +510,19 @@ impl Operator {
 
     fn act(&mut self) {
         let credential = *Credential::ALL.choose(&mut self.rng).unwrap();
-        let action = self.rng.random_range(0..14);
+        let action = self.rng.random_range(0..19);
         println!("action {action}, {credential:?}");
         match action {
-            0 | 1 if self.wanted.len() < 5 => self.add(),
-            2 if self.wanted.len() > 3 => self.remove(),
-            3 | 4 => self.replace(),
+            0 | 1 | 10 if self.wanted.len() < 5 => self.add(),
+            2 if self.wanted.len() > 2 => self.remove(),
+            3 | 4 if self.wanted.len() > 1 => self.replace(),
             5 => self.move_member(),
             6 | 7 => self.rotate(credential),
             8 => self.edit(credential),
             9 => self.restore(),
+            11 | 12 => self.change_names(),
+            13 => self.add_under_used_id(),
+            14 if self.wanted.len() < 5 => self.bring_back(),
             _ => self.join_with_any_file(),
         }
     }
@@ -351,6 +538,7 @@ impl Operator {
                 (&line_at(&machine.host).peer, *is_voter)
             );
             assert!(machine.stored == self.valid && machine.running.as_ref() == Some(&self.valid));
+            assert_eq!(machine.names, self.certified);
             for other in world.members.values().filter(|other| other.id != member.id) {
                 let configured = machine.addresses.get(&Subject::Peer(other.id));
                 assert!(

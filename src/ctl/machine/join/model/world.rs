@@ -1,12 +1,16 @@
-//! Machines and their cluster in memory. The decisions and the plans are the real ones; this file supplies
-//! their facts, and carries out their steps.
+//! Machines and their cluster in memory. The survey, the decisions and the plans are the real ones; this
+//! file supplies their facts, and carries out their steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::cluster_file::{ClusterFile, MemberLine};
+use crate::config::known_members::KnownMembers;
 use crate::config::settings::Secret;
+use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::access::Answers;
 use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::machine::cluster::history::{self, MemberHistory, Subject, Values};
+use crate::ctl::machine::cluster::survey::{ClusterSurvey, Nodes};
 use crate::ctl::machine::cluster::{host_of, http_of};
 use crate::ctl::machine::join::config::MemberConfig;
 use crate::ctl::machine::join::decision::{JoinAction, JoinDecision};
@@ -15,12 +19,11 @@ use crate::ctl::machine::join::facts::{
 };
 use crate::ctl::machine::join::plan;
 use crate::ctl::machine::join::probe::{ProbeResults, Problem};
-use crate::ctl::machine::join::survey::RunningCluster;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::samples;
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
-use crate::format::wire::api::answers::Member;
+use crate::format::wire::api::answers::{Member, Status};
 use crate::format::wire::api::requests::Role;
 
 pub(super) type Credentials = BTreeMap<Credential, CredentialPair>;
@@ -39,6 +42,9 @@ pub(super) struct Machine {
     pub(super) copy: Option<ClusterFile>,
     pub(super) unfinished: Option<UnfinishedJoin>,
     pub(super) has_files: bool,
+    pub(super) known: KnownMembers,
+    /// The names from a cluster file that its certificate has.
+    pub(super) names: Vec<String>,
     /// The cluster whose data it has, and the id under which it has got that.
     pub(super) data: Option<(String, u64)>,
 }
@@ -49,6 +55,45 @@ pub(super) struct World {
     pub(super) cluster_id: String,
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) former: BTreeSet<u64>,
+    /// The cluster before the last restore. Its members serve it until they are replaced.
+    pub(super) old: (String, BTreeMap<u64, Member>),
+    /// Chooses the leader among the members that run.
+    pub(super) election: usize,
+}
+
+/// The nodes, as they answer to an admin token. A machine always reaches its `own` node.
+struct Asked<'a> {
+    world: &'a World,
+    token: Secret,
+    own: Option<usize>,
+}
+
+impl Nodes for Asked<'_> {
+    fn statuses_at(&self, addresses: &[String]) -> Answers {
+        let world = self.world;
+        let accepts = |at: &usize| {
+            self.own == Some(*at) || world.accepts(*at, Credential::AdminToken, &self.token)
+        };
+        let ask = |address: &String| {
+            let status = world
+                .machine_at(address)
+                .filter(accepts)
+                .map(|at| world.status(at));
+            (
+                address.clone(),
+                status.ok_or_else(|| CtlError::Transient(String::new())),
+            )
+        };
+        addresses.iter().map(ask).collect()
+    }
+
+    fn members_at(&self, _: &[String], _: &ClusterFile) -> Option<Vec<Member>> {
+        let members = self.world.members.values().map(|member| Member {
+            reachable: Some(self.world.leader_reaches(member.id)),
+            ..member.clone()
+        });
+        Some(members.collect())
+    }
 }
 
 /// A `join` that is about to run on a machine.
@@ -85,6 +130,7 @@ impl World {
             id,
             address: peer.to_owned(),
             voter,
+            http: Some(format!("{}:8080", host_of(peer))),
             last_heard_ms: Some(0),
             ..Member::default()
         };
@@ -94,22 +140,51 @@ impl World {
     pub(super) fn remove_member(&mut self, id: u64) {
         self.members.remove(&id).unwrap();
         self.former.insert(id);
+        self.record_members();
+    }
+
+    pub(super) fn lines(&self) -> BTreeMap<u64, MemberLine> {
+        let members = self.members.iter();
+        members
+            .map(|(id, member)| (*id, line_at(host_of(&member.address))))
+            .collect()
+    }
+
+    /// What each running member does after a change.
+    pub(super) fn record_members(&mut self) {
+        for at in 0..self.machines.len() {
+            if self.member_on(at).is_some() {
+                self.machines[at].known = self.machines[at]
+                    .known
+                    .updated(&self.cluster_id, self.lines());
+            }
+        }
+    }
+
+    /// An address in the leader's configuration overrides the stored one.
+    fn leader_reaches(&self, id: u64) -> bool {
+        let running =
+            Vec::from_iter((0..self.machines.len()).filter(|at| self.member_on(*at).is_some()));
+        let leader = running[self.election % running.len()];
+        let configured = self.machines[leader].addresses.get(&Subject::Peer(id));
+        let dialled = self.machine_at(configured.unwrap_or(&self.members[&id].address));
+        dialled
+            .into_iter()
+            .chain([leader])
+            .any(|at| self.member_on(at) == Some(id))
     }
 
     /// `aspenctl cluster-file`
     pub(super) fn export(&self, machine: usize) -> ClusterFile {
         let machine = &self.machines[machine];
         let mut file = machine.copy.clone().unwrap();
-        file.members = self
-            .members
-            .iter()
-            .map(|(id, it)| (*id, line_at(host_of(&it.address))))
-            .collect();
+        file.members = self.lines();
         file.cluster_id = Some(self.cluster_id.clone());
         for (credential, pair) in &machine.stored {
             credential.set_in_file(&mut file, pair.clone());
         }
         history::record(&mut file);
+        history::mark_as_current(&mut file);
         ClusterFile::parse(file.to_text().as_bytes()).unwrap()
     }
 
@@ -118,45 +193,57 @@ impl World {
         running.is_some_and(|running| running[&credential].values().any(|own| own == value))
     }
 
-    /// What the lines of `file` answer to its admin token. A machine always reaches its `own` node.
-    pub(super) fn survey(&self, file: &ClusterFile, own: Option<usize>) -> Option<RunningCluster> {
-        let mut cluster = RunningCluster {
-            id: self.cluster_id.clone(),
-            former: self.former.clone(),
-            ..RunningCluster::default()
+    fn status(&self, at: usize) -> Status {
+        let machine = &self.machines[at];
+        let mut status = Status {
+            node_id: machine.id.unwrap(),
+            membership: "joining".into(),
+            ..Status::default()
         };
-        for (line, address) in &file.members {
-            let token = file.admin_token.as_ref().unwrap();
-            let answers = |at: &usize| {
-                self.machines[*at].running.is_some()
-                    && (own == Some(*at) || self.accepts(*at, Credential::AdminToken, token))
-            };
-            let Some(at) = self.machine_at(&address.peer).filter(answers) else {
-                continue;
-            };
-            if self.member_on(at).is_some() {
-                cluster.lines.insert(*line);
-                for (subject, address) in &self.machines[at].addresses {
-                    if let Subject::Peer(id) = subject
-                        && !self.members.contains_key(id)
-                    {
-                        cluster.configured.insert((*id, address.clone()));
-                    }
-                }
-            } else if self.machines[at].data.is_none() {
-                cluster.waiting.insert(*line);
+        let Some((cluster, id)) = &machine.data else {
+            return status;
+        };
+        status.cluster_id = Some(cluster.clone());
+        if self.member_on(at).is_some() {
+            status.members = self.members.values().cloned().collect();
+            status.last_log_index = Some(1);
+            status.former_members = self.former.iter().copied().collect();
+        } else if *cluster == self.old.0 && self.old.1.contains_key(id) {
+            status.members = self.old.1.values().cloned().collect();
+        }
+        status.membership = if status.members.is_empty() {
+            "removed"
+        } else {
+            "voter"
+        }
+        .into();
+        for (subject, address) in &machine.addresses {
+            if let Subject::Peer(id) = subject
+                && !self.members.contains_key(id)
+            {
+                status.configured_peers.insert(*id, address.clone());
             }
         }
-        let members = self.members.values().map(|member| Member {
-            reachable: Some(
-                self.machine_at(&member.address)
-                    .and_then(|at| self.member_on(at))
-                    == Some(member.id),
-            ),
-            ..member.clone()
-        });
-        cluster.members = Some(members.collect());
-        (!cluster.lines.is_empty()).then_some(cluster)
+        status
+    }
+
+    /// From the machine of `own_line`, or from outside.
+    pub(super) fn survey(&self, file: &mut ClusterFile, own_line: Option<u64>) -> ClusterSurvey {
+        let own = own_line.and_then(|line| self.machine_at(&file.members[&line].peer));
+        let nodes = Asked {
+            world: self,
+            token: file.admin_token.clone().unwrap(),
+            own,
+        };
+        let machine = own.map(|at| &self.machines[at]);
+        let counts = machine.is_some_and(|machine| machine.running.is_some());
+        ClusterSurvey::read(
+            &nodes,
+            file,
+            own_line,
+            counts,
+            machine.iter().flat_map(|machine| machine.known.lines()),
+        )
     }
 
     fn probe(&self, file: &ClusterFile, own_line: u64) -> ProbeResults {
@@ -168,6 +255,7 @@ impl World {
             else {
                 continue;
             };
+            results.has_other_names = self.machines[at].names != file.names;
             for (credential, running) in self.machines[at].running.iter().flatten() {
                 let listed = credential.of_file(file).unwrap();
                 let fits = if *credential == Credential::Secret {
@@ -204,10 +292,19 @@ impl World {
         let (&line, _) = lines
             .find(|(_, line)| host_of(&line.peer) == machine.host)
             .ok_or(Refusal::NoOwnLine(Vec::new()))?;
-        let corrections = self
-            .survey(&file, Some(at))
-            .map(|cluster| cluster.correct(&mut file, Some(line)));
-        let mut in_force = machine.addresses.clone();
+        let survey = self.survey(&mut file, Some(line));
+        let present = survey
+            .cluster
+            .clone()
+            .unwrap_or_default()
+            .with_present_addresses(&file, line);
+        let mut in_force = machine
+            .copy
+            .as_ref()
+            .map(history::values_of)
+            .unwrap_or_default();
+        in_force.retain(|subject, _| matches!(subject, Subject::Ca | Subject::Names));
+        in_force.extend(machine.addresses.clone());
         in_force.extend(
             machine
                 .stored
@@ -222,7 +319,8 @@ impl World {
             (Some(_), Some(_)) => NodeState::Works,
         };
         Ok(JoinFacts {
-            corrections: corrections.unwrap_or_default(),
+            corrections: survey.corrections,
+            known: machine.known.clone(),
             line,
             configured_id: machine.id.unwrap_or(line),
             is_joining: machine.is_joining,
@@ -249,9 +347,9 @@ impl World {
                 .filter(|(_, pair)| pair.second.is_some())
                 .collect(),
             unfinished: machine.unfinished.clone(),
-            cluster: self.survey(&file, Some(at)),
+            cluster: survey.cluster,
             probes: if is_probed {
-                self.probe(&file, line)
+                self.probe(&present, line)
             } else {
                 ProbeResults::default()
             },
@@ -358,6 +456,11 @@ impl World {
         machine.data = own_data;
         let voter = is_promoted || known.is_some_and(|member| member.voter);
         self.add_member(id, peer, voter);
+        assert!(
+            self.leader_reaches(id),
+            "node {id} waits for a leader that dials another address"
+        );
+        self.record_members();
     }
 }
 
@@ -365,6 +468,7 @@ impl Machine {
     fn write(&mut self, what: &str, decision: &JoinDecision) {
         let file = &decision.file;
         if what == "credentials" {
+            self.names.clone_from(&file.names);
             for credential in Credential::ALL {
                 let mut pair = credential.of_file(file).unwrap();
                 if decision.action == JoinAction::Keep && credential == Credential::Secret {
@@ -375,9 +479,11 @@ impl Machine {
         } else if what == "config" {
             self.id = Some(decision.id);
             self.is_joining |= decision.action == JoinAction::Join;
-            let is_first = self.addresses.is_empty();
+            // As in `member_setup`. Each member has two addresses.
+            let is_needed = self.addresses.len() < 4 || file.cluster_id.is_none();
             for (id, line) in &file.members {
-                if is_first || self.addresses.contains_key(&Subject::Peer(*id)) {
+                let is_taken = self.addresses.values().any(|address| *address == line.peer);
+                if is_needed && !is_taken || self.addresses.contains_key(&Subject::Peer(*id)) {
                     self.addresses.insert(Subject::Peer(*id), line.peer.clone());
                     self.addresses
                         .insert(Subject::Http(*id), http_of(file, *id));

@@ -4,22 +4,22 @@
 //! change the members or their credentials, however old that copy is. The timer runs it unattended, and it
 //! takes the machine's lock only if it has work.
 
+mod plan;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
 use clap::Args;
-use serde_json::json;
 
+use self::plan::Finding;
 use super::cluster::certificates::{self, FoundCertificate, GeneratedCertificate};
 use super::cluster::{file, host_of};
-use super::lock::{require_root_and_systemd, take_machine};
+use super::lock::{require_root_and_systemd, wait_for_machine};
 use super::member_setup::certificate_files;
 use super::plan::{FactSheet, Plan};
-use super::refusal::Refusal;
 use super::service::PackagedService;
-use super::steps::{FileStep, UnitStep};
-use super::systemd::UnitFacts;
+use super::steps::serves_other_certificate;
 use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
@@ -44,7 +44,7 @@ pub(crate) fn run(options: &RenewOptions, json: bool) -> Result<bool, CtlError> 
     let mut plan = read_and_plan(options.if_due)?;
     let _lock;
     if !plan.steps.is_empty() {
-        _lock = take_machine(&consent)?;
+        _lock = wait_for_machine(&consent)?;
         // Another command may have replaced the CA meanwhile.
         plan = read_and_plan(options.if_due)?;
     }
@@ -54,44 +54,24 @@ pub(crate) fn run(options: &RenewOptions, json: bool) -> Result<bool, CtlError> 
 }
 
 fn read_and_plan(only_if_due: bool) -> Result<Plan, CtlError> {
-    let mut plan = Plan {
-        found: FactSheet::new("Looked at the certificates of this machine.".to_owned()),
-        after_failure: "Remove the cause, and run aspenctl renew again.".to_owned(),
-        spares_nodes: true,
-        ..Plan::default()
-    };
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for service in PackagedService::with_cluster_file() {
-        let (path, _) = service.certificate_files();
-        let text = match certificates::examine(&path) {
+        let finding = match certificates::examine(&service.certificate_files().0) {
             FoundCertificate::Missing => continue,
-            FoundCertificate::OfOperator => "is your own, and stays",
+            FoundCertificate::OfOperator => Finding::OfOperator,
             FoundCertificate::Generated(present) => {
                 let copy = file::read(&service.cluster_file())?;
                 let names = wanted_names(&present, &copy);
-                if only_if_due
-                    && !present.is_due(SystemTime::now())
-                    && names.is_subset(&present.names)
-                {
-                    "is not due"
-                } else {
-                    add_steps(&mut plan, &service, &copy, names)?;
-                    "is renewed"
+                Finding::Generated {
+                    is_due: present.is_due(SystemTime::now()) || !names.is_subset(&present.names),
+                    is_loaded: !serves_other_certificate(&service),
+                    successor: certificate_files(&copy, names, &service)?.into(),
                 }
             }
         };
-        found.push(json!({"path": path, "state": text}));
-        plan.found.add_text(
-            &format!("  {} {text}", path.display()),
-            json!({"certificates": found}),
-        );
+        findings.push((service, finding));
     }
-    if found.is_empty() {
-        return Ok(Plan::nothing_to_do(
-            "aspenctl has generated no certificate on this machine",
-        ));
-    }
-    Ok(plan)
+    Ok(plan::plan(findings, only_if_due))
 }
 
 /// The host names stay. Of the former addresses, only those stay that the file names, or to which a name
@@ -111,29 +91,4 @@ fn wanted_names(present: &GeneratedCertificate, copy: &ClusterFile) -> BTreeSet<
         present.names.iter().filter(is_host).map(String::as_str),
         &copy.names,
     )
-}
-
-fn add_steps(
-    plan: &mut Plan,
-    service: &PackagedService,
-    copy: &ClusterFile,
-    names: BTreeSet<String>,
-) -> Result<(), CtlError> {
-    let ca = copy.ca.as_ref().ok_or_else(|| Refusal::ClusterFile {
-        path: service.cluster_file(),
-        why: "it has no CA".to_owned(),
-    })?;
-    plan.add(FileStep::Install {
-        files: certificate_files(ca, names, service)?.into(),
-        purpose: format!(
-            "Issue a certificate for the API in {}",
-            service.cluster_dir().display()
-        ),
-    });
-    // After a rollback, a unit of this name is the legacy node's, which a reload would end.
-    let unit = UnitFacts::of(&service.unit())?;
-    if unit.active_state == "active" && unit.reports_readiness {
-        plan.add(UnitStep::ReloadCertificate(unit.name));
-    }
-    Ok(())
 }
