@@ -86,19 +86,24 @@ impl JoinFacts {
             .as_ref()
             .map(|cluster| cluster.elsewhere.clone())
             .unwrap_or_default();
+        // An interrupted run has written the copy, and not yet the settings.
+        let wanted = history::values_of(&self.file);
+        let is_replaced = |subject: &Subject| self.in_copy.get(subject) != wanted.get(subject);
         if self.keeps_data(request) {
             elsewhere.remove(&self.line);
         } else if let Some(cluster) = &self.cluster {
             let member = cluster.member_of_line(&self.file, self.line);
             let is_member_here = member.is_some_and(|member| member.address == self.peer());
-            outdated.retain(|subject| *subject == Subject::Peer(self.line) && !is_member_here);
+            outdated.retain(|subject| {
+                *subject == Subject::Peer(self.line) && !is_member_here && is_replaced(subject)
+            });
             // With --via, the members may be about to get the file's names.
             if self.probes.has_other_names && request.caller == Caller::Operator {
                 outdated.push(Subject::Names);
             }
             elsewhere.retain(|line| *line == self.line);
         } else {
-            outdated.retain(|subject| subject.is_credential());
+            outdated.retain(|subject| subject.is_credential() && is_replaced(subject));
         }
         if !outdated.is_empty() {
             let rejection = self.refusal_by(|problem| matches!(problem, Problem::Rejects(_)));

@@ -49,6 +49,8 @@ pub(super) struct JoinFacts {
     pub(super) is_joining: bool,
     pub(super) own: OwnData,
     pub(super) known: KnownMembers,
+    /// The values in the member's copy of the cluster file.
+    pub(super) in_copy: history::Values,
     pub(super) history: MemberHistory,
     /// The credentials of the service that have a second value.
     pub(super) rotating: Vec<(Credential, CredentialPair)>,
@@ -127,6 +129,10 @@ impl JoinFacts {
             is_joining,
             own,
             known,
+            in_copy: file::copy_of(&service.service)
+                .as_ref()
+                .map(history::values_of)
+                .unwrap_or_default(),
             history: settings
                 .map(|settings| read_history(service, settings))
                 .unwrap_or_default(),

@@ -77,6 +77,7 @@ fn facts(disk: Disk, others: Others) -> JoinFacts {
             is_complete: true,
         },
         known: KnownMembers::default(),
+        in_copy: history::Values::new(),
         rotating: Vec::new(),
         unfinished: None,
         cluster: match others {
@@ -219,6 +220,9 @@ fn the_file_that_founded_a_cluster_founds_no_other_once_that_has_changed() {
         rotated.decide(JoinRequest::default()),
         Err(Refusal::OutdatedFile(_))
     ));
+    // The same settings, in a founding that was interrupted.
+    rotated.in_copy = history::values_of(&file());
+    assert!(rotated.decide(JoinRequest::default()).is_ok());
 }
 
 /// What a founder that release 0.5.0 has set up, or a later member, makes of a file after `edit`.

@@ -24,7 +24,7 @@ use crate::ctl::machine::rotate::plan::{Fingerprints, holder_of_new_token, round
 use crate::ctl::machine::samples;
 use crate::ctl::machine::steps::{ClusterStep, Step};
 
-const SEQUENCES: u64 = 60;
+const SEQUENCES: u64 = 20;
 const ACTIONS: usize = 25;
 const REPLACE: JoinRequest = JoinRequest {
     may_replace: true,

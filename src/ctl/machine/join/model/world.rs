@@ -298,11 +298,12 @@ impl World {
             .clone()
             .unwrap_or_default()
             .with_present_addresses(&file, line);
-        let mut in_force = machine
+        let in_copy = machine
             .copy
             .as_ref()
             .map(history::values_of)
             .unwrap_or_default();
+        let mut in_force = in_copy.clone();
         in_force.retain(|subject, _| matches!(subject, Subject::Ca | Subject::Names));
         in_force.extend(machine.addresses.clone());
         in_force.extend(
@@ -321,6 +322,7 @@ impl World {
         Ok(JoinFacts {
             corrections: survey.corrections,
             known: machine.known.clone(),
+            in_copy,
             line,
             configured_id: machine.id.unwrap_or(line),
             is_joining: machine.is_joining,
