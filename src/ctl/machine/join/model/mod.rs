@@ -244,9 +244,13 @@ impl Operator {
     fn change_names(&mut self) {
         let mut file = self.current_file();
         file.names = ["a", "b"].map(str::to_owned)[..self.rng.random_range(0..3)].to_vec();
+        let earlier = self.current_file();
         self.join_via(&file, "join").unwrap();
         self.certified.clone_from(&file.names);
         self.history_of_names = history::MemberHistory::default().copy_after(&file).history;
+        if self.wanted.len() > 1 && self.rng.random_bool(0.3) {
+            self.replace(&earlier);
+        }
         self.files.push(file);
     }
 
@@ -288,9 +292,8 @@ impl Operator {
     }
 
     /// The member has lost its data, or all its files.
-    fn replace(&mut self) {
+    fn replace(&mut self, earlier: &ClusterFile) {
         let current = self.current_file();
-        let earlier = self.any_file();
         let at = self.any_member();
         let machine = &mut self.world.machines[at];
         (machine.running, machine.data, machine.has_files) = (None, None, false);
@@ -300,7 +303,7 @@ impl Operator {
                 ..Machine::default()
             };
         }
-        if self.join(at, &earlier, REPLACE).is_err() {
+        if self.join(at, earlier, REPLACE).is_err() {
             let file = self.world.machines[at]
                 .copy
                 .clone()
@@ -515,7 +518,10 @@ impl Operator {
         match action {
             0 | 1 | 10 if self.wanted.len() < 5 => self.add(),
             2 if self.wanted.len() > 2 => self.remove(),
-            3 | 4 if self.wanted.len() > 1 => self.replace(),
+            3 | 4 if self.wanted.len() > 1 => {
+                let earlier = self.any_file();
+                self.replace(&earlier);
+            }
             5 => self.move_member(),
             6 | 7 => self.rotate(credential),
             8 => self.edit(credential),
