@@ -154,6 +154,8 @@ pub(super) fn let_expire_in(machine: &Machine, days: u32, variables: &str) {
 fn assert_renewal_reaches_the_node(machine: &Machine) {
     let is_renewed = "openssl s_client -connect 127.0.0.1:8080 </dev/null 2>&1 | openssl x509 -checkend 50000000";
     let make_due = || {
+        // systemd allows only five starts in ten seconds.
+        machine.ok("systemctl reset-failed");
         let_expire_in(machine, 30, "");
         machine.wait_until(&format!("! {is_renewed}"));
     };
@@ -165,7 +167,8 @@ fn assert_renewal_reaches_the_node(machine: &Machine) {
     );
     machine.ok(&format!("systemctl start aspen-renew; {is_renewed}"));
     make_due();
-    machine.ok("systemctl stop aspen-node; systemctl start aspen-node");
+    // As at a boot, the node starts the timer.
+    machine.ok("systemctl stop aspen-node aspen-renew.timer; systemctl start aspen-node");
     machine.wait_until(is_renewed);
     machine.wait_until(
         "test $(systemctl show -P ActiveState aspen-renew) = inactive && aspenctl status",
