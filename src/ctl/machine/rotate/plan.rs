@@ -65,10 +65,6 @@ pub(in crate::ctl::machine) fn rounds(
     members: &BTreeMap<u64, Fingerprints>,
     fresh: &Secret,
 ) -> Result<Vec<Round>, Refusal> {
-    let round = |current, second, purpose| Round {
-        pair: CredentialPair::new(current, second),
-        purpose,
-    };
     let known = Fingerprints::of(credential, own);
     let find = |is_wanted: &dyn Fn(&Fingerprints) -> bool| {
         members
@@ -89,23 +85,8 @@ pub(in crate::ctl::machine) fn rounds(
         command: format!("{}{finish} first", credential.name()),
     };
     if credential == Credential::Secret {
-        let mut rounds = Vec::new();
-        // Which of two secrets is the newer one is not known. So both are replaced.
-        if find(&|member| member.second.is_some()).is_some() {
-            rounds.push(round(
-                &own.current,
-                own.second.as_ref(),
-                "Settle the rotation that was interrupted",
-            ));
-        }
-        rounds.push(round(
-            &own.current,
-            Some(fresh),
-            "Accept the new secret too",
-        ));
-        rounds.push(round(fresh, Some(&own.current), "Use the new secret"));
-        rounds.push(round(fresh, None, "Revoke the old secret"));
-        return Ok(rounds);
+        let was_interrupted = find(&|member| member.second.is_some()).is_some();
+        return Ok(rounds_of_secret(own, was_interrupted, fresh));
     }
     if !is_finish {
         if let Some(id) = find(&|member| member.current != known.current) {
@@ -146,4 +127,31 @@ pub(in crate::ctl::machine) fn rounds(
         None,
         "Revoke the old token",
     )])
+}
+
+fn rounds_of_secret(own: &CredentialPair, was_interrupted: bool, fresh: &Secret) -> Vec<Round> {
+    let mut rounds = Vec::new();
+    // Which of two secrets is the newer one is not known. So both are replaced.
+    if was_interrupted {
+        rounds.push(round(
+            &own.current,
+            own.second.as_ref(),
+            "Settle the rotation that was interrupted",
+        ));
+    }
+    rounds.push(round(
+        &own.current,
+        Some(fresh),
+        "Accept the new secret too",
+    ));
+    rounds.push(round(fresh, Some(&own.current), "Use the new secret"));
+    rounds.push(round(fresh, None, "Revoke the old secret"));
+    rounds
+}
+
+fn round(current: &Secret, second: Option<&Secret>, purpose: &'static str) -> Round {
+    Round {
+        pair: CredentialPair::new(current, second),
+        purpose,
+    }
 }
