@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::member::MemberFacts;
 use super::stage::has_legacy_unit_again;
 use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
@@ -165,13 +166,15 @@ pub(super) fn without_id(
     id: u64,
     other_id: Option<u64>,
 ) -> Result<Plan, CtlError> {
-    if let Some(done) = facts.notes.iter().find(|it| it.node_id == id) {
-        let mut plan = without_candidate(facts, Some(&done.legacy.unit))?;
-        plan.found.add_fields(json!({"port": done.listen.port()}));
-        return Ok(plan);
+    let done = facts.notes.iter().find(|note| note.node_id == id);
+    if let (None, Some(found)) = (done, other_id) {
+        return Err(Refusal::OtherId { wanted: id, found }.into());
     }
-    match other_id {
-        Some(found) => Err(Refusal::OtherId { wanted: id, found }.into()),
-        None => without_candidate(facts, None),
-    }
+    let mut plan = without_candidate(facts, done.map(|note| note.legacy.unit.as_str()))?;
+    let port = done.map(|note| note.listen.port());
+    plan.found.add_fields(json!(MemberFacts {
+        port,
+        ..MemberFacts::default()
+    }));
+    Ok(plan)
 }

@@ -20,7 +20,7 @@ use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::summary::DataSummary;
 
-/// What a member reports to `--via`. One that has no legacy node reports the default.
+/// What a member reports to `--via`. One that has no legacy node reports at most its port.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct MemberFacts {
     pub(super) port: Option<u16>,

@@ -39,7 +39,7 @@ use super::cluster::via::parse_template;
 use super::facts::nodes::MachineFacts;
 use super::lock::take_machine;
 use super::note::UpgradeNote;
-use super::plan::{FactSheet, Plan};
+use super::plan::FactSheet;
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::steps::Step;
@@ -108,7 +108,7 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         let other_id = candidates.first().and_then(Upgradable::id);
         candidates.retain(|it| it.id() == Some(id));
         if candidates.is_empty() {
-            let plan = without_legacy_node(without_id(&machine, id, other_id)?, options);
+            let plan = without_id(&machine, id, other_id)?;
             return plan.carry_out(consent, json, FactSheet::default);
         }
     }
@@ -144,9 +144,11 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
         }
         [Upgradable::Disturbed(note)] => NodeToUpgrade::disturbed(note, &machine),
         [Upgradable::OnRedb(found)] => {
-            let plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
-            return without_legacy_node(plan, options)
-                .carry_out(consent, json, || to_sqlite::summary(found));
+            let mut plan = to_sqlite::plan(&RedbNodeFacts::read(found, options.live)?)?;
+            if options.with_others {
+                plan.found.add_fields(json!(member::MemberFacts::default()));
+            }
+            return plan.carry_out(consent, json, || to_sqlite::summary(found));
         }
         _ => {
             let units = candidates
@@ -162,13 +164,6 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     facts.read_checks(&machine)?;
     let plan = plan::plan(facts, &machine, !options.with_others)?;
     super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&note, &machine))
-}
-
-fn without_legacy_node(mut plan: Plan, options: &UpgradeOptions) -> Plan {
-    if options.with_others {
-        plan.found.add_fields(json!(member::MemberFacts::default()));
-    }
-    plan
 }
 
 fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
