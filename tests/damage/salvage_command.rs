@@ -182,7 +182,8 @@ fn a_salvage_may_be_killed_before_any_of_its_operations() {
     };
     assert!(shell(r#"cp -a "$DATA" damaged"#));
     let report = salvage(&cluster);
-    for point in 1.. {
+    let stride = if common::seed::is_sampled() { 7 } else { 1 };
+    for point in (1..).step_by(stride) {
         let has_ended = shell(&format!(
             r#"rm -r "$DATA"; cp -a damaged "$DATA"
                ASPEN_TEST_CRASH_AT={point} "$CTL" repair --salvage --yes --data-dir "$DATA""#

@@ -105,7 +105,7 @@ fn a_service_that_could_not_start_is_found_by_a_trial() {
 
 #[test]
 fn a_rollback_to_a_unit_that_could_not_start_is_refused() {
-    for unit in ["kv", "aspen-node"] {
+    for unit in common::seed::choose(1, ["kv", "aspen-node"]) {
         on_host(|host| {
             let mut node = node_in(
                 host,
@@ -254,7 +254,7 @@ fn filters_and_limits_are_carried_over_and_other_settings_are_named() {
 
 #[test]
 fn a_unit_that_is_bound_to_the_node_runs_again() {
-    for unit in ["aspen-node", "kv"] {
+    for unit in common::seed::choose(1, ["aspen-node", "kv"]) {
         on_host(|host| {
             let node = legacy_node::usual(host, unit, "young");
             for (name, needs) in [
@@ -314,7 +314,7 @@ fn a_home_is_not_given_away_and_a_mask_is_named() {
 
 #[test]
 fn a_unit_without_an_install_section_starts_at_boot_again() {
-    for unit in ["kv", "aspen-node"] {
+    for unit in common::seed::choose(1, ["kv", "aspen-node"]) {
         on_host(|host| {
             let mut node = LegacyNode::new(host, unit, USUAL_DIR, "young", "aspen");
             let text = usual_unit();
