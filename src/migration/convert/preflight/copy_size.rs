@@ -3,16 +3,19 @@
 use super::{FIXED_REDB_BYTES, Problem};
 use crate::format::Kind;
 use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
+use crate::fs::sqlite_vfs::page_checksum::RESERVED_BYTES;
 
 /// Bytes of a page of the copy.
 const PAGE: u64 = PAGE_BYTES as u64;
+/// The part of it that SQLite fills.
+const USABLE: u64 = PAGE - RESERVED_BYTES as u64;
 /// SQLite keeps the first bytes of a row or an index entry in the B-tree page, and the rest in
 /// overflow pages. The next three constants limit the bytes in the B-tree page: the maximum for a
 /// row, the maximum for an index entry, and the minimum if overflow pages are used
 /// (<https://sqlite.org/fileformat2.html#b_tree_pages>).
-const MAX_LOCAL_IN_TABLE: u64 = PAGE - 35;
-const MAX_LOCAL_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
-const MIN_LOCAL_BYTES: u64 = (PAGE - 12) * 32 / 255 - 23;
+const MAX_LOCAL_IN_TABLE: u64 = USABLE - 35;
+const MAX_LOCAL_IN_INDEX: u64 = (USABLE - 12) * 64 / 255 - 23;
+const MIN_LOCAL_BYTES: u64 = (USABLE - 12) * 32 / 255 - 23;
 
 /// Estimates the copy's size by filling pages as the engines fill them.
 #[derive(Debug, Default)]
@@ -47,7 +50,7 @@ impl CopySize {
         let text_type = |bytes: u64| varint_len(2 * bytes + 13);
         let payload = 1 + text_type(key_bytes) + text_type(row_bytes - key_bytes) + row_bytes;
         let cell = self.add_payload(payload, MAX_LOCAL_IN_TABLE) + varint_len(self.rows);
-        if self.pages == 0 || self.used_in_page + cell > PAGE - 8 {
+        if self.pages == 0 || self.used_in_page + cell > USABLE - 8 {
             self.pages += 1;
             self.used_in_page = 0;
         }
@@ -77,13 +80,13 @@ impl CopySize {
         /// The cell's offset in the page, and the number of the first overflow page.
         const POINTERS: u64 = 2 + 4;
         let local_if_overflow_is_full =
-            MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
+            MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (USABLE - 4);
         let local = match payload {
             all if all <= max_local => all,
             _ if local_if_overflow_is_full <= max_local => local_if_overflow_is_full,
             _ => MIN_LOCAL_BYTES,
         };
-        self.pages += (payload - local).div_ceil(PAGE - 4);
+        self.pages += (payload - local).div_ceil(USABLE - 4);
         local + varint_len(payload) + POINTERS
     }
 
