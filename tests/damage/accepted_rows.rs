@@ -15,6 +15,10 @@ use super::{integrity, outgrow_log, repair, state_machine, with_short_logs};
 fn edit(cluster: &mut Cluster, id: u64) {
     assert!(value(cluster.address(id), "z299").is_some());
     cluster.stop(id);
+    edit_stopped(cluster, id);
+}
+
+fn edit_stopped(cluster: &Cluster, id: u64) {
     let file = state_machine(cluster, id);
     read::query(
         &file,
@@ -69,12 +73,13 @@ fn a_member_that_is_added_later_gets_them_and_no_repair_undoes_them() {
 fn one_command_accepts_an_edit_on_all_members_and_none_hands_out_the_former_rows() {
     let mut cluster = Cluster::new(&["sqlite"; 4]);
     start_first(&mut cluster, 3);
-    // So that no start notices the edit.
+    // So that no start compares the edited keys with the log.
     (0..70).for_each(|_| _ = put(cluster.address(1), "later", ""));
-    for id in 1..=3 {
-        edit(&mut cluster, id);
-        cluster.start(id);
-    }
+    (1..=3).for_each(|id| assert!(value(cluster.address(id), "z299").is_some()));
+    // Beside an intact member, a node would notice the page and repair itself.
+    (1..=3).for_each(|id| drop(cluster.stop(id)));
+    (1..=3).for_each(|id| edit_stopped(&cluster, id));
+    (1..=3).for_each(|id| _ = cluster.start(id));
     let accepted = ctl_at(cluster.address(1), &["scrub", "--accept"]);
     assert_eq!(accepted.code, 0, "{accepted:?}");
     (1..=3).for_each(|id| drop(cluster.stop(id)));
