@@ -14,7 +14,7 @@ use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::node::{Answer, node_on};
 use common::paths::ctl_program;
-use common::{ctl_command, has, listing, some};
+use common::{ctl_command, has, listing};
 use serde_json::json;
 
 /// How long to wait before the test fails.
@@ -334,7 +334,7 @@ fn a_restore_that_is_killed_at_any_step_succeeds_when_it_is_run_again() {
     let operations = std::fs::read_to_string(&trace).unwrap();
     let operations: Vec<_> = operations.lines().zip(1..).collect();
     assert!(operations.len() > 5, "{operations:#?}");
-    some(
+    common::some(
         3,
         &operations,
         |(operation, _)| (*operation).to_owned(),

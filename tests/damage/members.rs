@@ -11,7 +11,7 @@ use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::events::Events;
 use common::load::{under_load, writers};
 use common::node::get;
-use common::seed::{one_of, sample};
+use common::seed::one_of;
 
 use super::state_machine;
 
@@ -152,7 +152,7 @@ fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote(
     }
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], 128 << 20);
     fill(cluster.address(1));
-    for step in sample(1, steps()) {
+    for step in common::seed::sample(1, steps()) {
         println!("at {step}");
         let hold = common::hold::Hold::at("");
         cluster.environment = hold.environment()[..1].to_vec();

@@ -1,13 +1,11 @@
 //! `aspenctl repair` rebuilds a node from its own Raft log, and loses no write.
 
 use std::path::Path;
-use std::process::Command;
 
 use common::client::{eventually, healthy, put, value};
 use common::cluster::Cluster;
 use common::damage::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::node::get;
-use common::paths::ctl_program;
 use common::recorded::Installation;
 use common::seed::one_of;
 use common::{contents, ctl_at, listing};
@@ -139,11 +137,13 @@ fn a_repair_may_be_killed_before_any_of_its_operations() {
         let (mut cluster, backups) = damaged_with_backups(backend);
         let data = cluster.data(1);
         let shell = |script: &str| {
-            let mut shell = Command::new("sh");
+            let mut shell = std::process::Command::new("sh");
             shell
                 .args(["-ec", script])
                 .current_dir(data.parent().unwrap());
-            shell.env("DATA", &data).env("CTL", ctl_program());
+            shell
+                .env("DATA", &data)
+                .env("CTL", common::paths::ctl_program());
             shell.output().unwrap().status.success()
         };
         assert!(shell(r#"cp -a "$DATA" damaged"#));

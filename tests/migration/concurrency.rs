@@ -18,6 +18,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
+#[cfg(debug_assertions)]
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
 fn plain() -> Scenario {
@@ -97,6 +98,7 @@ fn if_many_nodes_start_on_one_directory_one_migrates_and_the_others_exit() {
 }
 
 /// Runs the tool to its end. During `act`, it is paused with its copy made but not published.
+#[cfg_attr(not(debug_assertions), allow(dead_code))] // its tests need slow copies
 fn while_tool_runs(source: &Path, target: &Path, act: impl FnOnce(Pid)) {
     let mut tool = Command::new(migrate_program());
     tool.arg("--source").arg(source).arg("--target").arg(target);

@@ -5,13 +5,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use common::fixture::{self, scratch};
-use common::node::{
-    Answer, Node, bare_node, exchange, get, node_on, parse, request, reserved_address,
-};
+use common::node::{Answer, Node, exchange, get, node_on, parse, request};
 use common::scenario::{Scenario, ScenarioCopy};
 use common::seed::one_of;
 use common::{client, each, read};
 
+#[cfg(debug_assertions)]
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
 /// A node that serves the legacy data.
@@ -115,8 +114,8 @@ fn health_names_the_other_backends_too() {
 fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let address = reserved_address();
-    let launch = bare_node().config(&copy.config());
+    let address = common::node::reserved_address();
+    let launch = common::node::bare_node().config(&copy.config());
     let launch = launch
         .env("ASPEN_DATA_DIR", copy.data())
         .env("ASPEN_STORAGE_BACKEND", "sqlite");

@@ -12,7 +12,7 @@ use common::fixture::scratch;
 use common::load::{sleep_up_to, times};
 use common::node::{Answer, Launch, exchange, get, node_on, parse};
 use common::seed::one_of;
-use common::{convert, listing, read};
+use common::{convert, read};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
@@ -239,7 +239,7 @@ fn a_migration_that_is_killed_anywhere_loses_no_idempotency_key() {
     let stride = usize::try_from(times(3, 1)).unwrap();
     for n in (1..).step_by(stride) {
         let dir = scratch();
-        for name in listing(&origin) {
+        for name in common::listing(&origin) {
             std::fs::copy(origin.join(&name), dir.join(&name)).unwrap();
         }
         let mut node = launch_on(&dir, "sqlite")

@@ -11,7 +11,7 @@ use common::client::{ask, put};
 use common::cluster::Cluster;
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
-use common::node::{get, node_on, request, reserved_address};
+use common::node::{node_on, request, reserved_address};
 use common::scenario::Scenario;
 use common::skip;
 
@@ -175,7 +175,7 @@ fn the_page_shows_the_progress_of_a_migration_to_its_end_without_a_reload() {
     assert!(before > 0.0 && before < 100.0, "{before}");
     take_screenshots(&mut browser, "migrating");
     browser.until(&format!("{percent} > {before}"));
-    let text = get(address, "/metrics");
+    let text = common::node::get(address, "/metrics");
     assert_eq!(text.status, 200, "{text:?}");
     assert!(
         text.body.contains("aspen_migration_progress_ratio 0."),

@@ -17,6 +17,7 @@ use common::scenario::Scenario;
 use common::{finished, listing};
 use nix::sys::signal::Signal;
 
+#[cfg(debug_assertions)]
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
 fn plain() -> Scenario {
