@@ -55,8 +55,11 @@ async fn compare_migration(bench: &Bench) -> Result<()> {
         sync_disks();
         let began = Instant::now();
         let server = Server::start(&bench.programs, PEERS[side], &dir)?;
-        let mut client = Client::connect_when_ready(server.peer, server.port).await?;
-        shape.check(0, client.get(&shape.key(0)).await?.as_deref())?;
+        let served = async {
+            let mut client = Client::connect_when_ready(server.peer, server.port).await?;
+            shape.check(0, client.get(&shape.key(0)).await?.as_deref())
+        };
+        served.await.map_err(|error| server.with_output(error))?;
         let figures = [began.elapsed().as_secs_f64(), server.memory()?.peak];
         server.stop()?;
         Ok(figures)
