@@ -119,11 +119,14 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
             "node {id} {repaired}; unless you know the cause, check its disk"
         ));
     }
-    if integrity.damage.is_none() && integrity.page_checksums == Some(false) {
-        notes.push(format!(
-            "node {id} has no page checksums, so it could serve a corrupt value. To add them, run on that \
-             node: aspenctl compact"
-        ));
+    if integrity.page_checksums == Some(false) {
+        let mut note =
+            format!("node {id} has no page checksums, so it could serve a corrupt value");
+        // A corrupt node refuses to compact, and its repair adds them.
+        if integrity.damage.is_none() {
+            note.push_str(". To add them, run on that node: aspenctl compact");
+        }
+        notes.push(note);
     }
     // A member has the others, and a damaged node refuses to make a backup.
     let needs_backup = integrity.damage.is_none() && node.status.members.len() == 1;
