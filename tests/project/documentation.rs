@@ -26,6 +26,7 @@ const FOREIGN: &[&str] = &[
     "--format",
     "--git",
     "--include-ignored",
+    "--install",
     "--key",
     "--lib",
     "--list",
