@@ -98,7 +98,7 @@ pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
 /// The space that a write may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Demand {
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// Whether it sets a key.
     pub(super) adds: bool,
 }
@@ -356,17 +356,20 @@ impl Space {
         })
     }
 
-    /// Whether a follower may take these writes now; if so, they count until the next measurement.
-    /// The leader has accepted them, so their size alone must not keep them out for ever.
-    pub(crate) fn admit_replicated(&self, demands: &[Demand]) -> bool {
-        let mut ledger = self.ledger.lock();
+    /// Whether a follower may take these writes beside those that are still `unapplied`. The leader has
+    /// accepted them, so their size alone must not keep them out for ever.
+    pub(crate) fn admits_replicated(&self, demands: &[Demand], unapplied: u64) -> bool {
+        let ledger = self.ledger.lock();
         let adds = demands.iter().any(|demand| demand.adds);
-        let has_room = |now: Measurement| ledger.unmeasured + now.left_by(adds) < now.room;
-        let is_admitted = demands.is_empty() || ledger.latest.is_none_or(has_room);
-        if is_admitted {
-            ledger.unmeasured += demands.iter().map(|demand| demand.bytes).sum::<u64>();
-        }
-        is_admitted
+        let taken = ledger.unmeasured + unapplied;
+        ledger
+            .latest
+            .is_none_or(|now| taken + now.left_by(adds) < now.room)
+    }
+
+    /// For writes that a follower has applied.
+    pub(crate) fn count_until_measured(&self, bytes: u64) {
+        self.ledger.lock().unmeasured += bytes;
     }
 
     /// The most that the Raft log should keep: a quarter of the free space. Its file seldom

@@ -3,6 +3,7 @@
 
 pub(crate) mod apply_blocked;
 pub(crate) mod health;
+mod unapplied_writes;
 pub(crate) mod usage;
 pub(crate) mod vote_durability;
 pub(crate) mod work_counter;

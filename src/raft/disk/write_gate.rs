@@ -5,10 +5,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::apply_blocked::ApplyCondition;
 use super::health::DiskHealth;
+use super::unapplied_writes::UnappliedWrites;
 use crate::format::wire::write_result::WriteResult;
 use crate::os::blocking_pool::OPERATORS;
 use crate::os::system_resources::sigbus;
@@ -29,6 +31,7 @@ pub(crate) struct WriteGate {
     state_machine: Arc<dyn StateMachine>,
     condition: Arc<ApplyCondition>,
     space: Arc<Space>,
+    unapplied: Mutex<UnappliedWrites>,
 }
 
 impl WriteGate {
@@ -45,6 +48,7 @@ impl WriteGate {
             state_machine: Arc::clone(state_machine),
             condition: Arc::clone(condition),
             space: Arc::clone(space),
+            unapplied: Mutex::default(),
         })
     }
 
@@ -142,15 +146,27 @@ impl WriteGate {
 
     /// Waits up to [`SPACE_TIME`] until this follower has room for a leader's writes. Without room
     /// it falls behind, but keeps the space that it needs to stop and to start.
-    pub(crate) async fn admit_replicated(&self, demands: &[Demand]) -> bool {
+    pub(crate) async fn admit_replicated(&self, demands: &[Demand], last_index: u64) -> bool {
         let deadline = Instant::now() + SPACE_TIME;
-        while !self.space.admit_replicated(demands) {
+        while !demands.is_empty() && !self.try_to_admit(demands, last_index) {
             if Instant::now() >= deadline {
                 return false;
             }
             sleep(POLL_INTERVAL).await;
         }
         true
+    }
+
+    fn try_to_admit(&self, demands: &[Demand], last_index: u64) -> bool {
+        let applied = self.state_machine.applied().last_applied;
+        let mut unapplied = self.unapplied.lock();
+        let released = unapplied.release(applied.map_or(0, |last| last.index));
+        self.space.count_until_measured(released);
+        let has_room = self.space.admits_replicated(demands, unapplied.bytes());
+        if has_room {
+            unapplied.add(last_index, demands.iter().map(|demand| demand.bytes).sum());
+        }
+        has_room
     }
 
     /// Whether this node could lead, as far as its disk is concerned.

@@ -270,8 +270,9 @@ pub(crate) fn receive(
                         let committed = append.leader_commit.as_ref().map(to_log_id);
                         local.leader_contact.record_append(vote, committed);
                     }
+                    let last_index = append.entries.last().map_or(0, |last| last.log_id.index());
                     // If the stream ends here, the leader sends these entries again.
-                    let has_room = gate.admit_replicated(&demands(&append)).await;
+                    let has_room = gate.admit_replicated(&demands(&append), last_index).await;
                     has_room.then_some((append, messages))
                 }
                 Err(why) => {

@@ -34,10 +34,12 @@ use crate::raft::types::{
 use crate::storage::log::{Done, Log};
 use crate::telemetry::{Chain, events};
 
-/// The maximum size of the entries in one message to a peer. It is large enough that a peer that is
-/// far behind catches up at the speed of the network. It is small enough that one message does not
-/// delay a heartbeat for long.
-const MAX_MESSAGE_BYTES: u64 = 2 << 20;
+/// The maximum size of the entries in one message to a peer, unless it has only one. A link of 2 Mbit/s
+/// carries it in a second, and it fits the smallest disk reserve: a follower takes a message whole.
+const MAX_MESSAGE_BYTES: u64 = 256 << 10;
+
+/// How much is read at a time of the entries that are to be applied.
+const APPLY_READ_BYTES: u64 = 2 << 20;
 
 /// Entries in memory are read on the event loop up to this total size, because decoding them is
 /// quick.
@@ -157,7 +159,7 @@ impl RaftLogReader<Types> for LogStore {
         let mut rest = to_half_open(&range);
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            let piece = match self.read(rest.clone(), MAX_MESSAGE_BYTES).await {
+            let piece = match self.read(rest.clone(), APPLY_READ_BYTES).await {
                 Ok(piece) => piece,
                 Err(error) => {
                     entries.push(Err(error));

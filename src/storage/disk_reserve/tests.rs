@@ -107,10 +107,12 @@ fn a_write_that_needs_the_space_of_the_write_ahead_log_waits_for_a_checkpoint() 
 #[test]
 fn a_follower_takes_writes_of_any_size_until_only_the_space_for_deletes_is_left() {
     let space = small_volume(6 * MIB, Files::default(), Pages::default());
-    assert!(space.admit_replicated(&[put(8 << 20)]));
-    assert!(!space.admit_replicated(&[put(1)]) && space.admit_replicated(&[]));
+    assert!(space.admits_replicated(&[put(8 << 20)], 0));
+    assert!(!space.admits_replicated(&[put(1)], MIB));
+    space.count_until_measured(MIB);
+    assert!(!space.admits_replicated(&[put(1)], 0));
     let space = small_volume(4 * MIB, Files::default(), Pages::default());
-    assert!(!space.admit_replicated(&[put(1)]) && space.admit_replicated(&[delete(1)]));
+    assert!(!space.admits_replicated(&[put(1)], 0) && space.admits_replicated(&[delete(1)], 0));
 }
 
 #[test]
