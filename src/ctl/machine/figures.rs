@@ -115,16 +115,25 @@ pub(super) fn add_start(
     Ok(())
 }
 
-/// Adds what clients need, and whether legacy clients have it.
-pub(super) fn add_clients(sheet: &mut FactSheet, settings: &Sections) {
+/// Adds what clients need.
+pub(super) fn add_clients(sheet: &mut FactSheet, settings: &Sections, has_legacy_clients: bool) {
     let http = &settings.http;
     let needs_token = http.token.is_some() || !http.clients.is_empty();
-    let text = match (http.tls().is_some(), needs_token) {
-        (true, true) => "need TLS and a token, so legacy clients do not work",
-        (true, false) => "need TLS, so legacy clients do not work",
-        (false, true) => "need a token, so legacy clients do not work",
-        (false, false) => "need neither TLS nor a token, so legacy clients work",
+    let needs = match (http.tls().is_some(), needs_token) {
+        (true, true) => "TLS and a token",
+        (true, false) => "TLS",
+        (false, true) => "a token",
+        (false, false) => "neither TLS nor a token",
     };
-    let fields = json!({"legacy_clients_work": http.tls().is_none() && !needs_token});
-    sheet.add("clients", text, fields);
+    let is_open = http.tls().is_none() && !needs_token;
+    let consequence = match (has_legacy_clients, is_open) {
+        (false, _) => "",
+        (true, true) => ", so legacy clients work",
+        (true, false) => ", so legacy clients do not work",
+    };
+    sheet.add(
+        "clients",
+        &format!("need {needs}{consequence}"),
+        json!({"legacy_clients_work": is_open}),
+    );
 }

@@ -20,7 +20,7 @@ use crate::ctl::machine::steps::{
 };
 
 /// What `--via` needs of a member's plan.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberFacts {
     pub(super) action: JoinAction,
     pub(super) port: u16,
@@ -152,7 +152,7 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
             format!("{unit} keeps its data, and gets the settings of the file.")
         }
         (JoinAction::Found, _) => {
-            format!("No cluster answers, so {unit} is a founder of a new one.")
+            format!("No cluster answers, so {unit} becomes a first member of a new one.")
         }
         (JoinAction::Join, Some(former)) => {
             format!("The cluster has a leader. {unit} replaces node {former}.")
@@ -180,7 +180,7 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
             decision.unlisted.clone()
         },
     }));
-    figures::add_clients(&mut found, &config.settings);
+    figures::add_clients(&mut found, &config.settings, false);
     let mut differences = decision.differences.clone();
     differences.extend(decision.changes.iter().map(ToString::to_string));
     if config.has_own_certificate {

@@ -87,6 +87,7 @@ pub(super) fn plan(
         ));
     }
     let machines = &RemoteMachines::of_file(template, file);
+    let reports = &without_needless_founders(machines, reports);
     let mut plan = plan_of(machines, reports, "join");
     let with_action = |action| members_with(reports, |report| report.found.action == action);
     let step = |ids, what| remote_step(machines, ids, arguments, what);
@@ -121,11 +122,31 @@ pub(super) fn plan(
             "Have the cluster store the new address of the node",
         ));
     }
-    plan.add_all(step(with_action(JoinAction::Found), "Found the cluster"));
+    plan.add_all(step(with_action(JoinAction::Found), "Form a new cluster"));
     for id in with_action(JoinAction::Join) {
         plan.add_all(step(vec![id], "Join the cluster"));
     }
     Ok(plan)
+}
+
+/// A single node with data does not answer the new machines until it has the file's settings. So their dry
+/// runs find no cluster, although they are going to join that node.
+fn without_needless_founders(
+    machines: &RemoteMachines,
+    reports: &MemberReports<MemberFacts>,
+) -> MemberReports<MemberFacts> {
+    let with_data = members_with(reports, |report| report.found.action == JoinAction::Keep);
+    let mut reports = reports.clone();
+    for report in reports.values_mut() {
+        if report.found.action == JoinAction::Found && !with_data.is_empty() {
+            report.found.action = JoinAction::Join;
+            let hosts = machines.hosts_of(&with_data);
+            report.message = format!("This machine has no data. It joins the cluster of {hosts}.");
+            report.whole["message"] = report.message.as_str().into();
+            report.whole["found"]["action"] = serde_json::json!(JoinAction::Join);
+        }
+    }
+    reports
 }
 
 #[cfg(test)]
@@ -170,7 +191,7 @@ mod tests {
             ([Found; 3], |_| {}, "[1, 2, 3] join"),
             ([Keep; 3], |_| {}, "[1] join; [2] join; [3] join"),
             ([Join, Join, Keep], |_| {}, "[3] join; [1] join; [2] join"),
-            ([Found, Keep, Found], |_| {}, "[2] join; [1, 3] join"),
+            ([Found, Keep, Found], |_| {}, "[2] join; [1] join; [3] join"),
             (
                 [Join, Keep, Keep],
                 |found| found.changes_secret = true,
@@ -182,6 +203,14 @@ mod tests {
             assert_eq!(names(&plan.steps).join("; "), expected);
             assert_eq!(undone(&plan), 0);
         }
+    }
+
+    #[test]
+    fn new_machines_are_said_to_join_a_node_that_has_data() {
+        use JoinAction::{Found, Keep};
+        let text = plan_for([Keep, Found, Found], |_| {}).unwrap().text();
+        assert_eq!(text.matches("joins the cluster of").count(), 2, "{text}");
+        assert!(!text.contains("new cluster"), "{text}");
     }
 
     #[test]

@@ -233,7 +233,7 @@ fn describe(member: &RotatingMember, is_finish: bool, pending: Option<&Secret>) 
             (_, false, Some(_)) => {
                 format!("A rotation of {key} has begun already. Its new token stays.")
             }
-            (_, true, Some(_)) => format!("The old {key} is revoked. No node is restarted."),
+            (_, true, Some(_)) => format!("The old {key} will be revoked. No node is restarted."),
             (_, true, None) => {
                 format!("This node has no second {key}. The members keep only the one that it has.")
             }

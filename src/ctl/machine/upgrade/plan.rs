@@ -151,7 +151,7 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
             "aspenctl rollback will not work, so a failed step can leave the node down: {problem}"
         ));
     }
-    figures::add_clients(&mut plan.found, settings);
+    figures::add_clients(&mut plan.found, settings, true);
     let data = facts.data.as_ref();
     let is_running = machine.running_legacy_node(&note.legacy.unit).is_some();
     member::describe(
