@@ -36,6 +36,26 @@ fn without_a_failed_request(machine: &Machine, token: &str, procedure: impl FnOn
     assert_eq!(machine.ok("sort -u /root/answers"), "200");
 }
 
+/// The command that has waited for its answer must not replace the new token.
+fn begin_rotation_while_another_asks(machine: &Machine) {
+    let asking = format!("aspenctl rotate token {}", VIA.replace(" --yes", ""));
+    let script = format!(
+        r#"cd /root; {{ until grep -qs 'Go on' asked; do sleep 0.1; done; aspenctl rotate token {VIA} >other 2>&1; echo y; }} |
+           script -qfec "{asking}" asked"#
+    );
+    refused(machine, &script, 78);
+    assert!(
+        machine
+            .ok("cat /root/other")
+            .contains("aspen-node.http.second_token")
+    );
+    let asked = machine.ok("cat /root/asked");
+    assert!(
+        asked.contains("changed it meanwhile") && !asked.contains("[1/"),
+        "{asked}"
+    );
+}
+
 #[test]
 fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
     on_machines(3, |machines| {
@@ -49,10 +69,7 @@ fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
         let former_processes = processes();
         let old = first.ok(&format!("cat {TOKEN}"));
         without_a_failed_request(first, &old, || {
-            assert!(
-                run(first, &format!("aspenctl rotate token {VIA}"))
-                    .contains("aspen-node.http.second_token")
-            );
+            begin_rotation_while_another_asks(first);
             for round in 1..=3 {
                 let killed = format!(
                     "ASPEN_TEST_CRASH_AT='step {round}' aspenctl rotate secret {VIA} || exit $?"

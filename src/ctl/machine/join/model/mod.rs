@@ -24,7 +24,6 @@ use crate::ctl::machine::rotate::plan::{Fingerprints, holder_of_new_token, round
 use crate::ctl::machine::samples;
 use crate::ctl::machine::steps::{ClusterStep, Step};
 
-const SEQUENCES: u64 = 20;
 const ACTIONS: usize = 25;
 const REPLACE: JoinRequest = JoinRequest {
     may_replace: true,
@@ -558,8 +557,9 @@ impl Operator {
 
 #[test]
 fn whatever_the_operator_does_the_cluster_is_as_asked() {
-    let first = (common::seed::seed() % (1 << 32)) * SEQUENCES;
-    for seed in first..first + SEQUENCES {
+    let sequences = if common::seed::is_sampled() { 20 } else { 200 };
+    let first = (common::seed::seed() % (1 << 32)) * sequences;
+    for seed in first..first + sequences {
         println!("sequence {seed}");
         let mut operator = Operator::with_new_cluster(seed);
         for _ in 0..ACTIONS {
