@@ -49,6 +49,7 @@ pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;
 pub use self::member_count_limits::MAX_VOTERS;
+pub(crate) use self::network::traffic::longest_transfer;
 pub use self::network::transport::tcp::{Connection, Listener, Tcp, Transport};
 pub(crate) use self::network::transport::tls::PeerTls;
 pub use self::network::transport::tls::check_protection;

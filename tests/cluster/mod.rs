@@ -12,6 +12,7 @@ mod python_example;
 mod replication;
 mod restore;
 mod security;
+mod slow_links;
 mod small_disks;
 mod stalled_disks;
 mod two_releases;

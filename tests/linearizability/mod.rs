@@ -19,7 +19,7 @@ mod coordination;
 mod data;
 mod faults;
 mod links;
-mod namespaces;
+pub(crate) mod namespaces;
 mod run;
 mod testbed;
 

@@ -62,6 +62,8 @@ pub(crate) enum Command {
     TimeReads(u64),
     /// From now on, begin a small write every millisecond, however long the answers take.
     WriteEvenly,
+    /// Write a value of so many bytes. The first attempt must succeed.
+    Write(usize),
 }
 
 pub(crate) struct Machine {
@@ -280,6 +282,13 @@ impl Machine {
                 self.state().times = times;
             }
             Command::WriteEvenly => drop(tokio::spawn(Arc::clone(self).write_evenly())),
+            Command::Write(bytes) => {
+                let request = Request::Set {
+                    key: "large".to_owned(),
+                    value: "v".repeat(bytes),
+                };
+                node.write(request).await.unwrap();
+            }
             Command::Stop | Command::Copy | Command::Switch => {}
         }
     }

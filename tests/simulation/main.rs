@@ -21,6 +21,7 @@
 #[macro_use]
 extern crate common;
 
+mod bandwidth;
 mod clients;
 mod clock;
 mod coordination;
@@ -31,6 +32,7 @@ mod machine;
 mod network;
 mod random;
 mod run;
+mod slow_link;
 mod slow_member;
 
 use std::process::{Command, ExitCode, Output};

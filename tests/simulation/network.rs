@@ -8,6 +8,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::bandwidth::Limited;
+
 #[derive(Debug)]
 pub(crate) struct Simulated;
 
@@ -18,7 +20,7 @@ impl Transport for Simulated {
         async move {
             let first = to.first().ok_or(io::ErrorKind::InvalidInput)?;
             let stream = TcpStream::connect(*first).await?;
-            Ok(Box::new(stream) as Box<dyn Connection>)
+            Ok(Box::new(Limited::new(stream)?) as Box<dyn Connection>)
         }
         .boxed()
     }
@@ -37,7 +39,7 @@ impl Listener for Listening {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Connection>, SocketAddr)>> {
         async move {
             let (stream, from) = self.0.accept().await?;
-            Ok((Box::new(stream) as Box<dyn Connection>, from))
+            Ok((Box::new(Limited::new(stream)?) as Box<dyn Connection>, from))
         }
         .boxed()
     }

@@ -21,7 +21,7 @@ use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
 use crate::http::messages::{build_answer, input};
 use crate::os::blocking_pool::compute;
-use crate::raft::{AppliedWrite, Consistency, KeyAt, Node, RequestError};
+use crate::raft::{self, AppliedWrite, Consistency, KeyAt, Node, RequestError};
 
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
@@ -316,7 +316,8 @@ pub(super) async fn submit(
     write: Write,
 ) -> Result<AppliedWrite, ApiError> {
     let began = Instant::now();
-    let written = timeout(NODE_TIMEOUT, node.write(write)).await;
+    let limit = NODE_TIMEOUT + raft::longest_transfer(write.bytes());
+    let written = timeout(limit, node.write(write)).await;
     app.metrics().record_write(began.elapsed());
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }

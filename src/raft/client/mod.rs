@@ -120,6 +120,8 @@ impl LeaderClient {
         let began = Instant::now();
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         let idempotent = matches!(request, Request::Idempotent(_));
+        let traffic = self.context.peers.traffic();
+        let bytes = request.bytes();
         // After an unconfirmed attempt, a later refusal does not prove that nothing was done.
         let mut unconfirmed = false;
         loop {
@@ -135,10 +137,12 @@ impl LeaderClient {
                     let (result, reply) = oneshot::channel();
                     let request = request.clone();
                     match self.queue.send(PendingWrite { request, result }) {
-                        Ok(()) => match timeout(remaining(REQUEST_TIME), reply).await {
-                            Ok(Ok(result)) => result,
-                            Ok(Err(_)) | Err(_) => WriteResult::Unconfirmed,
-                        },
+                        Ok(()) => {
+                            match traffic.timeout(remaining(REQUEST_TIME), bytes, reply).await {
+                                Some(Ok(result)) => result,
+                                Some(Err(_)) | None => WriteResult::Unconfirmed,
+                            }
+                        }
                         Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
                         Err(_) => return Err(RequestError::Stopping),
                     }

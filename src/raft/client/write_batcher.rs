@@ -8,7 +8,7 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::WriteOption;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
@@ -112,6 +112,7 @@ impl LeaderClient {
     /// Appends writes to the log, and returns their results once they are applied.
     async fn propose(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
+        let bytes = requests.iter().map(Request::bytes).sum();
         let mut results = Vec::with_capacity(count);
         let proposed = async {
             let raft = &self.context.raft;
@@ -136,7 +137,7 @@ impl LeaderClient {
         // no longer leads and its disk hangs. Writes that have no result yet are unconfirmed.
         tokio::select! {
             biased;
-            _ = timeout(REQUEST_TIME, proposed) => {}
+            _ = self.context.peers.traffic().timeout(REQUEST_TIME, bytes, proposed) => {}
             _ = self.context.condition.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
             () = self.context.condition.damage.until_behind() => {}

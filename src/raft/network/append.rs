@@ -14,7 +14,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -94,16 +93,20 @@ struct AppendSender<S> {
     last_progress: Instant,
 }
 
-/// Sends the appends of `input` to a peer, which must accept the stream within `time_limit`. The
-/// results end after the first append that fails or is refused.
-pub(crate) fn stream<'s, S>(peers: Peers, link: Link, input: S, time_limit: Duration) -> Results<'s>
+/// Sends the appends of `input` to a peer. The results end after the first append that fails or is
+/// refused.
+pub(crate) fn stream<'s, S>(peers: Peers, link: Link, input: S) -> Results<'s>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
     let (sender, mut receiver) = mpsc::channel(1);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let stream_link = link.clone();
-    let opened = async move { stream_link.stream(grpc::APPEND, messages, time_limit).await };
+    let opened = async move {
+        stream_link
+            .stream(grpc::APPEND, messages, APPEND_TIME)
+            .await
+    };
     let sending = AppendSender {
         answers: AppendAnswers::Awaited(Box::pin(opened)),
         peers,
@@ -127,7 +130,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// appends are answered and the peer has ended the stream.
     async fn next(&mut self) -> Option<Result<AppendResult<Types>, PeerError>> {
         loop {
-            let deadline = self.last_progress + APPEND_TIME;
+            let deadline = self.deadline();
             let waiting = !self.pending.is_empty();
             let window_open = !waiting || self.pending_bytes < WINDOW_BYTES;
             let pause = self.pause();
@@ -139,9 +142,21 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                         return Some(Err(error));
                     }
                 }
-                () = sleep_until(deadline), if waiting => return Some(Err(self.link.timeout())),
+                () = sleep_until(deadline), if waiting => {
+                    if self.deadline() <= Instant::now() {
+                        return Some(Err(self.link.timeout()));
+                    }
+                }
             }
         }
+    }
+
+    /// When the next answer is overdue, unless more data flows until then.
+    fn deadline(&self) -> Instant {
+        let bytes = self.pending.front().map_or(0, |oldest| oldest.bytes);
+        self.peers
+            .traffic()
+            .deadline(self.last_progress, APPEND_TIME, bytes)
     }
 
     /// Until when the next append waits, unless an answer comes first.

@@ -16,6 +16,7 @@ use openraft::raft::{
 };
 use tokio::time::{Instant, sleep};
 
+use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
 use super::{Link, PeerError, Peers, append, rpc_error, snapshot};
 use crate::format::wire::peer::{Answer, Call, Candidacy, Transferred};
@@ -27,8 +28,7 @@ use crate::storage::StorageError;
 /// The pause after a snapshot has found no room: openraft would ask for the next one at once.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
 
-/// The minimum timeout for connecting to a peer, and for opening a stream of appends. A heartbeat's
-/// own timeout may be too short for that.
+/// The minimum timeout for connecting to a peer. A heartbeat's own timeout may be too short for that.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
 /// Creates openraft's clients for peers.
@@ -43,6 +43,8 @@ pub(crate) struct Peer {
     address: String,
     peers: Peers,
     snapshot_files: Arc<SnapshotFiles>,
+    /// Set in the client that sends heartbeats.
+    heartbeat_link: Option<HeartbeatLink>,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -54,7 +56,14 @@ impl RaftNetworkFactory<Types> for Network {
             address: node.addr.clone(),
             peers: self.peers.clone(),
             snapshot_files: Arc::clone(&self.snapshot_files),
+            heartbeat_link: None,
         }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> Peer {
+        let mut client = self.new_client(target, node).await;
+        client.heartbeat_link = Some(HeartbeatLink::default());
+        client
     }
 }
 
@@ -136,10 +145,15 @@ impl RaftNetworkV2<Types> for Peer {
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
-            let link = self.link(&option).await?;
+            // Heartbeats keep the shared connection open too, because reads use it.
+            let mut link = self.link(&option).await?;
+            if let Some(separate) = &mut self.heartbeat_link {
+                link = separate
+                    .get(&self.peers, self.id, &self.address)
+                    .unwrap_or(link);
+            }
             let input = stream::iter([first]).chain(input);
-            let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
-            Ok(append::stream(self.peers.clone(), link, input, time_limit))
+            Ok(append::stream(self.peers.clone(), link, input))
         }
         .boxed()
     }

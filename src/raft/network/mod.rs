@@ -25,12 +25,15 @@
 //! - A connection breaks anywhere: openraft sends appends and vote requests again, and a snapshot
 //!   resumes where it stopped. Forwarded writes that were under way are unconfirmed.
 //! - A peer is stopped without closing its connections: pings detect it.
+//! - A link is slow: timeouts wait for a large message ([`traffic`]), and heartbeats overtake it
+//!   ([`heartbeat_link`]).
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
 pub(crate) mod factory;
 pub(super) mod grpc;
 pub(super) mod handshake;
+mod heartbeat_link;
 mod initial_members;
 mod local_node;
 pub(super) mod message_checks;
@@ -39,6 +42,7 @@ mod peer_error;
 mod reachability;
 mod refusal_log;
 pub(super) mod snapshot;
+pub(super) mod traffic;
 pub(super) mod transport;
 
 use std::time::Duration;
@@ -61,7 +65,7 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// How long connecting and the handshake may take.
 pub(super) const CONNECT_TIME: Duration = Duration::from_secs(2);
 
-/// How long an append may wait for its answer: a few fsyncs of a busy disk.
+/// How long an append may wait for its answer while no data flows: a few fsyncs of a busy disk.
 const APPEND_TIME: Duration = Duration::from_secs(5);
 
 /// Whether `members` contains a node other than `id`.

@@ -1,5 +1,5 @@
-//! Connections to other nodes. All requests to a node share one connection, except snapshots. A
-//! broken connection is reopened.
+//! Connections to other nodes. All requests to a node share one connection, except snapshots and
+//! heartbeats. A broken connection is reopened.
 //!
 //! Concurrent callers wait for the same connection attempt. The attempt continues even if no caller
 //! waits any more: connecting may take longer than a heartbeat may wait.
@@ -22,6 +22,7 @@ use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::peer_error::{PeerError, encode_for};
 use super::reachability::{Reachability, peer_name};
+use super::traffic::Traffic;
 use super::transport::tcp::Connection;
 use super::transport::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
@@ -48,6 +49,7 @@ pub(crate) struct Link {
     protocol: u32,
     /// One permit for each pending vote query.
     vote_queries: Arc<Semaphore>,
+    traffic: Traffic,
 }
 
 impl Link {
@@ -64,8 +66,10 @@ impl Link {
         message: Bytes,
         time_limit: Duration,
     ) -> Result<T, PeerError> {
-        let answer = timeout(time_limit, self.http.unary(path, message));
-        let answer = answer.await.map_err(|_| self.timeout())?;
+        let answer =
+            self.traffic
+                .timeout(time_limit, message.len(), self.http.unary(path, message));
+        let answer = answer.await.ok_or_else(|| self.timeout())?;
         let answer = answer.map_err(|status| self.lost(status))?;
         decode(&answer).map_err(|error| self.invalid_answer(&error))
     }
@@ -132,6 +136,7 @@ struct PeerConnections {
     configured_addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
+    traffic: Traffic,
     /// The followers whose loss of acknowledged entries has been reported.
     lost_entries: Mutex<BTreeSet<u64>>,
     /// The last entry that each follower has acknowledged, and this node's vote at that time.
@@ -141,14 +146,13 @@ struct PeerConnections {
 /// The shared connection to one peer. It is locked during a connection attempt.
 #[derive(Default)]
 struct Slot {
-    open: Option<SharedConnection>,
+    open: Option<OpenConnection>,
     /// When the last failed attempt ended, and its error. Callers that waited for it get the error.
     failed: Option<(Instant, PeerError)>,
 }
 
-/// A connection that requests share.
 #[derive(Clone)]
-struct SharedConnection {
+pub(super) struct OpenConnection {
     address: String,
     link: Link,
     /// Set when no further requests may be sent on it.
@@ -163,6 +167,7 @@ impl Peers {
             configured_addresses: addresses,
             slots: Mutex::default(),
             reachability: Reachability::default(),
+            traffic: Traffic::default(),
             lost_entries: Mutex::default(),
             acknowledged: Mutex::default(),
         }))
@@ -170,6 +175,10 @@ impl Peers {
 
     pub(crate) fn local(&self) -> &Arc<LocalNode> {
         &self.0.local
+    }
+
+    pub(crate) fn traffic(&self) -> &Traffic {
+        &self.0.traffic
     }
 
     /// The error of the last connection attempt, for each member that is unreachable. Former
@@ -383,7 +392,7 @@ impl Peers {
     }
 
     /// Calls [`Self::dial`] with a timeout, notes whether the peer was reached, and logs changes.
-    async fn connect(&self, id: u64, address: &str) -> Result<SharedConnection, PeerError> {
+    async fn connect(&self, id: u64, address: &str) -> Result<OpenConnection, PeerError> {
         let dialed = timeout(CONNECT_TIME, self.dial(id, address)).await;
         let peer = peer_name(id, address);
         match dialed.unwrap_or_else(|_| Err(timed_out().into())) {
@@ -410,7 +419,7 @@ impl Peers {
                         target: TARGET, MESSAGE_ID = events::PEER_UNREACHABLE,
                         ASPEN_MEMBER = id,
                         ASPEN_PEER_ADDRESS = address,
-                        "{text}; this is tried again and again"
+                        "{text}; retrying"
                     );
                 }
                 Err(error)
@@ -419,7 +428,11 @@ impl Peers {
     }
 
     /// Opens a connection for requests: TCP, TLS, the handshake, then HTTP/2.
-    async fn dial(&self, id: u64, address: &str) -> Result<SharedConnection, HandshakeError> {
+    pub(super) async fn dial(
+        &self,
+        id: u64,
+        address: &str,
+    ) -> Result<OpenConnection, HandshakeError> {
         let (stream, certificates, agreed) = self
             .connect_and_handshake(id, address, Purpose::Requests)
             .await?;
@@ -431,7 +444,9 @@ impl Peers {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(FLOW_WINDOW_BYTES)
             .initial_connection_window_size(FLOW_WINDOW_BYTES);
-        let connected = http.handshake(TokioIo::new(stream)).await;
+        let connected = http
+            .handshake(TokioIo::new(self.traffic().observe(stream)))
+            .await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
         let closed = Arc::new(AtomicBool::new(false));
         let session = agreed.process.session;
@@ -449,13 +464,14 @@ impl Peers {
                 }
             }
         });
-        Ok(SharedConnection {
+        Ok(OpenConnection {
             address: address.to_owned(),
             link: Link {
                 id,
                 http: Http2(sender),
                 protocol: agreed.protocol,
                 vote_queries: Arc::new(Semaphore::new(MAX_VOTE_QUERIES)),
+                traffic: self.traffic().clone(),
             },
             closed,
         })
@@ -487,9 +503,15 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Connec
 
 impl Slot {
     fn usable(&self, wanted: &str) -> Option<Link> {
-        let open = self.open.as_ref()?;
-        let is_closed = open.closed.load(Ordering::Relaxed) || open.link.http.0.is_closed();
-        (open.address == wanted && !is_closed).then(|| open.link.clone())
+        self.open.as_ref()?.link_to(wanted)
+    }
+}
+
+impl OpenConnection {
+    /// `None` if the connection has closed, or leads to another address.
+    pub(super) fn link_to(&self, address: &str) -> Option<Link> {
+        let is_closed = self.closed.load(Ordering::Relaxed) || self.link.http.0.is_closed();
+        (self.address == address && !is_closed).then(|| self.link.clone())
     }
 }
 

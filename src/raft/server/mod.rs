@@ -33,8 +33,8 @@ use crate::net::lingering_close::LingeringClose;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of connections from peers. A peer needs two: the shared one, and one for a
-/// snapshot. So this is enough for 16 peers, even if each also has two broken connections that are
-/// not detected yet.
+/// snapshot. The leader has a third for heartbeats. So this is enough for 15 peers, even if each also has
+/// as many broken connections that are not detected yet.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The maximum number of concurrent requests on one connection.
@@ -157,6 +157,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         }
         closing.send_replace(true);
     };
+    let stream = service.peers.traffic().observe(peer.stream);
     let answer =
         service_fn(move |request| Arc::clone(&service).answer(from, is_closing.clone(), request));
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
@@ -168,7 +169,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         .max_concurrent_streams(MAX_STREAMS)
         .auto_date_header(false);
     let mut serving =
-        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(peer.stream)), answer));
+        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(stream)), answer));
     let served = tokio::select! {
         served = &mut serving => served,
         () = must_close => {

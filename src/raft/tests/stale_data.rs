@@ -150,7 +150,7 @@ async fn send_heartbeat(leader: &Peers, to: u64, term: u64) -> bool {
         entries: Vec::new(),
     };
     let link = leader.link(to, "", TIMEOUT).await.unwrap();
-    let mut answers = append::stream(leader.clone(), link, stream::iter([heartbeat]), TIMEOUT);
+    let mut answers = append::stream(leader.clone(), link, stream::iter([heartbeat]));
     answers.next().await.unwrap().unwrap().is_ok()
 }
 

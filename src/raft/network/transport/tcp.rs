@@ -139,9 +139,7 @@ impl Transport for Tcp {
     fn connect(&self, to: Vec<SocketAddr>) -> BoxFuture<'_, io::Result<Box<dyn Connection>>> {
         async move {
             let to: Vec<_> = to.into_iter().map(address_to_dial).collect();
-            let stream = TcpStream::connect(to.as_slice()).await?;
-            stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Box<dyn Connection>)
+            configure(TcpStream::connect(to.as_slice()).await?)
         }
         .boxed()
     }
@@ -153,6 +151,18 @@ impl Transport for Tcp {
         }
         .boxed()
     }
+}
+
+/// How much data may wait unsent in the kernel. Its default is megabytes: on a slow link, a ping would time
+/// out behind them, and the node could not see that data flows. Data in flight does not count, so this does
+/// not limit a fast link.
+const MAX_UNSENT_BYTES: u32 = 32 << 10;
+
+fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
+    stream.set_nodelay(true)?;
+    // Some sandboxes lack this option, and only slow links need it.
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+    Ok(Box::new(stream))
 }
 
 /// `address`, unless it is not a loopback address and a test names one to take the place of all
@@ -171,8 +181,7 @@ impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Connection>, SocketAddr)>> {
         async move {
             let (stream, from) = TcpListener::accept(self).await?;
-            stream.set_nodelay(true)?;
-            Ok((Box::new(stream) as Box<dyn Connection>, from))
+            Ok((configure(stream)?, from))
         }
         .boxed()
     }

@@ -1,0 +1,47 @@
+//! The leader's separate connection for the heartbeats to one member.
+//!
+//! On the shared connection, a heartbeat would wait behind entries. On a slow link, the member would then
+//! take the leader for dead.
+
+use futures_util::FutureExt as _;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::peer_connections::OpenConnection;
+use super::{CONNECT_TIME, Link, Peers};
+
+#[derive(Default)]
+pub(super) enum HeartbeatLink {
+    #[default]
+    Closed,
+    Connecting(JoinHandle<Option<OpenConnection>>),
+    Open(OpenConnection),
+}
+
+impl HeartbeatLink {
+    /// Never waits: until the connection is open, heartbeats use the shared one. So a failure needs no
+    /// report, either.
+    pub(super) fn get(&mut self, peers: &Peers, id: u64, fallback_address: &str) -> Option<Link> {
+        if let Self::Connecting(attempt) = self {
+            let opened = attempt.now_or_never()?.ok().flatten();
+            *self = opened.map_or(Self::Closed, Self::Open);
+        }
+        let address = peers.address(id, fallback_address);
+        if let Self::Open(open) = self
+            && let Some(link) = open.link_to(&address)
+        {
+            return Some(link);
+        }
+        *self = Self::Connecting(tokio::spawn(connect(peers.clone(), id, address)));
+        None
+    }
+}
+
+async fn connect(peers: Peers, id: u64, address: String) -> Option<OpenConnection> {
+    if let Ok(Ok(open)) = timeout(CONNECT_TIME, peers.dial(id, &address)).await {
+        return Some(open);
+    }
+    // Reads can cause thousands of heartbeats a second, and each would try again.
+    sleep(CONNECT_TIME).await;
+    None
+}

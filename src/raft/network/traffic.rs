@@ -1,0 +1,106 @@
+//! Timeouts for large messages, which run only while no data flows between this node and its peers.
+//!
+//! One clock serves all peers, because a write waits for transfers on several connections. The keep-alive
+//! pings close a dead connection, however busy the others are.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::io::{InspectReader, InspectWriter};
+
+use super::transport::tcp::Connection;
+
+/// A read or write of this size is part of a transfer. Heartbeats and pings are smaller, and a full packet
+/// is larger.
+const DATA_BYTES: usize = 1000;
+
+/// 128 kbit/s. On a slower link, pings wait too long behind the data.
+const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// The most time that a message of so many `bytes` gets beyond its usual timeout, so that unrelated traffic
+/// cannot prolong a wait for ever. It is zero for a small message.
+pub(crate) fn longest_transfer(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND)
+}
+
+/// When data last flowed; a cheap handle.
+#[derive(Clone, Default)]
+pub(crate) struct Traffic(Arc<Mutex<Option<Instant>>>);
+
+impl Traffic {
+    /// Counts what `stream` reads and writes.
+    pub(crate) fn observe<S: Connection>(&self, stream: S) -> impl Connection + use<S> {
+        let last_data = Arc::clone(&self.0);
+        let record = move |bytes: &[u8]| {
+            if bytes.len() >= DATA_BYTES {
+                *last_data.lock() = Some(Instant::now());
+            }
+        };
+        InspectReader::new(InspectWriter::new(stream, record.clone()), record)
+    }
+
+    /// When to give up on a message of so many `bytes`, unless more data flows until then.
+    pub(super) fn deadline(&self, began: Instant, limit: Duration, bytes: usize) -> Instant {
+        let last_data = self.0.lock().unwrap_or(began);
+        last_data.clamp(began, began + longest_transfer(bytes)) + limit
+    }
+
+    /// Waits for `work`, which transfers so many `bytes`. `None` if no data has flowed for `limit`.
+    pub(crate) async fn timeout<T>(
+        &self,
+        limit: Duration,
+        bytes: usize,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let began = Instant::now();
+        let mut work = pin!(work);
+        let mut deadline = began + limit;
+        loop {
+            if let Ok(result) = timeout_at(deadline, &mut work).await {
+                return Some(result);
+            }
+            deadline = self.deadline(began, limit, bytes);
+            if deadline <= Instant::now() {
+                return None;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_data_prolongs_a_wait_and_only_for_a_large_message() {
+        // For 20 s, a piece is written every second.
+        for (message, piece, seconds) in [
+            (8 << 20, 1400, 25),
+            (8 << 20, 50, 5),
+            (100, 1400, 5),
+            (160 << 10, 1400, 15),
+        ] {
+            let traffic = Traffic::default();
+            let (stream, _peer) = tokio::io::duplex(1 << 20);
+            let mut stream = traffic.observe(stream);
+            let never_answered = async {
+                for _ in 0..20 {
+                    sleep(Duration::from_secs(1)).await;
+                    stream.write_all(&vec![0; piece]).await.unwrap();
+                }
+                std::future::pending::<()>().await;
+            };
+            let began = Instant::now();
+            let answer = traffic.timeout(Duration::from_secs(5), message, never_answered);
+            assert_eq!(answer.await, None);
+            assert_eq!(began.elapsed().as_secs(), seconds, "{message}, {piece}");
+        }
+    }
+}
