@@ -169,6 +169,8 @@ pub(crate) async fn compare_rates(bench: &Bench, clusters: [Cluster; 2]) -> Resu
     compare(what, roles.map(|it| vec![it.leader]), Request::Put).await?;
     let what = "durable puts a second through a follower";
     compare(what, roles.map(|it| vec![it.follower]), Request::Put).await?;
+    let what = "linearizable gets a second through the leader";
+    compare(what, roles.map(|it| vec![it.leader]), Request::Get).await?;
     let what = "linearizable gets a second through all nodes";
     compare(what, clusters.each_ref().map(Cluster::all), Request::Get).await?;
     let memory = Row {
