@@ -11,6 +11,7 @@
 //! - SQLite calls a file corrupt if the disk fails a read. `take_failed_read` tells the two apart.
 //! - SQLite trusts each page that it reads. `checked_pages` gives pages a checksum, and verifies it.
 
+pub(crate) mod arriving_pages;
 pub(crate) mod checked_pages;
 mod large_reads;
 mod large_writes;

@@ -29,6 +29,7 @@ use crate::ctl::files::spool;
 use crate::ctl::{output, progress};
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
+use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::temporary_file::{self, TemporaryFile};
 use crate::fs::{attributes_and_quota, durable, names, shell_quote};
 use crate::statefile::reader::Source;
@@ -155,8 +156,8 @@ fn make(
     file: &mut File,
     temporary: &Path,
 ) -> Result<MadeBackup, CtlError> {
-    let (endpoint, stale_warning) = download(client, options, file, temporary)?;
-    let mut verified = verify_backup::examine(temporary)?;
+    let (endpoint, stale_warning, pages) = download(client, options, file, temporary)?;
+    let mut verified = verify_backup::examine_received(temporary, &pages)?;
     let status = status_of(client, &endpoint);
     // The state machine usually has the cluster id. That of a single node or of an older
     // release may lack it, so the id from the status is saved too. `--keep` never removes a
@@ -272,14 +273,14 @@ fn run_hook(hook: &str, path: &Path) -> Option<String> {
     }
 }
 
-/// Downloads a backup from the first node that sends a complete one. Returns its endpoint, and a
-/// warning if the backup may be stale. A node that is cut off from its cluster is asked last.
+/// Downloads a backup from the first node that sends a complete one. Returns its endpoint, a warning if the
+/// backup may be stale, and its pages. A node that is cut off from its cluster is asked last.
 fn download(
     client: &Client,
     options: &BackupOptions,
     file: &mut File,
     path: &Path,
-) -> Result<(String, Option<String>), CtlError> {
+) -> Result<(String, Option<String>, ArrivingPages), CtlError> {
     // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
     // applied all earlier writes. So a node that passes the test has up-to-date data.
     let (endpoints, mut failures) = client.answering()?;
@@ -314,7 +315,8 @@ fn download(
         }
         let bar = progress::bytes(length);
         let body = answer.body_mut().with_config().limit(u64::MAX).reader();
-        let received = receive(&mut bar.wrap_read(body), file);
+        let mut pages = ArrivingPages::default();
+        let received = receive(&mut bar.wrap_read(body), file, &mut pages);
         bar.finish_and_clear();
         let received = received.map_err(CtlError::file("write a backup to", path))?;
         if let Err(error) = received {
@@ -327,14 +329,18 @@ fn download(
             let why = error.node_message();
             format!("it may lack the cluster's latest writes, since {why}")
         });
-        return Ok((endpoint.clone(), warning));
+        return Ok((endpoint.clone(), warning, pages));
     }
     Err(CtlError::most_informative(failures))
 }
 
 /// Replaces the content of `file` with `body`. The outer error means that writing the file failed,
 /// the inner error that the download failed.
-fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
+fn receive(
+    body: &mut dyn Read,
+    file: &mut File,
+    pages: &mut ArrivingPages,
+) -> io::Result<io::Result<()>> {
     // The file may hold a partial download from another node.
     file.set_len(0)?;
     file.rewind()?;
@@ -347,7 +353,9 @@ fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Ok(Err(error)),
         };
-        file.write_all(bytes.get(..read).unwrap_or_default())?;
+        let chunk = bytes.get(..read).unwrap_or_default();
+        pages.add(chunk);
+        file.write_all(chunk)?;
         since_writeback += read as u64;
         // The disk works during the download, and not only at the sync that ends the backup.
         if since_writeback >= durable::COPY_CHUNK {

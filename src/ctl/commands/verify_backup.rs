@@ -17,6 +17,7 @@ use crate::format::sqlite::backup::{self, Contents};
 use crate::format::wire::api::answers::Position;
 use crate::format::{Kind, rfc3339};
 use crate::fs::names::{self, DataDir};
+use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
 use crate::migration::planner::lone_file::SourceView;
@@ -209,6 +210,22 @@ pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     })
 }
 
+/// Like [`examine`], for a backup that a node has just checked and sent. If its `pages` have arrived intact,
+/// its structure is not checked again. Its rows are still read, for their digest.
+pub(super) fn examine_received(
+    path: &Path,
+    pages: &ArrivingPages,
+) -> Result<VerifiedBackup, CtlError> {
+    if !pages.are_intact() {
+        return examine(path);
+    }
+    crate::fs::sqlite_vfs::install();
+    let mut source = open(path)?;
+    source.sort_in(durable::parent(path));
+    source.sort();
+    read_rows(source, path)
+}
+
 /// Adds the next step to an `error` in reading a backup.
 pub(crate) fn advise_for_backup(error: MigrationError) -> CtlError {
     if error.exit() != Exit::Data {
@@ -237,6 +254,10 @@ pub(crate) fn read_all(path: &Path) -> Result<VerifiedBackup, CtlError> {
     let mut source = open(path)?;
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
+    read_rows(source, path)
+}
+
+fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError> {
     let metadata = source.metadata()?;
     let bar = progress::keys();
     let digest = |source: &Source| storage::digest_file(source, &metadata, &|| bar.inc(1));

@@ -6,9 +6,9 @@
 //!    already committed the snapshot's last entry.
 //! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
 //!    every few megabytes, so that the last sync is short.
-//! 4. When all bytes have arrived, the digest is checked and the file synced. All its rows are
-//!    checked, because a failure of the installation would end the node. The last entry and the
-//!    membership in the file are compared with the offer. Then the file is installed.
+//! 4. When all bytes have arrived, the digest is checked and the file synced. Unless its page checksums
+//!    vouch for it, all its rows are checked, because a failure of the installation would end the node.
+//!    The last entry and the membership in the file are compared with the offer. Then it is installed.
 //!
 //! Invariants:
 //!
@@ -46,6 +46,7 @@ use super::message_checks::implausible;
 use crate::format::entry::Vote;
 use crate::format::wire::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::fs::durable;
+use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::os::blocking_pool::blocking;
 use crate::raft::store::state_machine::{Raft, SnapshotData, meta};
 use crate::raft::types::{from_vote, to_log_id, to_vote};
@@ -76,6 +77,7 @@ struct Partial {
     received: u64,
     /// The hash of the bytes received so far.
     hash: Xxh3,
+    pages: ArrivingPages,
     file: Arc<File>,
 }
 
@@ -122,6 +124,7 @@ impl Receiver {
                 bytes,
                 received: 0,
                 hash: Xxh3::new(),
+                pages: ArrivingPages::default(),
                 file: Arc::new(durable::create_new(&path)?),
             });
             Ok::<_, durable::DurableError>(guard)
@@ -283,6 +286,7 @@ impl Partial {
             ));
         }
         self.hash.update(&chunk);
+        self.pages.add(&chunk);
         let (file, at) = (Arc::clone(&self.file), self.received);
         let written = blocking(move || {
             file.write_all_at(&chunk, at)?;
@@ -318,11 +322,16 @@ async fn install(
         cluster: head.cluster,
         feature_level: head.feature_level,
     };
+    let check = if partial.pages.are_intact() {
+        storage::inspect_snapshot
+    } else {
+        storage::verify_snapshot
+    };
     let checked = {
         let path = path.clone();
         blocking(move || {
             durable::fsync(&file, &path).map_err(internal_error)?;
-            storage::verify_snapshot(&path).map_err(|error| match error.damage() {
+            check(&path).map_err(|error| match error.damage() {
                 Some(why) => Status::data_loss(format!(
                     "it is damaged ({why}); run `aspenctl scrub` on node {from}"
                 )),

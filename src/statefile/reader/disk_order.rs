@@ -101,7 +101,7 @@ impl Source {
 
     /// Sorts the rows, if that is wanted. Returns whether the rows are sorted. If the rows of a
     /// redb file are sorted, every page in use has also been verified.
-    pub(super) fn sort(&mut self) -> bool {
+    pub(crate) fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
             let sorted = match (&self.engine, self.trees()) {
                 (Engine::Sqlite(reader), _) => {

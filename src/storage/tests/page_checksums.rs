@@ -8,6 +8,7 @@ use rusqlite::Connection;
 use super::{Engine, Fixture, contents, file, open, scrub, set, try_open};
 use crate::format::sqlite::{self, Access};
 use crate::fs::names;
+use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::sqlite_vfs::page_checksum::{PAGE_BYTES, is_intact, is_kept};
 use crate::os::exit::Exit;
 
@@ -240,4 +241,27 @@ fn corruption_cannot_pass_for_a_file_without_checksums() {
     change(&path, |bytes| bytes[20] = 0);
     let refused = try_open(Engine::Sqlite, fixture.dir.path()).err().unwrap();
     assert_eq!(refused.exit(), Exit::Data);
+}
+
+#[test]
+fn only_a_copy_whose_pages_all_arrive_intact_needs_no_second_check() {
+    let arrives_intact = |bytes: &[u8]| {
+        let mut pages = ArrivingPages::default();
+        for chunk in bytes.chunks(5000) {
+            pages.add(chunk);
+        }
+        pages.are_intact()
+    };
+    let fixture = filled_without_checksums();
+    assert!(!arrives_intact(&std::fs::read(path_of(&fixture)).unwrap()));
+    let copy = fixture.empty_file("copy");
+    fixture.store.write_snapshot(&copy).unwrap();
+    let bytes = std::fs::read(&copy).unwrap();
+    assert!(arrives_intact(&bytes));
+    assert!(!arrives_intact(&[]) && !arrives_intact(&bytes[..bytes.len() - 1]));
+    for at in (20..bytes.len()).step_by(PAGE_BYTES) {
+        let mut changed = bytes.clone();
+        changed[at] ^= 1;
+        assert!(!arrives_intact(&changed), "{at}");
+    }
 }
