@@ -13,6 +13,7 @@ const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 /// Options of other programs that the documentation shows.
 const FOREIGN: &[&str] = &[
     "--allow-downgrades",
+    "--baseline",
     "--bench",
     "--cacert",
     "--case",
