@@ -7,9 +7,10 @@
 //! index is the newer, and counts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use super::access::{Answers, ClusterAccess};
-use super::{HTTP_PORT, http_of, is_same_place, with_port};
+use super::{HTTP_PORT, http_of, is_same_place, port_of, with_port};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Member, Status};
@@ -328,9 +329,40 @@ pub(in crate::ctl::machine) fn api_of(line: &MemberLine) -> String {
 /// The cluster may have stored an IP address where the file has that host's name.
 fn use_spelling_of_file(member: &mut Member, file: &ClusterFile) {
     let mut peers = file.members.values().map(|line| &line.peer);
-    if !peers.clone().any(|peer| *peer == member.address)
-        && let Some(peer) = peers.find(|peer| is_same_place(peer, &member.address))
+    if peers.clone().any(|peer| *peer == member.address) {
+        return;
+    }
+    // A single node stores a loopback address. That means its own machine, and not the one that asks.
+    if let Ok(stored) = member.address.parse::<SocketAddr>()
+        && (stored.ip().is_loopback() || stored.ip().is_unspecified())
+        && let Some(line) = file.members.get(&member.id)
+        && port_of(&line.peer) == Some(stored.port())
     {
+        member.address.clone_from(&line.peer);
+    } else if let Some(peer) = peers.find(|peer| is_same_place(peer, &member.address)) {
         member.address.clone_from(peer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ctl::machine::samples;
+
+    #[test]
+    fn a_stored_loopback_address_is_not_taken_for_the_machine_that_asks() {
+        let mut file = samples::cluster_file();
+        let line = |peer: &str| MemberLine {
+            peer: peer.to_owned(),
+            http: None,
+        };
+        file.members = [(1, line("192.0.2.1:7000")), (2, line("127.0.0.2:7000"))].into();
+        let mut member = Member {
+            id: 1,
+            address: "127.0.0.1:7000".to_owned(),
+            ..Member::default()
+        };
+        use_spelling_of_file(&mut member, &file);
+        assert_eq!(member.address, "192.0.2.1:7000");
     }
 }
