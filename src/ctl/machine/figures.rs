@@ -58,14 +58,7 @@ pub(super) fn add_space(sheet: &mut FactSheet, space: &Space) -> Result<(), Refu
     }
     let fields = json!({"needed_bytes": space.needed, "free_bytes": space.free});
     sheet.add("space", &text, fields);
-    match space.free {
-        Some(found) if found < space.needed => Err(Refusal::Space {
-            dir: space.dir.clone(),
-            needed: space.needed,
-            found,
-        }),
-        _ => Ok(()),
-    }
+    space.require()
 }
 
 pub(super) fn add_downtime(sheet: &mut FactSheet, seconds: u64, remark: &str) {

@@ -46,6 +46,17 @@ impl Cluster<'_> {
         run(&self.machines[0], command)
     }
 
+    /// The first attempt finds the disk full.
+    fn begin(&self) {
+        self.run(
+            "aspenctl cluster-file node.toml 1=10.0.0.1
+             fallocate -l $(df -B1 --output=avail /var/lib/aspen | tail -1) /var/lib/aspen/filler || :",
+        );
+        let printed = self.run("! aspenctl join node.toml --yes");
+        assert!(printed.contains("Nothing was changed") && printed.contains("free"));
+        self.run("rm /var/lib/aspen/filler; aspenctl join node.toml --yes");
+    }
+
     fn add(&self, id: usize, option: &str) {
         self.run(&format!(
             "rm -f grown.toml; aspenctl cluster-file grown.toml
@@ -159,7 +170,7 @@ fn a_cluster_grows_moves_shrinks_is_rotated_repaired_and_restored() {
         for machine in machines {
             machine.ok("cp -p /etc/aspen/config.toml /root");
         }
-        cluster.run("aspenctl cluster-file node.toml 1=10.0.0.1; aspenctl join node.toml --yes");
+        cluster.begin();
         under_writes(machines, &mut [], "key", || {
             cluster.add(2, "");
             cluster.add(3, "");

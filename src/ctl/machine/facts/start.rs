@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::config::LoadedConfig;
+use crate::ctl::machine::refusal::Refusal;
 use crate::format::Kind;
 use crate::fs::durable;
 use crate::migration::summary::DataSummary;
@@ -24,6 +25,17 @@ impl Space {
         let dir = existing.unwrap_or(dir).to_owned();
         let free = durable::free_space(&dir).ok().flatten();
         Self { dir, needed, free }
+    }
+
+    pub(crate) fn require(&self) -> Result<(), Refusal> {
+        match self.free {
+            Some(found) if found < self.needed => Err(Refusal::Space {
+                dir: self.dir.clone(),
+                needed: self.needed,
+                found,
+            }),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -26,17 +26,20 @@ use self::facts::{Caller, JoinFacts, JoinRequest};
 use super::cluster::via::parse_template;
 use super::cluster::{file, host_of, is_local, port_of};
 use super::facts::nodes::MachineFacts;
+use super::facts::start::Space;
 use super::lock::take_machine;
 use super::own_service::OwnService;
 use super::plan::FactSheet;
 use super::refusal::Refusal;
 use super::service::{self, PackagedService};
+use super::steps::{Step, UnitStep};
 use super::summary;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]
@@ -93,6 +96,14 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let decision = JoinFacts::read(file, line, &own, request).decide(request)?;
     let config = config::read(line, &own, &decision)?;
     let plan = plan::plan(&own, line, &decision, config);
+    // On a full disk, neither the new node nor the one of an undo would start.
+    if plan
+        .steps
+        .iter()
+        .any(|step| matches!(step, Step::Unit(UnitStep::Start(_))))
+    {
+        Space::read(own.data_dir().path(), MIN_FLOOR_BYTES).require()?;
+    }
     super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&own, &decision))
 }
 
