@@ -1,5 +1,5 @@
 //! Requests and answers: what a client may send, how large, and how answers and errors are built.
-//! It uses no other room of `http`.
+//! It uses no other module of `http`.
 
 pub(crate) mod build_answer;
 pub(crate) mod encode_changes;

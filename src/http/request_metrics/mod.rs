@@ -1,5 +1,5 @@
 //! How requests are counted and timed, by route, method and status.
-//! Of the other rooms of `http`, it uses only the paths of `routes::legacy`.
+//! Of the other modules of `http`, it uses only the paths of `routes::legacy`.
 
 pub(crate) mod histogram;
 pub(crate) mod recent_failures;

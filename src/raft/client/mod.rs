@@ -1,5 +1,5 @@
 //! Requests to the leader, whether that is this node or another.
-//! It uses `leader` and the rooms before that.
+//! It uses `leader` and the modules before that.
 //!
 //! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
 //! is idempotent. The caller sets how long a request waits for a leader to be elected.

@@ -1,5 +1,5 @@
 //! Who this node and its peers are, which cluster they belong to, and the records of that in the
-//! Raft log. It sends nothing, and uses no other room.
+//! Raft log. It sends nothing, and uses no other module.
 
 pub(crate) mod cluster_view;
 pub(crate) mod http_addresses;

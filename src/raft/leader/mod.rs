@@ -1,5 +1,5 @@
 //! What only a leader decides: handing leadership over, and changing the members. Also the lease
-//! that voters grant it. It uses `network` and the rooms before that.
+//! that voters grant it. It uses `network` and the modules before that.
 
 pub(crate) mod leadership_transfer;
 pub(crate) mod members;

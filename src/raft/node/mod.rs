@@ -1,5 +1,5 @@
 //! The node's handle: start, requests, status, stop.
-//! It uses all other rooms, and none uses it.
+//! It uses all other modules, and none uses it.
 
 mod admin_commands;
 mod check_keys;

@@ -1,5 +1,5 @@
 //! The server for requests from other nodes.
-//! It uses `tasks` and the rooms before that.
+//! It uses `tasks` and the modules before that.
 //!
 //! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
 //! accepted. `service`: handles the calls. `answer_while_migrating`: answers peers while the node

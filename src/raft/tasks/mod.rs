@@ -1,5 +1,5 @@
 //! What a running node does in the background, one task in each file.
-//! It uses `client` and the rooms before that.
+//! It uses `client` and the modules before that.
 
 pub(crate) mod accidental_cluster;
 pub(crate) mod announce_feature_level;
