@@ -303,7 +303,7 @@ pub(in crate::ctl) enum Refusal {
         former.display()
     )]
     DataMoved { former: PathBuf, present: PathBuf },
-    #[error("{} needs {needed} bytes free, and has {found}. Make room there", dir.display())]
+    #[error("{} needs {} free, and has {}. Make room there", dir.display(), indicatif::DecimalBytes(*needed), indicatif::DecimalBytes(*found))]
     Space {
         dir: PathBuf,
         needed: u64,
