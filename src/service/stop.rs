@@ -22,13 +22,20 @@ pub(super) async fn stop(
     drain: oneshot::Sender<()>,
     server: JoinHandle<std::io::Result<()>>,
 ) -> Result<(), NodeError> {
-    node.prepare_to_stop().await;
+    tokio::select! {
+        () = node.prepare_to_stop() => {}
+        () = node.until_quorum_is_gone() => {}
+    }
     drop(drain);
-    if tokio::time::timeout(DRAIN_TIME, server).await.is_err() {
+    let is_drained = tokio::select! {
+        drained = tokio::time::timeout(DRAIN_TIME, server) => drained.is_ok(),
+        () = node.until_quorum_is_gone() => false,
+    };
+    if !is_drained {
         tracing::warn!(
             target: "aspen::service::stop",
             MESSAGE_ID = events::REQUESTS_CUT_OFF,
-            "Requests were still under way after {DRAIN_TIME:?} and are cut off"
+            "Requests were still under way and are cut off"
         );
     }
     match tokio::time::timeout(CLOSE_TIME, node.stop()).await {

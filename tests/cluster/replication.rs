@@ -379,3 +379,14 @@ fn the_documented_cluster_works_as_printed() {
     put(first, "key", "value");
     assert_eq!(value(third, "key").as_deref(), Some("value"));
 }
+
+#[test(slow)]
+fn the_last_member_to_stop_waits_for_no_successor() {
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    let leader = cluster.leader();
+    for follower in cluster.followers() {
+        cluster.stop(follower);
+    }
+    cluster.stop(leader);
+    assert_eq!(cluster.logged(leader, "handed over"), 0);
+}

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::AbortHandle;
@@ -21,7 +22,27 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// How much longer a stop waits for the files to close after it finds that the disk hangs.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
+/// How often a stop that takes a while asks whether the other voters are still there.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 impl Node {
+    /// Resolves once too few voters accept a connection, as when a whole cluster stops. Neither a write
+    /// nor a leadership transfer can succeed then, so a stop need not wait for them.
+    pub(crate) async fn until_quorum_is_gone(&self) {
+        let context = &self.0.context;
+        loop {
+            sleep(QUORUM_CHECK_INTERVAL).await;
+            let members = Arc::clone(&context.raft.metrics().borrow_watched().membership_config);
+            let voters = Vec::from_iter(members.voter_ids());
+            let others = voters.iter().filter(|id| **id != context.id);
+            let links = join_all(others.map(|id| context.peers.link(*id, "", ANSWER_TIME))).await;
+            let gone = links.iter().filter(|link| link.is_err()).count();
+            if gone > 0 && 2 * gone >= voters.len() {
+                return;
+            }
+        }
+    }
+
     /// Hands leadership over before a stop, if this node leads and another voter can lead. Requests
     /// are still served, but the node no longer stands for election. Then waits, for `ANSWER_TIME`
     /// at most, until the writes that other nodes forwarded to this node are answered.
