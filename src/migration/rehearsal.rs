@@ -7,7 +7,7 @@ use super::convert::preflight::{self, FreeSpace, Problem, Problems};
 use super::convert::{fail_on_problems, survey_at};
 use super::executor::ConversionFiles;
 use super::history::RunInfo;
-use super::legacy::take_over_raft_log::{self, LegacyLog};
+use super::legacy::take_over_raft_log;
 use super::planner::plan::{OwnRedbFile, RedbToConvert, StartPlan, StartStep, StartWarning};
 use super::planner::request::PlanCaller;
 use super::progress::Control;
@@ -33,7 +33,8 @@ struct StepsSoFar {
     removed: Vec<PathBuf>,
     /// The log that is to be taken over, under its present name.
     log_path: Option<PathBuf>,
-    log: Option<LegacyLog>,
+    /// The space for taking it over; 0 unless it could be read.
+    log_bytes: u64,
     is_serving: bool,
     low_space: Option<String>,
 }
@@ -65,6 +66,7 @@ impl Rehearsal<'_> {
                 Some(error) => plan.refuse(error.into(), self.caller),
             }
         }
+        plan.log_bytes = so_far.log_bytes;
         if plan.obstacles.is_empty() {
             plan.warnings
                 .extend(so_far.low_space.map(StartWarning::LowSpace));
@@ -80,20 +82,27 @@ impl Rehearsal<'_> {
             StartStep::RemoveLeftovers(paths) => so_far.removed.clone_from(paths),
             StartStep::CheckLog(log) => {
                 so_far.log_path = Some(log.path.clone());
-                if self.caller != PlanCaller::BesideNode {
-                    let backup = self.options.backup;
-                    let keep = self.log_keep;
+                let backup = self.options.backup;
+                let keep = self.log_keep;
+                so_far.log_bytes = if self.caller == PlanCaller::BesideNode {
+                    take_over_raft_log::needed_bytes_while_in_use(log, backup, keep, self.control)?
+                } else {
                     // A live start reads only the tail, and so does not depend on the rest.
-                    let checked =
-                        take_over_raft_log::check(&log.path, log, backup, keep, self.control);
-                    so_far.log = Some(checked?);
-                }
+                    take_over_raft_log::check(&log.path, log, backup, keep, self.control)?
+                        .needed_bytes()
+                };
             }
             StartStep::RequireRoomForLog => {
-                so_far
-                    .log
-                    .iter()
-                    .try_for_each(LegacyLog::require_replaceable)?;
+                if let Some(path) = &so_far.log_path
+                    && so_far.log_bytes > 0
+                {
+                    let backup = self.options.backup;
+                    fail_on_problems(preflight::check_replaceable(
+                        path,
+                        so_far.log_bytes,
+                        backup,
+                    )?)?;
+                }
             }
             StartStep::Convert(source) => self.convert(source, so_far)?,
             _ => {}
@@ -109,8 +118,8 @@ impl Rehearsal<'_> {
         let mut files = ConversionFiles::new(self.dir, &source.path, source.target);
         files.retired.extend(so_far.log_path.clone());
         let info = RunInfo::now(&self.options.program);
+        files.extra_bytes = so_far.log_bytes;
         if self.caller != PlanCaller::BesideNode {
-            files.extra_bytes = so_far.log.as_ref().map_or(0, LegacyLog::needed_bytes);
             let request = files.request(self.options, &info);
             survey_at(&request, source.commit, self.control)?;
             so_far.low_space =
@@ -121,7 +130,7 @@ impl Rehearsal<'_> {
             // Giving up a live migration applies its writes to redb, which rounds a row up to a power
             // of two.
             let changes = names::with_companions(&self.dir.changes_path());
-            files.extra_bytes = 2 * allocated_bytes(changes);
+            files.extra_bytes += 2 * allocated_bytes(changes);
         }
         let request = files.request(self.options, &info);
         let mut source = Source::peek(request.source, FileRole::StateMachine)?;

@@ -90,6 +90,32 @@ pub(crate) fn check(
     fitted.map_err(|error| error.normalize(path, 0))
 }
 
+/// [`LegacyLog::needed_bytes`] for a log that its node still has open. If that node disturbs the reading,
+/// the length of the file stands in for the entries.
+pub(crate) fn needed_bytes_while_in_use(
+    log: &LogToTakeOver,
+    backup: BackupKind,
+    mut keep: u64,
+    control: &Control<'_>,
+) -> Result<u64, MigrationError> {
+    if log.is_tail_only {
+        keep = keep.min(APPLIED_TAIL_BYTES);
+    }
+    let keep = applied_bytes(keep, &log.state);
+    let applied = log.state.last_applied.map_or(u64::MAX, |id| id.index);
+    let source = Source::peek(&log.path, FileRole::RaftLog)?;
+    let (entries, bytes) = match read(&source, keep, applied, control) {
+        Ok(tail) => (tail.contents.entries.rows, tail.bytes),
+        Err(_) => (0, keep.min(source.identity().length)),
+    };
+    Ok(needed_bytes(&source, backup, entries, bytes))
+}
+
+fn needed_bytes(source: &Source, backup: BackupKind, entries: u64, bytes: u64) -> u64 {
+    let copy = preflight::max_redb_bytes(entries, bytes);
+    copy + FIXED_BYTES + preflight::backup_bytes(source, Some(backup))
+}
+
 /// Verifies all checksums of the log, and reads its end.
 pub(crate) fn examine(
     path: &Path,
@@ -159,8 +185,8 @@ fn examine_with(
 impl LegacyLog {
     /// Bytes that backup and copy take at most.
     pub(crate) fn needed_bytes(&self) -> u64 {
-        let copy = preflight::max_redb_bytes(self.tail.contents.entries.rows, self.tail.bytes);
-        copy + FIXED_BYTES + preflight::backup_bytes(&self.source, Some(self.backup))
+        let entries = self.tail.contents.entries.rows;
+        needed_bytes(&self.source, self.backup, entries, self.tail.bytes)
     }
 
     /// Chooses the entries that `state` needs: all, unless the last ones reach back to it. Fails if

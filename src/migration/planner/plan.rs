@@ -24,6 +24,8 @@ pub(crate) struct StartPlan {
     pub(crate) beginning: Beginning,
     /// Whether a node without a cluster waits for a leader, and does not form a cluster.
     pub(crate) waits_for_leader: bool,
+    /// The space for taking over a legacy Raft log, once a dry run has measured it.
+    pub(crate) log_bytes: u64,
 }
 
 /// One step of a start. Paths are those that the files have before the first step.

@@ -16,6 +16,8 @@ pub(crate) struct StartForecast {
     pub(crate) warnings: Vec<String>,
     /// The message and the exit code of each.
     pub(crate) obstacles: Vec<(String, Exit)>,
+    /// The space for taking over a legacy Raft log.
+    pub(crate) log_bytes: u64,
 }
 
 impl StartForecast {
@@ -35,6 +37,7 @@ impl StartForecast {
             steps: report::steps(&plan, loaded, None),
             warnings: warnings.collect(),
             obstacles,
+            log_bytes: plan.log_bytes,
         }
     }
 }

@@ -61,7 +61,8 @@ impl StartFacts {
             && forecast.obstacles.is_empty()
         {
             let dir = &loaded.settings.node.data_dir;
-            space_for_migration = Some(Space::read(dir, data.bytes_for_copy()));
+            space_for_migration =
+                Some(Space::read(dir, data.bytes_for_copy() + forecast.log_bytes));
         }
         Self {
             forecast,
