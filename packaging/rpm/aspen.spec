@@ -20,6 +20,7 @@ Requires:       sed
 Requires:       util-linux
 Requires(pre):  coreutils
 Requires(pre):  findutils
+Requires(pre):  grep
 Requires(pre):  util-linux
 Requires(post): systemd
 Requires(post): util-linux
@@ -55,6 +56,9 @@ cp -a %{staged}/. %{buildroot}
 # other files, after %%pre and before %%posttrans, which keep it. Should the transaction break off in
 # between, the next one goes on.
 %pre
+(
+%include %{aspen_preinst}
+) || :
 # Only the first package with the timer enables it. From then on, that is the operator's choice.
 [ -e /usr/lib/systemd/system/aspen-backup.timer ] || touch /run/aspen-first-timer || :
 if [ "$1" -ge 2 ] && [ -f /etc/aspen/config.toml ]; then
@@ -70,10 +74,13 @@ fi
 %post
 systemd-sysusers aspen.conf
 systemd-tmpfiles --create aspen.conf
+# A directory with another user or group is a legacy node's, and stays as it is until its upgrade.
+find -H /etc/aspen -maxdepth 0 -type d \( -user root \( -group root -o -group aspen \) -o -nouser \) \
+  -exec chown aspen:aspen {} + || :
 # With the default configuration, a node that has replaced a legacy one would start empty.
 if [ ! -e /etc/aspen/config.toml ] && [ ! -L /etc/aspen/config.toml ] &&
   [ ! -e /etc/systemd/system/aspen-node.service.d/10-aspenctl-upgrade.conf ] &&
-  [ ! -e /var/lib/rpm-state/aspen/config.toml ]; then
+  [ ! -e /var/lib/rpm-state/aspen/config.toml ] && [ "$(stat -L -c %%U /etc/aspen)" = aspen ]; then
   setpriv --reuid=aspen --regid=aspen --clear-groups \
     install -m 640 /usr/share/aspen/config.toml /etc/aspen/config.toml
 fi
@@ -110,15 +117,16 @@ fi
 # An older package may have owned the directory, too.
 systemd-tmpfiles --create aspen.conf
 as='setpriv --reuid=aspen --regid=aspen --clear-groups'
+as_owner="setpriv $(stat -L -c '--reuid=%%u --regid=%%g' /etc/aspen) --clear-groups"
 there() { [ -e /etc/aspen/config.toml ] || [ -L /etc/aspen/config.toml ]; }
 kept=/var/lib/rpm-state/aspen/config.toml
 if [ -e "$kept" ] && ! there; then
-  $as sh -c 'umask 027; cd /etc/aspen && cat >config.toml.rpm-kept &&
+  $as_owner sh -c 'umask 027; cd /etc/aspen && cat >config.toml.rpm-kept &&
     mv -T config.toml.rpm-kept config.toml && rm -f config.toml.rpmsave' <"$kept"
 fi
 ! there || rm -rf /var/lib/rpm-state/aspen
 # A file that root has put there, and that keeps the node from starting. A legacy node may read it by its group.
-$as test -r /etc/aspen/config.toml ||
+$as test -r /etc/aspen/config.toml || ! $as test -x /etc/aspen ||
   find /etc/aspen/config.toml -maxdepth 0 -type f -links 1 -user root \
     \( -group root -exec chown -h aspen:aspen {} + -o -exec chown -h aspen {} + \) || :
 # What an older package owned is gone by now too, or was renamed if it had been changed.
