@@ -12,7 +12,6 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::{FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::machine::systemd::UnitFacts;
-use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::output;
 use crate::format::wire::api::answers::Status;
 use crate::fs::durable;
@@ -212,5 +211,5 @@ fn launch_of(name: &str) -> Result<Launch, Refusal> {
     if unit.file.is_none() {
         return Err(Refusal::NoPackage);
     }
-    command_of(&unit, &UnitSettings::read(unit.files())).map_err(broken)
+    command_of(&unit, &unit.settings()).map_err(broken)
 }

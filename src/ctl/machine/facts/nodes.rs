@@ -161,7 +161,7 @@ fn take_process_of(unit: &UnitFacts, processes: &mut Vec<NodeProcess>) -> Option
 impl FoundNode {
     /// `None` if the unit is no node's. The error says why a stopped unit could not start.
     fn of(unit: UnitFacts, process: Option<NodeProcess>) -> Result<Option<Self>, String> {
-        let settings = UnitSettings::read(unit.files());
+        let settings = unit.settings();
         let command = match &process {
             // Its unit may be masked or broken by now.
             Some(process) => {

@@ -27,7 +27,8 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     if unit.has_bad_setting() && !note.shares_unit_name() {
         return Err(Refusal::bad_setting(&unit.name));
     }
-    let settings = UnitSettings::read(&unit_files(note, &unit, files));
+    let unit_files = unit_files(note, &unit, files);
+    let settings = UnitSettings::read(&unit_files).located_at(unit_files.first());
     let mut command = trial::launch_of(&legacy.unit, &settings).map_err(broken)?;
     command.directory.clone_from(&legacy.command.directory);
     // The trial cannot enter it: it may be the data directory, which belongs to the service now.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use self::unit_file::UnitSettings;
 use crate::ctl::error::CtlError;
 use crate::fs::durable;
 
@@ -142,6 +143,11 @@ impl UnitFacts {
     /// Its own file, and its drop-ins in their order.
     pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
         self.file.iter().chain(&self.drop_ins)
+    }
+
+    /// Reads its files.
+    pub(super) fn settings(&self) -> UnitSettings {
+        UnitSettings::read(self.files()).located_at(self.file.as_ref())
     }
 
     /// The last lines that its latest start has logged, or else what systemd has logged about it.

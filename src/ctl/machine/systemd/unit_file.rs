@@ -1,11 +1,22 @@
 //! Splits the files of a unit into settings. What a value means is left to systemd: see `trial`.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ctl::machine::read_text;
+use crate::fs::durable;
+
+const INSTALL_SETTINGS: &str = "Alias WantedBy RequiredBy UpheldBy Also DefaultInstance";
+/// How the names in `[Unit]` begin.
+const UNIT_SETTINGS: &str = "\
+    Description Documentation Wants Requires Requisite BindsTo PartOf Upholds Conflicts Before After \
+    OnFailure OnSuccess Propagates ReloadPropagated StopPropagated JoinsNamespaceOf IgnoreOnIsolate \
+    StopWhenUnneeded RefuseManual AllowIsolate DefaultDependencies SurviveFinalKillSignal CollectMode \
+    SuccessAction Job SourcePath Condition Assert";
+/// These have moved to `[Unit]`, and still count in `[Service]`.
+const MOVED_SETTINGS: &str = "StartLimit FailureAction RebootArgument";
 
 /// One assignment. Its value is as it was written, on one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +27,25 @@ pub(in crate::ctl::machine) struct Directive {
 }
 
 impl Directive {
+    pub(crate) fn new(section: &str, name: &str, value: &str) -> Self {
+        Self {
+            section: section.to_owned(),
+            name: name.to_owned(),
+            value: value.to_owned(),
+        }
+    }
+
+    /// systemd ignores a setting in any other section.
+    fn is_in_its_section(&self) -> bool {
+        let is_in = |list: &str| list.split(' ').any(|start| self.name.starts_with(start));
+        match self.section.as_str() {
+            "Install" => is_in(INSTALL_SETTINGS),
+            "Unit" => is_in(UNIT_SETTINGS) || is_in(MOVED_SETTINGS),
+            "Service" => !is_in(UNIT_SETTINGS) && !is_in(INSTALL_SETTINGS),
+            _ => false,
+        }
+    }
+
     /// The same, as the unit `unit` means it, for a unit with another name.
     pub(crate) fn as_in(&self, unit: &str) -> Self {
         Self {
@@ -41,7 +71,33 @@ pub(in crate::ctl::machine) struct UnitSettings(pub(crate) Vec<Directive>);
 impl UnitSettings {
     pub(crate) fn read<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let texts = files.into_iter().filter_map(|file| read_text(file));
-        Self(texts.flat_map(|text| Self::parse(&text).0).collect())
+        let directives = texts.flat_map(|text| Self::parse(&text).0);
+        Self(directives.filter(Directive::is_in_its_section).collect())
+    }
+
+    /// Replaces `%y` and `%Y`, which stand for the unit's own file and its directory.
+    pub(crate) fn located_at(mut self, unit_file: Option<&PathBuf>) -> Self {
+        let Some(file) = unit_file.and_then(|file| durable::follow(file).ok()) else {
+            return self;
+        };
+        let text = |path: &Path| path.to_string_lossy().replace('%', "%%");
+        let expand = |part: &str| {
+            part.replace("%y", &text(&file))
+                .replace("%Y", &text(durable::parent(&file)))
+        };
+        for directive in &mut self.0 {
+            directive.value = Vec::from_iter(directive.value.split("%%").map(expand)).join("%%");
+        }
+        self
+    }
+
+    /// The effective values of the settings whose names have this `beginning`.
+    pub(crate) fn values(&self, beginning: &str) -> Vec<&str> {
+        let named = self
+            .effective()
+            .into_iter()
+            .filter(|setting| setting.name.starts_with(beginning));
+        named.map(|setting| setting.value.as_str()).collect()
     }
 
     pub(crate) fn parse(text: &str) -> Self {
@@ -52,11 +108,11 @@ impl UnitSettings {
             if let Some(header) = line.strip_prefix('[') {
                 section = header.trim_end_matches(']');
             } else if let Some((name, value)) = line.split_once('=') {
-                directives.push(Directive {
-                    section: section.to_owned(),
-                    name: name.trim_ascii().to_owned(),
-                    value: value.trim_ascii().to_owned(),
-                });
+                directives.push(Directive::new(
+                    section,
+                    name.trim_ascii(),
+                    value.trim_ascii(),
+                ));
             }
         }
         // systemd ignores the others.
@@ -128,6 +184,7 @@ fn with_name_specifiers(value: &str, unit: &str) -> String {
             Some('p') => prefix.to_owned(),
             Some('i') => instance.to_owned(),
             Some('j') => last_word.to_owned(),
+            Some('d') => format!("/run/credentials/{unit}"),
             Some('P') => unescaped(prefix),
             Some('I') => unescaped(instance),
             Some('J') => unescaped(last_word),
@@ -146,7 +203,7 @@ fn with_name_specifiers(value: &str, unit: &str) -> String {
 }
 
 /// In a unit's name, `-` stands for `/`, and `\x2d` for `-`. Other escapes stay as they are.
-fn unescaped(part: &str) -> String {
+pub(in crate::ctl::machine) fn unescaped(part: &str) -> String {
     part.replace('-', "/").replace("\\x2d", "-")
 }
 
@@ -175,6 +232,18 @@ mod tests {
         assert_eq!(lines(settings.effective()), expected);
         assert_eq!(settings.last("Slice").unwrap().value, "c");
         assert_eq!(settings.last("Nice"), None);
+    }
+
+    #[test]
+    fn a_file_is_read_without_misplaced_settings_and_with_its_own_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("kv.service");
+        let text = "Nice=1\n[Unit]\nUser=a\nAfter=b\n[Service]\nAfter=c\nExecStart=%Y/run %%Y\n\
+                    [Install]\nMemoryMax=1\nExecStart=\n[X-Own]\nUser=d\n";
+        std::fs::write(&file, text).unwrap();
+        let settings = UnitSettings::read([&file]).located_at(Some(&file));
+        let command = format!("[Service] ExecStart={}/run %%Y", dir.path().display());
+        assert_eq!(lines(settings.effective()), ["[Unit] After=b", &command]);
     }
 
     #[test]

@@ -108,7 +108,8 @@ pub(super) fn sort_directives(
             && !is_packaged_unit(file)
             && !durable::parent(file).ends_with("service.d")
     };
-    let settings = UnitSettings::read(node.unit.files().filter(is_own));
+    let settings =
+        UnitSettings::read(node.unit.files().filter(is_own)).located_at(node.unit.file.as_ref());
     let sorted = directives::sort(unit, &settings, translation.listen.ip());
     if !sorted.refused.is_empty() {
         return Err(Refusal::UnitSettings {
