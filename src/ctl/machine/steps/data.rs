@@ -171,12 +171,13 @@ impl fmt::Display for DataStep {
     }
 }
 
+pub(in crate::ctl::machine) fn is_of_node(name: &str) -> bool {
+    names::is_data_file(name) || [names::LOCK, names::LEGACY_METADATA].contains(&name)
+}
+
 /// Other files keep their owner: the directory may also hold a program, or be somebody's home.
 fn give(dir: &DataDir, dir_owner: FileOwner, file_owner: FileOwner) -> Result<(), CtlError> {
     legacy_files::stop_catch_up()?;
-    let is_of_node = |name: &str| {
-        names::is_data_file(name) || [names::LOCK, names::LEGACY_METADATA].contains(&name)
-    };
     for file in files_in(dir.path(), is_of_node)? {
         if durable::metadata(&file).is_ok_and(|it| FileOwner::of(&it) != file_owner) {
             system_files::set_file_owner(&file, file_owner)?;

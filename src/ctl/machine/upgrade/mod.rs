@@ -7,6 +7,7 @@
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
+//! - `ownership` gives the service its files again at each later start.
 
 mod candidates;
 mod config;
@@ -14,6 +15,7 @@ pub(super) mod directives;
 mod facts;
 mod legacy_node;
 mod member;
+mod ownership;
 mod plan;
 mod running_node;
 mod sandbox;
@@ -81,6 +83,9 @@ pub(crate) struct UpgradeOptions {
     /// The trial of a service's sandbox runs this in it
     #[arg(long, hide = true, value_name = "JSON")]
     check_sandbox: Option<String>,
+    /// The packaged units run this before each start
+    #[arg(long, hide = true, value_name = "UNIT")]
+    restore_owner: Option<String>,
     #[command(flatten)]
     consent: ConsentOptions,
 }
@@ -89,6 +94,13 @@ pub(crate) fn run(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError
     if let Some(needs) = &options.check_sandbox {
         return check_sandbox(needs);
     }
+    if let Some(unit) = &options.restore_owner {
+        return ownership::restore(unit).map(|()| true);
+    }
+    upgrade(options, json)
+}
+
+fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
     let cluster = options.cluster.as_deref().map(file::read).transpose()?;
     if let (Some(template), Some(file)) = (&options.via, cluster.clone()) {
