@@ -133,6 +133,8 @@ fn execute(plan: &Plan, machine: &impl Machine) -> Result<(), CtlError> {
         match run_undo(machine, undo, reversals) {
             Ok(()) => {
                 lines.push("The command was undone, and no write is lost.".to_owned());
+                let warnings = plan.warnings_after_undo.iter().flat_map(|find| find());
+                lines.extend(warnings.map(|warning| format!("Warning: {warning}")));
                 advice = "Remove the cause, and run the command again.";
             }
             Err(why) => lines.push(format!("The command was not undone: {why}")),

@@ -60,6 +60,8 @@ pub(super) struct Plan {
     pub(super) on_failure: Option<OnFailure>,
     /// What the operator can do if a step fails, and is not undone.
     pub(super) after_failure: String,
+    /// Finds what the operator must know about the nodes that an undo has brought back.
+    pub(super) warnings_after_undo: Option<Box<dyn Fn() -> Vec<String>>>,
 }
 
 type Recheck = Box<dyn Fn() -> Result<(), CtlError>>;

@@ -12,6 +12,9 @@ use crate::ctl::machine::cluster::with_port;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::steps::ClusterStep;
 
+/// All that a member says after a failure. The command with `--via` has the advice for the cluster.
+pub(super) const MEMBER_FAILURE: &str = "No write is lost.";
+
 /// The members whose report has what `is_wanted` accepts.
 pub(super) fn members_with<F>(
     reports: &MemberReports<F>,

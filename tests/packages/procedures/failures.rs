@@ -52,6 +52,7 @@ fn fail_each_step_of_upgrade_and_rollback(unit: &str) {
             if step == upgrade.len() {
                 node.assert_upgraded();
             } else if upgrade[..step - 1].iter().any(|it| it.starts_with("Stop")) {
+                assert!(printed.contains("SetMulti"), "{printed}");
                 node.assert_rolled_back();
             } else {
                 assert_eq!(node.health(), "legacy on redb");
@@ -274,7 +275,12 @@ fn a_cluster_comes_back_unless_a_quorum_has_changed_its_release() {
         let upgrade = "upgrade --cluster /root/cluster.toml";
         let plan = steps_of(first, upgrade);
         let give = 1 + plan.iter().position(|it| it.starts_with("Give")).unwrap();
-        fail(upgrade, "10.0.0.2,10.0.0.3", "upgrade", give);
+        let on_all = |script| machines.iter().for_each(|machine| drop(machine.ok(script)));
+        on_all("touch /var/log/legacy/no-leader");
+        let printed = fail(upgrade, "10.0.0.2,10.0.0.3", "upgrade", give);
+        assert!(printed.contains("SetMulti") && printed.contains("/add-peer"));
+        assert!(!printed.contains("aspenctl rollback"));
+        on_all("rm /var/log/legacy/no-leader");
         nodes.iter().for_each(LegacyNode::assert_rolled_back);
 
         let give = 1 + steps_of(first, upgrade)

@@ -138,6 +138,22 @@ impl MachineFacts {
         format!("aspenctl {verb}")
     }
 
+    /// What to do if `verb`, which is `upgrade` or `rollback`, has failed and was not undone.
+    pub(crate) fn advice_after_failure(&self, verb: &str, note: &UpgradeNote) -> String {
+        let opposite = if verb == "upgrade" {
+            "rollback"
+        } else {
+            "upgrade"
+        };
+        let mut other_way = self.command_for(opposite, &note.legacy.unit);
+        if note.listed_members() > 1 {
+            other_way = format!("aspenctl {opposite} on all members at the same time");
+        }
+        format!(
+            "No write is lost. Remove the cause and run the same command again, or run {other_way}."
+        )
+    }
+
     /// The legacy nodes that have run, and that no upgrade has begun to replace.
     pub(crate) fn legacy_nodes(&self) -> impl Iterator<Item = &FoundNode> {
         self.nodes.iter().filter(|node| {

@@ -17,10 +17,11 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::NODE_PROGRAM;
 use crate::ctl::machine::steps::legacy_files;
 use crate::ctl::machine::wait::PATIENCE;
+use crate::format::Kind;
 use crate::format::entry::{Entry, Payload, Request};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::legacy::limits::DataShape;
+use crate::migration::legacy::limits::{DataShape, limits};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::summary::DataSummary;
 use crate::storage::log;
@@ -161,17 +162,32 @@ impl DataState {
         let figures = summary.map(|summary| DataFigures {
             copies,
             space: Space::read(dir.path(), copies * summary.bytes_for_copy()),
-            shape: DataShape {
-                snapshot_bytes: summary.legacy_snapshot_bytes(),
-                members: summary.membership.nodes.len(),
-                most_pairs: most_pairs_in(&summary.log),
-            },
+            shape: shape_of(&summary),
             summary,
         });
         Self::ToConvert {
             is_live_migration,
             figures: figures.map(Box::new),
         }
+    }
+}
+
+fn shape_of(data: &DataSummary) -> DataShape {
+    DataShape {
+        snapshot_bytes: data.legacy_snapshot_bytes(),
+        members: data.membership.nodes.len(),
+        most_pairs: most_pairs_in(&data.log),
+    }
+}
+
+/// The warnings of a rollback, for a legacy node that an undo may have put on SQLite.
+pub(in crate::ctl::machine) fn legacy_limits(dir: &DataDir) -> Vec<String> {
+    match DataSummary::read(dir) {
+        Ok(Some(data)) if data.engine == Kind::Sqlite => {
+            let limits = limits(Kind::Sqlite, shape_of(&data));
+            limits.iter().map(|limit| format!("{limit}.")).collect()
+        }
+        _ => Vec::new(),
     }
 }
 

@@ -15,6 +15,7 @@ use clap::Args;
 use serde_json::json;
 
 use self::facts::RollbackFacts;
+pub(super) use self::facts::legacy_limits;
 use self::via::RollbackPart;
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
@@ -29,6 +30,7 @@ use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::steps::{DataStep, Step};
 use crate::ctl::machine::summary;
 use crate::fs::names::DataDir;
+use crate::migration::planner::lone_file;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
     runs on each of the others, too. With --via 'ssh {host}', one command does that.";
@@ -77,18 +79,26 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
     candidates.retain(|it| options.id.is_none_or(|id| it.node_id == id));
     match candidates.as_slice() {
         [] => {
-            let mut legacy = machine.legacy_nodes();
-            let legacy =
-                legacy.find(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
+            let named = machine
+                .legacy_nodes()
+                .filter(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
+            // Members may share a host.
+            let legacy = named.min_by_key(|node| {
+                lone_file::legacy_id(&DataDir::new(&node.data_dir)) != options.id
+            });
             let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
             let mut plan = Plan::nothing_to_do(&format!("{} is a legacy node", legacy.unit.name));
             let mut has_leader = None;
             if options.part == Some(RollbackPart::Leader) {
-                let addresses = legacy
+                let mut addresses = legacy
                     .process
                     .iter()
                     .flat_map(|process| &process.listens_on);
-                has_leader = addresses.copied().find_map(leader::has_leader);
+                has_leader = addresses
+                    .find_map(leader::RaftMetrics::of)
+                    .map(|node| node.leads());
+            } else if options.part == Some(RollbackPart::Limits) {
+                plan.warnings = legacy_limits(&DataDir::new(&legacy.data_dir));
             }
             via::report_legacy_node(&mut plan, has_leader);
             plan.carry_out(&options.consent, json, FactSheet::default)
@@ -144,7 +154,7 @@ fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
     let unit = &note.legacy.unit;
     let listen = note.legacy.listen;
     let mut sheet = FactSheet::new(format!("Done. The legacy node {unit} serves on {listen}."));
-    if note.listed_members() > 1 && leader::has_leader(listen) == Some(false) {
+    if note.listed_members() > 1 && leader::stays_missing_for(note) {
         sheet = leader::without_leader(&format!("The legacy node {unit} runs on {listen}"));
     }
     if machine.running_legacy_node(unit).is_none() {

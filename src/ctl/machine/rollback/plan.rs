@@ -104,11 +104,7 @@ fn describe(note: &UpgradeNote, machine: &MachineFacts) -> Plan {
     found.add("node", &text, fields);
     Plan {
         found,
-        after_failure: format!(
-            "No write is lost. Remove the cause and run {} again, or go forward with {}.",
-            machine.command_for("rollback", &legacy.unit),
-            machine.command_for("upgrade", &legacy.unit)
-        ),
+        after_failure: machine.advice_after_failure("rollback", note),
         units: note.units(),
         ..Plan::default()
     }

@@ -22,7 +22,7 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::reports::{
-    has_steps, members_with, plan_of, remote_step, upgrade_arguments,
+    MEMBER_FAILURE, has_steps, members_with, plan_of, remote_step, upgrade_arguments,
 };
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, legacy_files};
@@ -43,8 +43,10 @@ pub(super) enum RollbackPart {
     Discard,
     /// The other steps.
     Finish,
-    /// Says whether the legacy node has a leader.
+    /// Says whether the legacy node leads.
     Leader,
+    /// Warns of the limits that the legacy node has.
+    Limits,
 }
 
 /// How far a member has come.
@@ -100,17 +102,32 @@ pub(super) fn run_on_all(
     read_and_plan(&machines)?.carry_out(consent, json, || summary(&machines))
 }
 
+fn has_no_leader(machines: &RemoteMachines) -> bool {
+    leader::stays_missing(|| {
+        let reports = machines.ask::<MemberFacts>("rollback --part leader");
+        let reports = reports.unwrap_or_default().into_values();
+        reports
+            .filter_map(|report| report.found.has_leader)
+            .collect()
+    })
+}
+
+/// What a rollback would have said about the legacy cluster that an undo has brought back.
+pub(in crate::ctl::machine) fn warnings_after_undo(machines: &RemoteMachines) -> Vec<String> {
+    let reports = machines.ask::<MemberFacts>("rollback --part limits");
+    let mut warnings = plan_of(machines, &reports.unwrap_or_default(), "rollback").warnings;
+    if has_no_leader(machines) {
+        warnings.push(format!(
+            "the cluster has no leader, so it takes no writes yet: {}.",
+            leader::ADVICE
+        ));
+    }
+    warnings
+}
+
 fn summary(machines: &RemoteMachines) -> FactSheet {
     let what_runs = "The legacy nodes run, all with the same data";
-    let reports = machines
-        .ask::<MemberFacts>("rollback --part leader")
-        .unwrap_or_default();
-    let answers = Vec::from_iter(
-        reports
-            .values()
-            .filter_map(|report| report.found.has_leader),
-    );
-    if !answers.is_empty() && !answers.contains(&true) {
+    if has_no_leader(machines) {
         return leader::without_leader(what_runs);
     }
     FactSheet::new(format!("Done. {what_runs}."))
@@ -223,7 +240,10 @@ pub(super) fn plan_of_part(
                 member.has_shared_files = false;
                 member.awaited.clear();
             }
-            RollbackPart::Check | RollbackPart::Prepare | RollbackPart::Leader => {}
+            RollbackPart::Check
+            | RollbackPart::Prepare
+            | RollbackPart::Leader
+            | RollbackPart::Limits => {}
         }
     }
     if part == RollbackPart::Discard {
@@ -249,6 +269,7 @@ pub(super) fn plan_of_part(
         };
     }
     let mut plan = super::plan::plan(&facts, machine, None)?;
+    MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     plan.found.add_fields(json!(MemberFacts {
         state,
         has_leader: None

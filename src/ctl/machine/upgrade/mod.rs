@@ -174,7 +174,10 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     let note = node.note.clone();
     let mut facts = UpgradeFacts::read(node, &machine, options.live)?;
     facts.read_checks(&machine)?;
-    let plan = plan::plan(facts, &machine, !options.with_others)?;
+    let mut plan = plan::plan(facts, &machine, !options.with_others)?;
+    if options.with_others {
+        super::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
+    }
     super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&note, &machine))
 }
 

@@ -115,6 +115,8 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
     );
     let undo = Undo::Opposite(Box::new(move || rollback::after_failed_upgrade(&unit)));
     plan.undo_steps_so_far(undo, outcome);
+    let dir = DataDir::new(&facts.note.data_dir);
+    plan.warnings_after_undo = Some(Box::new(move || rollback::legacy_limits(&dir)));
 }
 
 /// Whether an earlier run has come so far that the service may start.
@@ -135,11 +137,7 @@ fn describe(facts: &UpgradeFacts, machine: &MachineFacts) -> Result<Plan, CtlErr
     let mut plan = Plan {
         found: describe_node(note, machine, facts.stage),
         warnings: [&facts.warnings[..], &facts.config.warnings].concat(),
-        after_failure: format!(
-            "No write is lost. Remove the cause and run {} again, or go back with {}.",
-            machine.command_for("upgrade", &note.legacy.unit),
-            machine.command_for("rollback", &note.legacy.unit)
-        ),
+        after_failure: machine.advice_after_failure("upgrade", note),
         units: note.units(),
         ..Plan::default()
     };

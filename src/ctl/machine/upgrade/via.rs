@@ -65,6 +65,9 @@ fn plan(
         .values()
         .all(|report| report.found.is_new && report.found.running)
     {
+        let asked = machines.clone();
+        plan.warnings_after_undo =
+            Some(Box::new(move || rollback::via::warnings_after_undo(&asked)));
         let machines = machines.clone();
         let access = access.clone();
         let undo = Undo::Opposite(Box::new(move || undo(&machines, &access)));
