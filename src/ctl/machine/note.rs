@@ -120,6 +120,9 @@ pub(super) struct LegacyNode {
     pub(super) config_file: Option<PathBuf>,
     pub(super) dir_owner: FileOwner,
     pub(super) file_owner: FileOwner,
+    /// The owner of `/etc/aspen`, unless that was the service's user already.
+    #[serde(default)]
+    pub(super) config_dir_owner: Option<FileOwner>,
 }
 
 impl LegacyNode {

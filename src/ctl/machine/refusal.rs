@@ -8,6 +8,9 @@ use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
 const BY_HAND: &str = "/usr/share/doc/aspen/docs/migrate/manual.md";
+/// The answer to whatever the packaged unit cannot take over.
+const KEEP_UNIT: &str =
+    "A single node can stay in its own unit instead: aspenctl upgrade --keep-unit";
 /// What to do about a cluster file that does not fit.
 const CURRENT_FILE: &str =
     "To write a current file, run this on a working member: aspenctl cluster-file current.toml";
@@ -70,44 +73,47 @@ pub(in crate::ctl) enum Refusal {
     BrokenUnit { unit: String, why: String },
     #[error(
         "the packaged {unit} could not run in its sandbox: {why}. Remove the cause, or allow it with \
-         systemctl edit {unit}"
+         systemctl edit {unit}. {KEEP_UNIT}"
     )]
     Sandbox { unit: String, why: String },
     #[error(
         "{unit} sees another directory as {} than the rest of the machine does. Mount its data there \
          for all, with mount --bind and in /etc/fstab, and remove the setting that does so from its \
-         unit. Do not restart the node for that. Or see {BY_HAND}",
+         unit. --keep-unit needs that too. Do not restart the node for it. Or see {BY_HAND}",
         data_dir.display()
     )]
     OwnViewOfData { unit: String, data_dir: PathBuf },
+    #[error("the packaged service cannot take the place of {unit}: {why}. {KEEP_UNIT}")]
+    NeedsOwnUnit { unit: String, why: String },
     #[error(
-        "{0} has a network namespace of its own, so its clients would not find the packaged service. \
-         See {BY_HAND}"
+        "{0} is a transient unit, which is gone after its stop. A rollback and --keep-unit both need it, so \
+         save it first, and have it start at boot:\n    cp /run/systemd/transient/{0} /etc/systemd/system/\
+         \n    ln -s ../{0} /etc/systemd/system/multi-user.target.wants/"
     )]
-    OwnNetwork(String),
+    TransientUnit(String),
     #[error(
         "{unit} has settings that give the node other files or another network than the rest of the \
          machine has, and that the packaged service cannot take over:{}\nIf the node can do without \
-         them, remove them and run systemctl daemon-reload, but do not restart it. Otherwise see {BY_HAND}",
+         them, remove them and run systemctl daemon-reload, but do not restart it. {KEEP_UNIT}",
         lines.iter().map(|line| format!("\n    {line}")).collect::<String>()
     )]
     UnitSettings { unit: String, lines: Vec<String> },
     #[error(
         "{} would stop with {unit} because of BindsTo=, and could not start again, since the node comes \
-         back under another name. Replace that setting by After=, and run systemctl daemon-reload",
+         back under another name. Replace that setting by After=, and run systemctl daemon-reload. {KEEP_UNIT}",
         bound.join(", ")
     )]
     BoundUnits { unit: String, bound: Vec<String> },
     #[error(
         "the data lies directly in {}, which cannot be given to the user aspen: {why}. Stop the legacy \
          node, move its files into a directory of their own, and name that in its settings. Then run this \
-         command again, without starting the legacy node",
+         command again, without starting the legacy node. {KEEP_UNIT}",
         data_dir.display()
     )]
     SharedDirectory { data_dir: PathBuf, why: String },
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
-    #[error("{} is also the configuration of {other}. Give that node a copy of its own", file.display())]
+    #[error("{} is also the configuration of {other}. Give that node a copy of its own. {KEEP_UNIT}", file.display())]
     SharedConfig { file: PathBuf, other: String },
     #[error(
         "this node is one of {0} members of a cluster. Make a file with aspenctl cluster-file, and name \
@@ -314,6 +320,13 @@ pub(in crate::ctl) enum Refusal {
 }
 
 impl Refusal {
+    pub(super) fn needs_own_unit(unit: &str, why: &str) -> Self {
+        Self::NeedsOwnUnit {
+            unit: unit.to_owned(),
+            why: why.to_owned(),
+        }
+    }
+
     pub(super) fn bad_setting(unit: &str) -> Self {
         Self::BrokenUnit {
             unit: unit.to_owned(),
@@ -370,7 +383,8 @@ impl Refusal {
             | Self::BrokenUnit { .. }
             | Self::Sandbox { .. }
             | Self::OwnViewOfData { .. }
-            | Self::OwnNetwork(_)
+            | Self::NeedsOwnUnit { .. }
+            | Self::TransientUnit(_)
             | Self::SharedConfig { .. }
             | Self::MembersNotListed(_)
             | Self::RollbackOfMember(_)

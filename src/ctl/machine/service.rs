@@ -84,6 +84,17 @@ impl PackagedService {
         Path::new("/var/log").join(self.dir_name()).join("node.log")
     }
 
+    /// Where it logs if a legacy node has the usual directory. The package's logrotate file covers it.
+    pub(super) fn spare_log_file(&self) -> PathBuf {
+        Path::new("/var/log")
+            .join(self.spare_log_dir_name())
+            .join("node.log")
+    }
+
+    pub(super) fn spare_log_dir_name(&self) -> String {
+        format!("{}-service", self.dir_name())
+    }
+
     /// The package's file for its unit.
     pub(super) fn unit_file(&self) -> Option<PathBuf> {
         let name = if self.instance.is_some() {

@@ -86,7 +86,7 @@ fn program_file(word: Option<&String>, launch: &Launch) -> PathBuf {
 }
 
 /// Reads only the start of `program`, because this is asked for each service of the machine.
-fn is_shell_script(program: &Path) -> bool {
+pub(in crate::ctl::machine) fn is_shell_script(program: &Path) -> bool {
     let start = durable::read_regular_following_links(program, SHEBANG_BYTES).unwrap_or_default();
     let text = String::from_utf8_lossy(&start);
     let interpreter = text.strip_prefix("#!").and_then(|it| it.lines().next());

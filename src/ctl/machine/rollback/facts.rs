@@ -122,11 +122,6 @@ impl RollbackFacts {
         if !is_present(unit_file) && !is_present(&for_instance(unit_file, &legacy.unit)) {
             return gone(unit_file);
         }
-        if let Some(file) = &legacy.config_file
-            && !is_present(file)
-        {
-            return gone(file);
-        }
         Ok(())
     }
 

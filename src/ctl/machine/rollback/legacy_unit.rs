@@ -1,12 +1,12 @@
 //! Asks systemd whether the legacy unit could start again, before the service is stopped for it.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::config::translate::Translation;
 use crate::ctl::machine::drop_ins::{self, for_instance};
 use crate::ctl::machine::facts::files::FileListing;
-use crate::ctl::machine::facts::wrapper;
+use crate::ctl::machine::facts::{hooks, wrapper};
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
@@ -29,6 +29,26 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     }
     let unit_files = unit_files(note, &unit, files);
     let settings = UnitSettings::read(&unit_files).located_at(unit_files.first());
+    let config = legacy
+        .config_file
+        .as_ref()
+        .and_then(|file| note.present_place(file, files));
+    // Settings that a start renders cannot be read before it. The rollback checks the node once it runs.
+    let mut is_rendered = settings
+        .values("EnvironmentFile")
+        .iter()
+        .any(|file| hooks::is_made_at_start(Path::new(file.trim_start_matches('-')), &settings));
+    if let Some(file) = &legacy.config_file
+        && config.is_none()
+    {
+        if !hooks::is_made_at_start(file, &settings) {
+            return Err(Refusal::LegacyFileGone(file.clone()));
+        }
+        is_rendered = true;
+    }
+    if is_rendered {
+        return Ok(legacy.listen);
+    }
     let mut command = trial::launch_of(&legacy.unit, &settings).map_err(broken)?;
     command.directory.clone_from(&legacy.command.directory);
     // The trial cannot enter it: it may be the data directory, which belongs to the service now.
@@ -40,14 +60,10 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
         return Err(Refusal::LegacyFileGone(command.directory));
     }
 
-    // What a wrapper does is only a guess. The rollback checks the node itself once it runs.
+    // What a wrapper does is only a guess.
     if wrapper::follow(&command, &|text| text).launch != command {
         return Ok(legacy.listen);
     }
-    let config = legacy
-        .config_file
-        .as_ref()
-        .and_then(|file| note.present_place(file, files));
     if config.is_some() {
         command = command.with_config(config.as_deref());
     }

@@ -29,6 +29,7 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::full_unit_name;
 use crate::ctl::machine::steps::{DataStep, Step};
 use crate::ctl::machine::summary;
+use crate::ctl::machine::systemd::systemctl;
 use crate::fs::names::DataDir;
 use crate::migration::planner::lone_file;
 
@@ -131,6 +132,8 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
 
 /// The steps that undo a failed upgrade of the legacy unit `unit`.
 pub(super) fn after_failed_upgrade(unit: &String) -> Result<Vec<Step>, CtlError> {
+    // systemd finds the saved copy of a transient unit only at a reload.
+    systemctl(&["daemon-reload"])?;
     let machine = MachineFacts::read(Some(unit))?;
     let Some(note) = machine.note(unit) else {
         return Ok(Vec::new());

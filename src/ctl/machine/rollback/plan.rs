@@ -22,7 +22,7 @@ use crate::ctl::machine::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, S
 use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
 use crate::ctl::machine::{drop_ins, figures};
 use crate::format::Kind;
-use crate::fs::names::{DataDir, with_suffix};
+use crate::fs::names::{DataDir, parent, with_suffix};
 use crate::migration::legacy::limits::limits;
 
 pub(super) fn plan(
@@ -257,6 +257,10 @@ fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
             from: file.aside.clone(),
             to: file.path.clone(),
         });
+    }
+    if let Some(owner) = note.legacy.config_dir_owner {
+        let path = parent(&note.service.config_file()).to_owned();
+        plan.add(FileStep::GiveDirectory { path, owner });
     }
 }
 

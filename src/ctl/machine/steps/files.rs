@@ -34,6 +34,8 @@ pub(in crate::ctl::machine) enum FileStep {
     },
     /// Sets a file aside, or puts it back. It never replaces one.
     Rename { from: PathBuf, to: PathBuf },
+    /// Changes the owner of a directory, and of nothing in it.
+    GiveDirectory { path: PathBuf, owner: FileOwner },
     /// Copies the program of a running process.
     KeepProgram { pid: i32, to: PathBuf },
     /// Sets keys in a configuration file.
@@ -116,6 +118,7 @@ impl FileStep {
             Self::Remove { path, .. } => remove(path),
             Self::Install { files, .. } => files.iter().try_for_each(install),
             Self::Rename { from, to } => rename(from, to),
+            Self::GiveDirectory { path, owner } => Ok(system_files::set_dir_owner(path, *owner)?),
             Self::KeepProgram { pid, to } => keep_program(*pid, to),
             Self::Configure { file, settings } => Ok(rewrite::set(file, settings).map(drop)?),
             Self::ChooseSqlite(file) => choose_sqlite_in(file),
@@ -136,6 +139,8 @@ impl FileStep {
                 }]);
             }
             Self::Write { path, .. } | Self::Remove { path, .. } => vec![path.clone()],
+            // The opposite command undoes it.
+            Self::GiveDirectory { .. } => Vec::new(),
             Self::KeepProgram { to, .. } => vec![to.clone()],
             Self::PutBack(file) => vec![file.path.clone()],
             Self::Install { files, .. } => files.iter().map(|file| file.path.clone()).collect(),
@@ -169,6 +174,11 @@ impl fmt::Display for FileStep {
                 let name = to.file_name().unwrap_or_default();
                 write!(f, "Rename {} to {}", from.display(), name.display())
             }
+            Self::GiveDirectory { path, .. } => write!(
+                f,
+                "Change the owner of {}, and keep its group and mode",
+                path.display()
+            ),
             Self::KeepProgram { to, .. } => {
                 write!(f, "Keep the running program as {}", to.display())
             }

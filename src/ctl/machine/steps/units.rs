@@ -175,7 +175,7 @@ fn change_links(verb: &[&str], unit: &str) -> Result<(), CtlError> {
     systemctl(&[verb, &["--no-reload", "--", unit]].concat())?;
     let units = Path::new(LOCAL_UNITS);
     for name in durable::list(units).map_err(CtlError::file("list", units))? {
-        if name.to_string_lossy().ends_with(".wants") {
+        if let Some((_, "wants" | "requires")) = name.to_string_lossy().rsplit_once('.') {
             durable::fsync_parent(&units.join(name).join(unit))?;
         }
     }

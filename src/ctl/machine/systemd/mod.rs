@@ -1,8 +1,9 @@
 //! Asks and commands the service manager, through `systemctl`.
 //!
 //! `unit_file` splits a unit's files into settings. `trial` has systemd run some of them in a temporary
-//! unit, to see what they do.
+//! unit, to see what they do. `relations` asks for the dependencies between units.
 
+pub(super) mod relations;
 pub(super) mod trial;
 pub(super) mod unit_file;
 
@@ -41,7 +42,7 @@ pub(super) struct UnitFacts {
     pub(super) working_directory: String,
     /// They may have wildcards.
     pub(super) environment_files: Vec<PathBuf>,
-    /// The services that require or want it.
+    /// The services that require or want it, or are part of it.
     pub(super) dependents: Vec<String>,
     /// The units that stop whenever it stops, because they have `BindsTo=`.
     bound_units: Vec<String>,
@@ -92,7 +93,7 @@ impl UnitFacts {
                     unit.environment_files
                         .extend(file.map(|(path, _)| path.into()));
                 }
-                "RequiredBy" | "BoundBy" | "WantedBy" => {
+                "RequiredBy" | "BoundBy" | "WantedBy" | "ConsistsOf" => {
                     unit.dependents
                         .extend(words().into_iter().filter(|it| it.ends_with(".service")));
                 }

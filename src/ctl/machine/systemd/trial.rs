@@ -38,8 +38,9 @@ const DIRECTORIES: [(&str, &str, &str); 5] = [
     ("ConfigurationDirectory", "CONFIGURATION_DIRECTORY", "%E"),
 ];
 /// How the names begin of the settings that do not shape a sandbox, or whose effect would last.
-const OUTSIDE_SANDBOX: [&str; 12] = [
+const OUTSIDE_SANDBOX: [&str; 13] = [
     "Type",
+    "PIDFile",
     "ExecStart",
     "ExecStop",
     "ExecCondition",
@@ -124,6 +125,16 @@ pub(in crate::ctl::machine) fn run_in_sandbox(
     }
     lines.extend_from_slice(more);
     run(&lines).map(drop)
+}
+
+/// Whether a program in that sandbox reaches systemd. If not, a start with `Type=notify` never ends.
+pub(in crate::ctl::machine) fn can_report_readiness(unit: &str, settings: &UnitSettings) -> bool {
+    let lines = [
+        "WorkingDirectory=/",
+        "NotifyAccess=all",
+        "ExecStart=systemd-notify --no-block --status=trial",
+    ];
+    run_in_sandbox(unit, settings, &lines.map(str::to_owned)).is_ok()
 }
 
 /// Starts a unit with these lines in `[Service]`, and returns what it has printed.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::sandbox::has_legacy_logs;
 use super::stage::UpgradeStage;
 use crate::config::launch::Launch;
 use crate::config::rewrite::{self, NewSetting, with_settings};
@@ -12,7 +13,7 @@ use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::member_setup::{MemberSetup, require_no_override};
 use crate::ctl::machine::note::{SERVICE_SUFFIX, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::PACKAGED_CONFIG;
+use crate::ctl::machine::service::{PACKAGED_CONFIG, owner};
 use crate::ctl::machine::steps::legacy_files;
 use crate::ctl::machine::summary::modified;
 use crate::fs::durable;
@@ -183,6 +184,16 @@ pub(super) fn first_text(
     } else if text.is_empty() || is_legacy {
         text = PACKAGED_CONFIG.to_owned();
         settings.push(NewSetting::path("log.file", &service.log_file()));
+    }
+    let has_usual_log =
+        !settings.is_empty() || text.contains(&*service.log_file().to_string_lossy());
+    if has_usual_log && has_legacy_logs(service, owner()?) {
+        let log = service.spare_log_file();
+        warnings.push(format!(
+            "The service logs to {}, because the legacy node has the usual directory.",
+            log.display()
+        ));
+        settings = vec![NewSetting::path("log.file", &log)];
     }
     settings.extend([
         NewSetting::number("node.id", note.node_id),

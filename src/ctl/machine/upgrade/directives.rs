@@ -9,10 +9,8 @@ use std::net::IpAddr;
 
 use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
 
-/// What the node waits for, and what depends on it.
-const CARRIED_DEPENDENCIES: &str = "\
-    After Before Wants Requires Requisite BindsTo PartOf RequiresMountsFor WantsMountsFor \
-    OnFailure";
+/// These name paths, or a unit by `%n`, so their text counts. systemd is asked for all other dependencies.
+const CARRIED_DEPENDENCIES: &str = "RequiresMountsFor WantsMountsFor OnFailure";
 /// Which files and which network the node sees.
 const CARRIED_ACCESS: &str = "\
     IPAddressAllow IPAddressDeny IPIngressFilterPath IPEgressFilterPath BPFProgram NFTSet \
@@ -29,11 +27,12 @@ const CARRIED_RESOURCES: &str = "\
     StartupBlockIOWeight BlockIODeviceWeight BlockIOReadBandwidth BlockIOWriteBandwidth \
     ManagedOOMSwap ManagedOOMMemoryPressure ManagedOOMMemoryPressureLimit ManagedOOMPreference";
 
-/// The upgrade reads the node's settings and its data through these, and the plan shows the result.
+/// The upgrade reads the node's settings, data and dependencies through these, and the plan shows the result.
 const TRANSLATED: &str = "\
     ExecStart ExecSearchPath WorkingDirectory Environment EnvironmentFile PassEnvironment \
     UnsetEnvironment User Group SupplementaryGroups DynamicUser StateDirectory StateDirectoryMode \
-    AmbientCapabilities WantedBy RequiredBy DefaultInstance";
+    AmbientCapabilities WantedBy RequiredBy DefaultInstance After Before Wants Requires Requisite \
+    BindsTo PartOf Upholds Conflicts PropagatesStopTo StopPropagatedFrom";
 /// How the legacy program is started, watched, stopped and logged. The packaged unit has its own way.
 const HARMLESS_SUPERVISION: &str = "\
     Description Documentation DefaultDependencies CollectMode SourcePath StartLimitInterval \

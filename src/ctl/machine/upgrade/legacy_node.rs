@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::stage::{UpgradeStage, has_legacy_unit_again};
-use super::{config, running_node, service_choice, set_up};
+use super::{config, dependencies, running_node, service_choice, set_up};
 use crate::config::legacy::LegacySettings;
 use crate::config::rewrite;
 use crate::config::translate::{self, Translation};
@@ -13,7 +13,7 @@ use crate::ctl::machine::drop_ins::{self, for_instance};
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::note::{DisplacedFile, FORMAT_VERSION, LegacyNode, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService, is_packaged_unit};
+use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService, owner};
 use crate::ctl::machine::time_stamp;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
@@ -30,6 +30,27 @@ pub(super) struct NodeToUpgrade {
 }
 
 impl NodeToUpgrade {
+    pub(super) fn new(
+        node: &FoundNode,
+        note: UpgradeNote,
+        translation: Translation,
+        mut warnings: Vec<String>,
+    ) -> Self {
+        if !translation.skipped.is_empty() {
+            let names = translation.skipped.join(", ");
+            warnings.push(format!(
+                "These settings are left out, because neither release can read them: {names}."
+            ));
+        }
+        Self {
+            note,
+            stage: UpgradeStage::New,
+            legacy_settings: translation.legacy,
+            legacy_variables: node.launch().variables.into_keys().collect(),
+            warnings,
+        }
+    }
+
     /// Each file of the legacy node that is back in the service's way is displaced once more.
     pub(super) fn disturbed(note: &UpgradeNote, facts: &MachineFacts) -> Self {
         let mut node = Self::earlier(note);
@@ -85,43 +106,50 @@ pub(super) fn translate(node: &FoundNode) -> Result<(Translation, Vec<String>), 
     }
 }
 
+/// For an upgrade to the packaged service.
 pub(super) fn of(node: &FoundNode, facts: &MachineFacts) -> Result<NodeToUpgrade, CtlError> {
     set_up::require_ordinary(node)?;
+    set_up::require_movable(node)?;
     let (translation, mut warnings) = translate(node)?;
     let carried_over = set_up::sort_directives(node, &translation, &mut warnings)?;
-    set_up::require_data_on_disk(node, &translation)?;
-    let service = service_choice::choose(node, facts)?;
-    require_own_config(node, &service, facts)?;
-    let mut note = UpgradeNote {
+    let mut note = first_note(node, &translation)?;
+    note.service = service_choice::choose(node, facts)?;
+    require_own_config(node, &note.service, facts)?;
+    note.carried_over = [carried_over, dependencies::read(&note)?].concat();
+    note.displaced = displaced_files(node, &note.service);
+    let config_dir = durable::resolved_dir(durable::parent(&note.service.config_file()));
+    if let Ok(dir) = config_dir.and_then(|dir| durable::metadata(&dir))
+        && FileOwner::of(&dir).uid != owner()?.uid
+    {
+        note.legacy.config_dir_owner = Some(FileOwner::of(&dir));
+    }
+    note.config = config::first_text(&note, &translation, &mut warnings)?;
+    warnings.extend(service_choice::warnings(node, &note, facts));
+    warnings.extend(set_up::tmpfiles_warnings(&note.data_dir));
+    Ok(NodeToUpgrade::new(node, note, translation, warnings))
+}
+
+/// A note that says nothing of the node's future unit yet.
+pub(super) fn first_note(
+    node: &FoundNode,
+    translation: &Translation,
+) -> Result<UpgradeNote, CtlError> {
+    set_up::require_data_on_disk(node, translation)?;
+    Ok(UpgradeNote {
         version: FORMAT_VERSION,
         is_complete: false,
         stamp: time_stamp(),
-        legacy: legacy_node(node, &translation)?,
-        node_id: node_id(node, &translation),
+        legacy: legacy_node(node, translation)?,
+        node_id: node_id(node, translation),
         listen: translation.listen,
         data_dir: node.data_dir.clone(),
         config: String::new(),
         hidden_variables: Vec::new(),
-        carried_over,
+        carried_over: Vec::new(),
         stopped_units: BTreeSet::new(),
-        displaced: displaced_files(node, &service),
+        displaced: Vec::new(),
         member: None,
-        service,
-    };
-    note.config = config::first_text(&note, &translation, &mut warnings)?;
-    warnings.extend(service_choice::warnings(node, &note, facts));
-    if !translation.skipped.is_empty() {
-        let names = translation.skipped.join(", ");
-        warnings.push(format!(
-            "These settings are left out, because neither release can read them: {names}."
-        ));
-    }
-    Ok(NodeToUpgrade {
-        note,
-        stage: UpgradeStage::New,
-        legacy_settings: translation.legacy,
-        legacy_variables: node.launch().variables.into_keys().collect(),
-        warnings,
+        service: PackagedService::default(),
     })
 }
 
@@ -163,11 +191,7 @@ fn legacy_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode
     }
     Ok(LegacyNode {
         unit: node.unit.name.clone(),
-        unit_file: node
-            .unit
-            .file
-            .clone()
-            .filter(|file| !is_packaged_unit(file)),
+        unit_file: set_up::lasting_unit_file(node)?,
         drop_ins: node.unit.drop_ins.clone(),
         was_enabled: node.unit.is_enabled,
         wanted_by: wanted_by(&node.unit.name),
@@ -178,6 +202,7 @@ fn legacy_node(node: &FoundNode, translation: &Translation) -> Result<LegacyNode
         config_file: translation.file.clone(),
         dir_owner,
         file_owner,
+        config_dir_owner: None,
     })
 }
 
@@ -198,12 +223,13 @@ fn displaced_files(node: &FoundNode, service: &PackagedService) -> Vec<Displaced
     let mut paths = Vec::from_iter(Some(service.config_file()).filter(|it| durable::exists(it)));
     let unit = &node.unit;
     if unit.name == service.unit() {
-        let own_file = unit.file.iter().filter(|file| !is_packaged_unit(file));
+        let own_file = set_up::lasting_unit_file(node).unwrap_or_default();
         let drop_ins = unit
             .drop_ins
             .iter()
             .filter(|file| !drop_ins::is_generated(file));
         let files = own_file
+            .iter()
             .chain(drop_ins)
             .map(|file| for_instance(file, &unit.name));
         // Other drop-ins are for all services.

@@ -3,7 +3,7 @@
 //! - `candidates` finds the node to work on, and `stage` says how far it has come.
 //! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
 //!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
-//!   its successor, and `member` adds what a cluster needs.
+//!   its successor, `dependencies` places that among the other units, and `member` adds what a cluster needs.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
@@ -11,6 +11,7 @@
 
 mod candidates;
 mod config;
+mod dependencies;
 pub(super) mod directives;
 mod facts;
 mod legacy_node;

@@ -25,7 +25,7 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
 use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
 use crate::ctl::machine::{drop_ins, figures, rollback};
-use crate::fs::names::DataDir;
+use crate::fs::names::{DataDir, parent};
 
 /// If `stores_address`, a member waits for the others, to have its peer address stored.
 pub(super) fn plan(
@@ -224,6 +224,13 @@ fn split_template(plan: &mut Plan, facts: &UpgradeFacts) {
 fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
     let config = &facts.config;
     let file = facts.note.service.config_file();
+    if let Some(mut owner) = facts.note.legacy.config_dir_owner {
+        owner.uid = facts.owner.uid;
+        plan.add(FileStep::GiveDirectory {
+            path: parent(&file).to_owned(),
+            owner,
+        });
+    }
     if let Some(former) = facts.note.displaced(&file)
         && !former.is_aside(&facts.files)
     {
@@ -306,6 +313,15 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
         && note.must_rejoin()
     {
         plan.add_all(member::leave_steps(note, &file));
+    }
+    // The links that the packaged unit has had so far would start the node at another time.
+    if !note.shares_unit_name()
+        && note
+            .carried_over
+            .iter()
+            .any(|setting| setting.section == "Install")
+    {
+        plan.add(UnitStep::Disable(service.clone()));
     }
     // A later run takes this file as proof that all steps above are done.
     plan.add(FileStep::write(

@@ -17,7 +17,7 @@ use crate::ctl::machine::drop_ins::{self, for_instance, quoted};
 use crate::ctl::machine::facts::files::FileListing;
 use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{LOCAL_UNITS, TEMPLATE};
+use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{UnitFacts, trial};
 use crate::fs::durable::{self, system_files::FileOwner};
@@ -100,7 +100,14 @@ impl ServiceUnit {
                 quoted(&needs)
             ),
         ];
-        trial::run_in_sandbox(&self.name, &self.settings(drop_in), &lines).map_err(refuse)
+        let settings = self.settings(drop_in);
+        trial::run_in_sandbox(&self.name, &settings, &lines).map_err(refuse)?;
+        if !trial::can_report_readiness(&self.name, &settings) {
+            return Err(refuse(
+                "it could not reach systemd's socket in /run".to_owned(),
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -226,6 +233,16 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
     if durable::metadata(&state_dir).is_ok_and(is_foreign) {
         text += "# systemd refuses a symbolic link there, and would take all files of another user.\nStateDirectory=\n";
     }
+    if has_legacy_logs(&note.service, user)
+        || loaded.settings.log.file == Some(note.service.spare_log_file())
+    {
+        text +=
+            "# The usual directory is the legacy node's, and systemd would take all files in it.\n";
+        text += &format!(
+            "LogsDirectory=\nLogsDirectory={}\n",
+            note.service.spare_log_dir_name()
+        );
+    }
     let mut ports = addresses_of(loaded)
         .into_iter()
         .map(|address| address.port());
@@ -256,6 +273,21 @@ pub(super) fn drop_in(note: &UpgradeNote, loaded: &LoadedConfig, user: FileOwner
         text.extend(directives.iter().map(|directive| format!("{directive}\n")));
     }
     text
+}
+
+/// Whether another user than root and the service's own has files in the service's directory for logs.
+pub(super) fn has_legacy_logs(service: &PackagedService, user: FileOwner) -> bool {
+    let file = service.log_file();
+    let dir = durable::parent(&file);
+    let names = durable::list(dir).unwrap_or_default();
+    let mut paths = names
+        .iter()
+        .map(|name| dir.join(name))
+        .chain([dir.to_owned()]);
+    let is_foreign = |found: Metadata| {
+        found.is_symlink() || found.uid() != user.uid && (found.uid() != 0 || found.gid() != 0)
+    };
+    paths.any(|path| durable::metadata(&path).is_ok_and(is_foreign))
 }
 
 /// The outermost directory above `dir` that `user` may not enter.

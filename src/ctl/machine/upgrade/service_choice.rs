@@ -71,7 +71,7 @@ pub(super) fn warnings(node: &FoundNode, note: &UpgradeNote, facts: &MachineFact
     let mut warnings = Vec::new();
     if !note.shares_unit_name() && !node.unit.dependents.is_empty() {
         warnings.push(format!(
-            "These units depend on {}, which no longer starts: {}. Have them name {} instead.",
+            "These units depend on {}, which no longer starts: {}. Have them name {} instead, or use --keep-unit.",
             node.unit.name,
             node.unit.dependents.join(", "),
             note.service.unit()

@@ -4,15 +4,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
+use procfs::process::Process;
 
 use super::directives;
 use crate::config::settings::Backend;
 use crate::config::translate::Translation;
-use crate::ctl::machine::drop_ins;
+use crate::ctl::machine::facts::hooks;
 use crate::ctl::machine::facts::nodes::FoundNode;
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::{SERVICE_USER, is_packaged_unit};
+use crate::ctl::machine::service::{LOCAL_UNITS, SERVICE_USER, is_packaged_unit};
 use crate::ctl::machine::systemd::unit_file::{Directive, UnitSettings};
+use crate::ctl::machine::{drop_ins, read_text};
 use crate::fs::durable;
 
 pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
@@ -27,16 +29,100 @@ pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
     {
         return Err(Refusal::UnusablePath(data_dir));
     }
+    if node
+        .process
+        .as_ref()
+        .is_some_and(|process| !process.has_data_in(&data_dir))
+    {
+        return Err(Refusal::OwnViewOfData { unit, data_dir });
+    }
+    let settings = node.unit.settings();
+    let is_preserved = matches!(
+        settings.values("RuntimeDirectoryPreserve").last(),
+        Some(&("yes" | "true"))
+    );
+    let runtime_dir = node.command.variables.get("RUNTIME_DIRECTORY");
+    if !is_preserved && runtime_dir.is_some_and(|dir| data_dir.starts_with(dir)) {
+        let why = "a stop would delete the data with its RuntimeDirectory=. Set RuntimeDirectoryPreserve=yes, \
+                   and run systemctl daemon-reload";
+        return Err(Refusal::Settings {
+            unit,
+            why: why.into(),
+        });
+    }
+    Ok(())
+}
+
+/// The file that the unit has after its stop. `None` if the package has overwritten it.
+pub(super) fn lasting_unit_file(node: &FoundNode) -> Result<Option<PathBuf>, Refusal> {
+    match node.unit.file.clone() {
+        Some(file) if file.starts_with("/run/systemd/transient") => {
+            let copy = Path::new(LOCAL_UNITS).join(&node.unit.name);
+            if !durable::exists(&copy) {
+                return Err(Refusal::TransientUnit(node.unit.name.clone()));
+            }
+            Ok(Some(copy))
+        }
+        file => Ok(file.filter(|file| !is_packaged_unit(file))),
+    }
+}
+
+/// Fails if the node cannot leave its unit and its user.
+pub(super) fn require_movable(node: &FoundNode) -> Result<(), Refusal> {
+    let unit = &node.unit.name;
+    let data_dir = node.data_dir.clone();
     if let Some(why) = other_use_of(&data_dir) {
         return Err(Refusal::SharedDirectory { data_dir, why });
     }
-    match &node.process {
-        Some(process) if !process.has_data_in(&data_dir) => {
-            Err(Refusal::OwnViewOfData { unit, data_dir })
-        }
-        Some(process) if process.has_own_network => Err(Refusal::OwnNetwork(unit)),
-        _ => Ok(()),
+    if node
+        .process
+        .as_ref()
+        .is_some_and(|process| process.has_own_network)
+    {
+        return Err(Refusal::needs_own_unit(
+            unit,
+            "that unit has a network namespace of its own",
+        ));
     }
+    if hooks::change_mounts(&node.unit.settings(), "Exec") && is_below_mount_point(&data_dir) {
+        return Err(Refusal::needs_own_unit(
+            unit,
+            "the commands of that unit seem to mount or unmount the data",
+        ));
+    }
+    Ok(())
+}
+
+fn is_below_mount_point(dir: &Path) -> bool {
+    let mounts = Process::myself().and_then(|process| process.mountinfo());
+    mounts.into_iter().flatten().any(|mount| {
+        let point = mount.mount_point.to_string_lossy().replace("\\040", " ");
+        point != "/" && dir.starts_with(point)
+    })
+}
+
+/// Each start takes the data directory back, but `systemd-tmpfiles` may also run beside the node.
+pub(super) fn tmpfiles_warnings(data_dir: &Path) -> Vec<String> {
+    let gives_it_away = |line: &str| match &shlex::split(line).unwrap_or_default()[..] {
+        [kind, path, _, user, ..] if user != SERVICE_USER && !user.starts_with([':', '-']) => {
+            data_dir == Path::new(path) || kind == "Z" && data_dir.starts_with(path)
+        }
+        _ => false,
+    };
+    let mut warnings = Vec::new();
+    for dir in ["/etc/tmpfiles.d", "/usr/lib/tmpfiles.d"].map(Path::new) {
+        for name in durable::list(dir).unwrap_or_default() {
+            let file = dir.join(name);
+            if read_text(&file).is_some_and(|text| text.lines().any(gives_it_away)) {
+                warnings.push(format!(
+                    "{} gives the data to another user, and the service takes it back only when it starts. \
+                     Remove that line after the upgrade, or use --keep-unit.",
+                    file.display()
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
@@ -140,8 +226,8 @@ pub(super) fn sort_directives(
     }
     if !lines.is_empty() {
         warnings.push(format!(
-            "These settings of {unit} are not carried over. If you still need one, adapt it to the packaged \
-             program, and add it with systemctl edit after the upgrade:\n    {}",
+            "These settings of {unit} are not carried over. If you still need one, use --keep-unit, or adapt it \
+             to the packaged program and add it with systemctl edit after the upgrade:\n    {}",
             lines.join("\n    ")
         ));
     }
