@@ -8,6 +8,8 @@ use super::service::{LOCAL_UNITS, TEMPLATE};
 const GUARD: &str = "zz-aspenctl-guard.conf";
 const ON_SQLITE: &str = "zz-aspenctl-rollback.conf";
 const ON_SQLITE_VARIABLES: &str = "zz-aspenctl-rollback.env";
+const KEPT_UNIT: &str = "zz-aspenctl-keep-unit.conf";
+const KEPT_UNIT_VARIABLES: &str = "zz-aspenctl-keep-unit.env";
 const DATA_ACCESS: &str = "10-aspenctl-upgrade.conf";
 
 /// The directory of the drop-ins of `unit`.
@@ -29,7 +31,7 @@ pub(super) fn for_instance(file: &Path, unit: &str) -> PathBuf {
 
 /// Whether a procedure has written this file.
 pub(super) fn is_generated(file: &Path) -> bool {
-    [GUARD, ON_SQLITE, DATA_ACCESS]
+    [GUARD, ON_SQLITE, DATA_ACCESS, KEPT_UNIT]
         .iter()
         .any(|name| file.ends_with(name))
 }
@@ -55,6 +57,26 @@ pub(super) fn guard() -> String {
     )
 }
 
+/// A guard that lets the unit start with its hooks and dependencies, but without a node.
+pub(super) const GUARD_WITHOUT_NODE: &str = "\
+    # Written by aspenctl. This unit runs no node until `aspenctl upgrade` or `aspenctl rollback` ends.\n\
+    [Service]\nType=simple\nRemainAfterExit=yes\nRestart=no\nPIDFile=\n\
+    ExecStart=\nExecStart=/bin/true\nExecStartPost=\nExecStop=\n";
+
+pub(super) fn kept_unit_file(unit: &str) -> PathBuf {
+    dir_of(unit).join(KEPT_UNIT)
+}
+
+pub(super) fn kept_unit_variables_file(unit: &str) -> PathBuf {
+    dir_of(unit).join(KEPT_UNIT_VARIABLES)
+}
+
+/// Has a legacy unit run this release. `more` are further lines of `[Service]`.
+pub(super) fn kept_unit(unit: &str, more: &[String]) -> String {
+    let comment = "# Written by aspenctl upgrade. Do not remove this file: only aspenctl rollback goes back safely.";
+    with_variables(comment, unit, KEPT_UNIT_VARIABLES, more)
+}
+
 pub(super) fn data_access_file(unit: &str) -> PathBuf {
     dir_of(unit).join(DATA_ACCESS)
 }
@@ -69,10 +91,15 @@ pub(super) fn on_sqlite_variables_file(unit: &str) -> PathBuf {
 
 /// Puts a legacy unit on its SQLite backend. `more` are further lines of `[Service]`.
 pub(super) fn on_sqlite(unit: &str, more: &[String]) -> String {
+    let comment = "# Written by aspenctl rollback. The data is in SQLite: on redb, this node would start empty.";
+    with_variables(comment, unit, ON_SQLITE_VARIABLES, more)
+}
+
+fn with_variables(comment: &str, unit: &str, file_name: &str, more: &[String]) -> String {
     // The path is a pattern, in which the backslash of an escaped name would not match itself.
-    let pattern = on_sqlite_variables_file(&unit.replace('\\', "?"));
+    let pattern = dir_of(&unit.replace('\\', "?")).join(file_name);
     let mut lines = vec![
-        "# Written by aspenctl rollback. The data is in SQLite: on redb, this node would start empty.".to_owned(),
+        comment.to_owned(),
         "[Service]".to_owned(),
         "Environment=ASPEN_STORAGE_BACKEND=sqlite".to_owned(),
         "# Only a later file overrides the unit's own environment files.".to_owned(),

@@ -7,7 +7,7 @@
 //! previous release must read what this one writes, so no field is renamed or removed. A new field has a
 //! default, which also stands for a note that the previous release has written again without it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -32,6 +32,8 @@ pub(super) const SERVICE_SUFFIX: &str = ".upgrade-of-";
 const MAX_BYTES: u64 = 8 << 20;
 /// It rises only with a change that an earlier release must not act on.
 pub(super) const FORMAT_VERSION: u32 = 1;
+/// The version of a note with a [`KeptUnit`]. Release 0.6.0 would roll back the packaged service instead.
+pub(super) const KEPT_UNIT_VERSION: u32 = 2;
 
 /// A legacy node, and the packaged service that takes its place.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,6 +64,20 @@ pub(super) struct UpgradeNote {
     pub(super) displaced: Vec<DisplacedFile>,
     /// `None` unless it is upgraded with a cluster file.
     pub(super) member: Option<MemberNote>,
+    /// With it, the node stays in the legacy unit. `service` means nothing then, and `config` is never
+    /// written: it tells the checks what to expect.
+    #[serde(default)]
+    pub(super) kept_unit: Option<KeptUnit>,
+}
+
+/// What makes a legacy unit run this release.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct KeptUnit {
+    /// The lines of `[Service]` that change the program.
+    pub(super) lines: Vec<String>,
+    pub(super) variables: BTreeMap<String, String>,
+    /// The files that choose redb by a flag, which no variable overrides.
+    pub(super) files_with_flag: Vec<PathBuf>,
 }
 
 fn first_version() -> u32 {
@@ -183,7 +199,7 @@ impl UpgradeNote {
         let json: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         // A later format need not have our fields, so the version is checked first.
         if let Some(version) = json["version"].as_u64()
-            && version > FORMAT_VERSION.into()
+            && version > KEPT_UNIT_VERSION.into()
         {
             return Err(format!(
                 "it has format version {version}, which needs a later release of aspenctl"
@@ -222,17 +238,37 @@ impl UpgradeNote {
         ClusterFile::parse(self.member.as_ref()?.file.as_bytes()).ok()
     }
 
+    /// The unit that runs this release.
+    pub(super) fn new_unit(&self) -> String {
+        if self.keeps_unit() {
+            return self.legacy.unit.clone();
+        }
+        self.service.unit()
+    }
+
+    pub(super) fn keeps_unit(&self) -> bool {
+        self.kept_unit.is_some()
+    }
+
+    /// The drop-in that an upgrade writes last before [`Self::new_unit`] may start.
+    pub(super) fn new_drop_in(&self) -> PathBuf {
+        if self.keeps_unit() {
+            return drop_ins::kept_unit_file(&self.legacy.unit);
+        }
+        drop_ins::data_access_file(&self.service.unit())
+    }
+
     /// Whether the legacy unit and the service have one name.
     pub(super) fn shares_unit_name(&self) -> bool {
-        self.legacy.unit == self.service.unit()
+        self.legacy.unit == self.new_unit()
     }
 
     pub(super) fn units(&self) -> Vec<String> {
-        vec![self.legacy.unit.clone(), self.service.unit()]
+        vec![self.legacy.unit.clone(), self.new_unit()]
     }
 
     pub(super) fn concerns(&self, unit: &str) -> bool {
-        self.legacy.unit == unit || self.service.unit() == unit
+        self.legacy.unit == unit || self.new_unit() == unit
     }
 
     pub(super) fn displaced(&self, path: &Path) -> Option<&DisplacedFile> {
@@ -321,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_note_of_a_later_format_is_not_called_corrupt() {
-        let why = UpgradeNote::parse(br#"{"version": 2}"#).unwrap_err();
+        let why = UpgradeNote::parse(br#"{"version": 3}"#).unwrap_err();
         assert!(why.contains("later release"), "{why}");
         for bytes in ["", "[]", r#"{"version": 1}"#, r#"{"version": "2"}"#] {
             let why = UpgradeNote::parse(bytes.as_bytes()).unwrap_err();

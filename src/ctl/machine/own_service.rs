@@ -47,6 +47,7 @@ impl OwnService {
         {
             return Err(Refusal::StillLegacy(unfinished.legacy.unit.clone()));
         }
+        require_not_kept(facts, Some(&unit))?;
         let node = facts.node(&unit);
         // The unit's own view: the credentials of a process are gone when it stops.
         let launch = match node {
@@ -110,10 +111,14 @@ impl OwnService {
         command: &'static str,
     ) -> Result<Self, Refusal> {
         if let Some(unit) = unit {
+            require_not_kept(facts, Some(&unit))?;
             let service = PackagedService::named(&unit).ok_or(Refusal::NoSuchUnit(unit))?;
             return Self::of(service, facts);
         }
         let mut services = Self::in_use(facts);
+        if services.is_empty() {
+            require_not_kept(facts, None)?;
+        }
         if services.len() > 1 {
             let units = services.iter().map(PackagedService::unit).collect();
             return Err(Refusal::SeveralNodes { command, units });
@@ -140,7 +145,11 @@ impl OwnService {
     pub(super) fn in_use(facts: &MachineFacts) -> Vec<PackagedService> {
         let is_in_use = |node: &&FoundNode| {
             let has_lock = durable::exists(&DataDir::new(&node.data_dir).lock());
-            !node.is_legacy && (node.has_run || has_lock || node.unit.is_enabled)
+            // The packaged unit may lead to the same directory.
+            let is_kept = facts
+                .kept_units()
+                .any(|note| note.data_dir == node.data_dir);
+            !node.is_legacy && !is_kept && (node.has_run || has_lock || node.unit.is_enabled)
         };
         let nodes = facts.nodes.iter().filter(is_in_use);
         nodes
@@ -195,6 +204,20 @@ impl OwnService {
             UnitStep::enable(&unit).into(),
             UnitStep::Start(unit).into(),
         ]
+    }
+}
+
+/// These commands know only the files of a packaged service. Without a `unit`, any node counts.
+fn require_not_kept(facts: &MachineFacts, unit: Option<&str>) -> Result<(), Refusal> {
+    match facts
+        .kept_units()
+        .find(|note| unit.is_none_or(|unit| note.concerns(unit)))
+    {
+        Some(note) => Err(Refusal::KeptUnit {
+            unit: note.new_unit(),
+            data_dir: note.data_dir.clone(),
+        }),
+        None => Ok(()),
     }
 }
 

@@ -91,6 +91,15 @@ pub(in crate::ctl) enum Refusal {
          \n    ln -s ../{0} /etc/systemd/system/multi-user.target.wants/"
     )]
     TransientUnit(String),
+    #[error("--keep-unit does not work for {unit}: {why}. See {BY_HAND}")]
+    CannotKeepUnit { unit: String, why: String },
+    #[error(
+        "{unit} was upgraded with --keep-unit, and this command manages only the packaged service. For a \
+         repair, stop the node and run {}. To move the node into the packaged service, run aspenctl \
+         rollback, and then aspenctl upgrade",
+        crate::fs::shell_quote::repair(data_dir)
+    )]
+    KeptUnit { unit: String, data_dir: PathBuf },
     #[error(
         "{unit} has settings that give the node other files or another network than the rest of the \
          machine has, and that the packaged service cannot take over:{}\nIf the node can do without \
@@ -320,6 +329,13 @@ pub(in crate::ctl) enum Refusal {
 }
 
 impl Refusal {
+    pub(super) fn cannot_keep(unit: &str, why: &str) -> Self {
+        Self::CannotKeepUnit {
+            unit: unit.to_owned(),
+            why: why.to_owned(),
+        }
+    }
+
     pub(super) fn needs_own_unit(unit: &str, why: &str) -> Self {
         Self::NeedsOwnUnit {
             unit: unit.to_owned(),
@@ -385,6 +401,8 @@ impl Refusal {
             | Self::OwnViewOfData { .. }
             | Self::NeedsOwnUnit { .. }
             | Self::TransientUnit(_)
+            | Self::CannotKeepUnit { .. }
+            | Self::KeptUnit { .. }
             | Self::SharedConfig { .. }
             | Self::MembersNotListed(_)
             | Self::RollbackOfMember(_)

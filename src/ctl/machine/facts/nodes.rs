@@ -10,11 +10,11 @@ use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::chooses_redb;
 use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
-use crate::ctl::machine::read_text;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::is_packaged_unit;
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{self, UnitFacts, trial};
+use crate::ctl::machine::{drop_ins, read_text};
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 
@@ -122,6 +122,11 @@ impl MachineFacts {
         self.notes
             .iter()
             .find(|note| note.legacy.unit == legacy_unit)
+    }
+
+    /// The notes of the nodes that have stayed in their own units.
+    pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeNote> {
+        self.notes.iter().filter(|note| note.keeps_unit())
     }
 
     pub(crate) fn running_legacy_node(&self, unit: &str) -> Option<&FoundNode> {
@@ -362,5 +367,8 @@ fn kind_and_dir_when_stopped(unit: &UnitFacts, wrapped: &WrappedNode) -> Option<
         }
     }
     let dir = Translation::of(launch).map(|it| it.data_dir);
-    Some((true, dir.unwrap_or_default()))
+    let is_kept = unit
+        .drop_ins
+        .contains(&drop_ins::kept_unit_file(&unit.name));
+    Some((!is_kept, dir.unwrap_or_default()))
 }

@@ -74,7 +74,7 @@ impl RollbackFacts {
         if machine.running_legacy_node(&note.legacy.unit).is_none() {
             facts.read_legacy_unit(machine, false)?;
             require_same_data(note, machine)?;
-            machine.note_bound_units(&note.service.unit(), &mut facts.note)?;
+            machine.note_bound_units(&note.new_unit(), &mut facts.note)?;
             facts.data = DataState::read(&DataDir::new(&note.data_dir));
         }
         Ok(facts)
@@ -82,7 +82,7 @@ impl RollbackFacts {
 
     pub(super) fn read_files(note: &UpgradeNote, machine: &MachineFacts) -> Self {
         let hiding_places = programs::hiding_places();
-        let service = machine.node(&note.service.unit());
+        let service = machine.node(&note.new_unit());
         Self {
             note: note.clone(),
             files: FileListing::read(note.directories(&hiding_places)),
@@ -205,7 +205,7 @@ fn most_pairs_in(path: &Path) -> usize {
 
 /// What is left in the former directory of a service that has moved may be old.
 fn require_same_data(note: &UpgradeNote, machine: &MachineFacts) -> Result<(), Refusal> {
-    let service = machine.node(&note.service.unit());
+    let service = machine.node(&note.new_unit());
     let Some(service) = service.filter(|it| note.is_complete && it.has_run) else {
         return Ok(());
     };

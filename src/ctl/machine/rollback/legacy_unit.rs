@@ -46,7 +46,8 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
         }
         is_rendered = true;
     }
-    if is_rendered {
+    let is_unmounted = note.keeps_unit() && !durable::has_node_data(&note.data_dir);
+    if is_rendered || is_unmounted {
         return Ok(legacy.listen);
     }
     let mut command = trial::launch_of(&legacy.unit, &settings).map_err(broken)?;
@@ -80,8 +81,12 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
 
 /// The legacy unit's files, where they are now.
 fn unit_files(note: &UpgradeNote, unit: &UnitFacts, files: &FileListing) -> Vec<PathBuf> {
-    if !note.shares_unit_name() {
-        return unit.files().cloned().collect();
+    if !note.shares_unit_name() || note.keeps_unit() {
+        return unit
+            .files()
+            .filter(|file| !drop_ins::is_generated(file))
+            .cloned()
+            .collect();
     }
     let legacy = &note.legacy;
     let noted = legacy.unit_file.iter().chain(&legacy.drop_ins);

@@ -19,7 +19,7 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{LOCAL_UNITS, NODE_PROGRAM, PackagedService, SERVICE_USER};
-use crate::ctl::machine::steps::{DataStep, FileStep, UnitStep, legacy_files};
+use crate::ctl::machine::steps::{DataStep, FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::machine::{drop_ins, figures};
 use crate::format::Kind;
 use crate::fs::names::{DataDir, parent, with_suffix};
@@ -50,7 +50,13 @@ pub(super) fn plan(
         if note.is_complete {
             undo_steps_so_far(&mut plan, facts, undo);
         }
-        convert_data(&mut plan, facts)?;
+        if note.keeps_unit() {
+            plan.add_all(Step::start_without_node(&note.legacy.unit));
+            convert_data(&mut plan, facts)?;
+            plan.add(UnitStep::Stop(note.new_unit()));
+        } else {
+            convert_data(&mut plan, facts)?;
+        }
         put_files_back(&mut plan, facts);
         plan.add_all(
             facts
@@ -79,21 +85,29 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &RollbackFacts, undo: Option<PlanUn
         return;
     }
     let outcome = format!(
-        "the packaged {} comes back, and no write is lost",
-        facts.note.service.unit()
+        "{} comes back, and no write is lost",
+        successor(&facts.note)
     );
     let unit = facts.note.legacy.unit.clone();
     let undo = Undo::Opposite(Box::new(move || undo(&unit)));
     plan.undo_steps_so_far(undo, outcome);
 }
 
+fn successor(note: &UpgradeNote) -> String {
+    if note.keeps_unit() {
+        return "this release".to_owned();
+    }
+    format!("the packaged {}", note.new_unit())
+}
+
 /// A plan without steps.
 fn describe(note: &UpgradeNote, machine: &MachineFacts) -> Plan {
     let legacy = &note.legacy;
-    let service = note.service.unit();
+    let service = note.new_unit();
     let mut found = FactSheet::new(format!(
-        "Found the upgrade of {} to the packaged {service}.",
-        legacy.unit
+        "Found the upgrade of {} to {}.",
+        legacy.unit,
+        successor(note)
     ));
     let program = legacy.program.display().to_string();
     let text = format!("{program}, as the user {}", legacy.user_name());
@@ -125,7 +139,7 @@ fn put_programs_back(plan: &mut Plan, facts: &RollbackFacts) {
 
 fn stop_both(plan: &mut Plan, note: &UpgradeNote, files: &FileListing) {
     let legacy = &note.legacy.unit;
-    let service = note.service.unit();
+    let service = note.new_unit();
     plan.add(FileStep::guard(&service));
     if !note.shares_unit_name() && !files.has(&drop_ins::guard_file(legacy)) {
         plan.add(FileStep::guard(legacy));
@@ -144,7 +158,7 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
     let dir = DataDir::new(&note.data_dir);
     let cluster = note.cluster_file().filter(|file| file.members.len() > 1);
     match &facts.data {
-        DataState::Empty if cluster.is_none() => {
+        DataState::Empty if cluster.is_none() && !note.keeps_unit() => {
             return Err(Refusal::NoData(note.data_dir.clone()));
         }
         DataState::ToConvert {
@@ -174,14 +188,9 @@ fn convert_data(plan: &mut Plan, facts: &RollbackFacts) -> Result<(), Refusal> {
                 node_id: note.node_id,
             }),
         }
-        plan.add(DataStep::Swap(dir.clone()));
+        plan.add(DataStep::Swap(dir));
     }
-    plan.add(DataStep::Give {
-        dir,
-        user: note.legacy.user_name().to_owned(),
-        dir_owner: note.legacy.dir_owner,
-        file_owner: note.legacy.file_owner,
-    });
+    plan.add(DataStep::give_to_legacy_user(note));
     Ok(())
 }
 
@@ -231,7 +240,10 @@ fn describe_data(plan: &mut Plan, data: &DataFigures, is_member: bool) -> Result
 /// Sets the service's own files aside, and gives the displaced ones their names again.
 fn put_files_back(plan: &mut Plan, facts: &RollbackFacts) {
     let RollbackFacts { note, files, .. } = facts;
-    let service = note.service.unit();
+    if note.keeps_unit() {
+        return;
+    }
+    let service = note.new_unit();
     let path = drop_ins::data_access_file(&service);
     if files.has(&path) {
         let purpose = "End the packaged service's access to the data".to_owned();
@@ -287,10 +299,10 @@ fn start_legacy_node(plan: &mut Plan, facts: &RollbackFacts) {
         &format!("Have {unit} read that file"),
     ));
     if !note.shares_unit_name() {
-        plan.add(FileStep::remove_guard(&note.service.unit()));
+        plan.add(FileStep::remove_guard(&note.new_unit()));
     }
     plan.add(FileStep::remove_guard(unit));
-    if legacy.was_enabled || !legacy.wanted_by.is_empty() {
+    if !note.keeps_unit() && (legacy.was_enabled || !legacy.wanted_by.is_empty()) {
         plan.add(UnitStep::Enable {
             unit: unit.clone(),
             wanted_by: legacy.wanted_by.clone(),

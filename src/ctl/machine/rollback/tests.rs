@@ -3,6 +3,7 @@
 
 use super::facts::{DataFigures, DataState, RollbackFacts};
 use crate::ctl::machine::facts::nodes::MachineFacts;
+use crate::ctl::machine::note::KeptUnit;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::samples::{self, LEGACY_PROGRAM};
@@ -93,6 +94,30 @@ fn the_legacy_unit_may_start_only_once_its_data_and_its_backend_are_sqlite() {
             "AwaitLegacy",
             "Rename /etc/aspen-upgrade/aspen-node.service.json",
         ],
+    );
+}
+
+#[test]
+fn the_data_of_a_kept_unit_is_converted_while_that_unit_runs_without_a_node() {
+    let unmounted = plan("kv-upgraded", |facts| {
+        facts.note.kept_unit = Some(KeptUnit::default());
+        facts.data = DataState::Empty;
+    });
+    assert_order(
+        &unmounted.unwrap(),
+        &[
+            "Guard kv",
+            "Stop kv",
+            "Remove",
+            "Guard kv",
+            "Start kv",
+            "ConvertForLegacy",
+            "Swap",
+            "Stop kv",
+            "Unguard kv",
+            "Start kv",
+        ],
+        &["Stop aspen-node", "Enable", "Disable", "Rename /etc/aspen/"],
     );
 }
 

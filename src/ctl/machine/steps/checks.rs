@@ -1,10 +1,13 @@
 //! Holds a node that has started against the plan. A command says "Done" only of the process in the
 //! expected unit, with the expected directory open, and with its own socket on the expected address.
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+use nix::sched::{CloneFlags, setns};
 
 use super::aside::SET_ASIDE;
 use super::running::{POLL_INTERVAL, require_running, stop};
@@ -66,19 +69,30 @@ impl ExpectedNode {
     pub(super) fn wait_and_check(&self) -> Result<(), CtlError> {
         let unit = &self.unit;
         let settings = &self.settings;
+        let mut with_own_network = None;
         await_process(unit, |process| {
             require_dir(unit, process, &settings.node.data_dir)?;
             // It binds its API before it opens any other port, and before it migrates.
             if process.listens_on.is_empty() {
                 return Ok(Readiness::NotYet);
             }
+            if process.is_legacy {
+                return Err(mismatch(format!("{unit} runs the legacy program")));
+            }
+            if process.has_own_network {
+                with_own_network = Some(process.pid);
+            }
             require_address(unit, process, settings.http.listen).map(|()| Readiness::Ready)
         })?;
-        if let Some(data) = &self.data {
-            await_sqlite(unit, settings)?;
-            self.require_data(data)?;
+        let Some(data) = &self.data else {
+            return Ok(());
+        };
+        let check = || await_sqlite(unit, settings).and_then(|()| self.require_data(data));
+        match with_own_network {
+            Some(pid) => in_network_of(pid, check)
+                .map_err(CtlError::file("enter the network of", Path::new(unit)))?,
+            None => check(),
         }
-        Ok(())
     }
 
     fn require_data(&self, expected: &ExpectedData) -> Result<(), CtlError> {
@@ -105,6 +119,18 @@ impl ExpectedNode {
         }
         Ok(())
     }
+}
+
+#[allow(clippy::disallowed_methods)] // only the kernel's links lead to a namespace
+fn in_network_of<T>(pid: i32, work: impl FnOnce() -> T) -> std::io::Result<T> {
+    let own = File::open("/proc/thread-self/ns/net")?;
+    setns(
+        File::open(format!("/proc/{pid}/ns/net"))?,
+        CloneFlags::CLONE_NEWNET,
+    )?;
+    let result = work();
+    setns(own, CloneFlags::CLONE_NEWNET)?;
+    Ok(result)
 }
 
 fn await_sqlite(unit: &str, settings: &Sections) -> Result<(), CtlError> {

@@ -66,6 +66,15 @@ pub(in crate::ctl::machine) enum DataStep {
 }
 
 impl DataStep {
+    pub(crate) fn give_to_legacy_user(note: &UpgradeNote) -> Self {
+        Self::Give {
+            dir: DataDir::new(&note.data_dir),
+            user: note.legacy.user_name().to_owned(),
+            dir_owner: note.legacy.dir_owner,
+            file_owner: note.legacy.file_owner,
+        }
+    }
+
     pub(crate) fn set_aside(dir: DataDir) -> Self {
         let name = format!("{SET_ASIDE}-{}", time_stamp());
         Self::SetAside { dir, name }

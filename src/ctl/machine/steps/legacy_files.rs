@@ -69,6 +69,13 @@ pub(in crate::ctl::machine) fn has_begun_to_swap(dir: &DataDir) -> bool {
 
 pub(super) fn convert_for_legacy(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
     stop_catch_up()?;
+    // A plan cannot see data that is not mounted.
+    if is_swapping(dir) || suits_legacy_node(dir) {
+        return Ok(());
+    }
+    if !durable::has_node_data(dir.path()) {
+        return Err(Refusal::NoData(dir.path().to_owned()).into());
+    }
     let states: Vec<_> = [dir.sqlite(), dir.redb()]
         .into_iter()
         .filter(|it| durable::exists(it))
@@ -232,6 +239,9 @@ pub(super) fn discard(dir: &DataDir) -> Result<(), CtlError> {
 }
 
 pub(super) fn swap(dir: &DataDir) -> Result<(), CtlError> {
+    if !is_swapping(dir) {
+        return Ok(());
+    }
     let _lock = LockedDir::take(dir.clone(), "aspenctl")?;
     let work = dir.path().join(WORK);
     let new = staging_dir(dir);

@@ -25,6 +25,7 @@ pub(super) use self::files::FileStep;
 pub(super) use self::members::ClusterStep;
 pub(super) use self::reload::{ExpectedCredentials, serves_other_certificate};
 pub(super) use self::units::UnitStep;
+use super::drop_ins;
 use crate::ctl::error::CtlError;
 
 /// One change, or a wait for its effect.
@@ -37,6 +38,19 @@ pub(super) enum Step {
 }
 
 impl Step {
+    /// Makes the data of a kept unit available, which may be mounted only while that unit runs. The unit
+    /// must be guarded and stopped before these steps, and stopped again after the work on its data.
+    pub(super) fn start_without_node(unit: &str) -> [Self; 4] {
+        let purpose = format!("Have {unit} run its hooks without a node");
+        let guard = drop_ins::GUARD_WITHOUT_NODE.to_owned();
+        [
+            FileStep::remove(drop_ins::kept_unit_file(unit)).into(),
+            FileStep::remove(drop_ins::kept_unit_variables_file(unit)).into(),
+            FileStep::write(drop_ins::guard_file(unit), guard, &purpose).into(),
+            UnitStep::Start(unit.to_owned()).into(),
+        ]
+    }
+
     pub(super) fn run(&self) -> Result<(), CtlError> {
         match self {
             Self::File(step) => step.run(),

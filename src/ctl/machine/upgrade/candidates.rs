@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::member::MemberFacts;
-use super::stage::has_legacy_unit_again;
+use super::stage::is_disturbed;
 use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
@@ -57,7 +57,8 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
         let unit = &note.legacy.unit;
         // With the service's drop-in, the unit is no longer the legacy one, whatever runs in it.
         let is_free = !durable::exists(&drop_ins::guard_file(unit))
-            && !durable::exists(&drop_ins::data_access_file(unit));
+            && !durable::exists(&drop_ins::data_access_file(unit))
+            && !durable::exists(&drop_ins::kept_unit_file(unit));
         // Nothing of the earlier attempt is in effect, and the node's settings may have changed since.
         if let Some(node) = facts.running_legacy_node(unit)
             && is_free
@@ -65,9 +66,7 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
             found.push(Upgradable::Legacy(node));
         } else if !note.is_complete {
             found.push(Upgradable::Unfinished(note));
-        } else if has_legacy_unit_again(note, facts)
-            || !durable::exists(&note.service.config_file())
-        {
+        } else if is_disturbed(note, facts) {
             found.push(Upgradable::Disturbed(note));
         } else {
             continue;
@@ -108,7 +107,7 @@ pub(super) fn without_candidate(
         .iter()
         .find(|it| unit.is_some_and(|unit| it.concerns(unit)));
     let unit = replaced
-        .map(|it| it.service.unit())
+        .map(UpgradeNote::new_unit)
         .or(unit.map(str::to_owned));
     let is_meant = |node: &&FoundNode| unit.as_ref().is_none_or(|unit| node.unit.name == *unit);
     let upgraded = facts

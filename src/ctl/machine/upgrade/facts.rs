@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::config::ServiceConfig;
+use super::kept_unit;
 use super::legacy_node::NodeToUpgrade;
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use super::stage::UpgradeStage;
@@ -87,21 +88,20 @@ impl UpgradeFacts {
         let owner = service::owner()?;
         let hiding_places = programs::hiding_places();
         let files = FileListing::read(note.directories(&hiding_places));
-        let service_unit = ServiceUnit::read(&note, &files)?;
-        let mut launch = service_unit.launch()?;
-        if is_new {
-            note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
-        }
-        launch
-            .variables
-            .retain(|name, _| !note.hidden_variables.contains(name));
-        let mut config = ServiceConfig::read(&note, &files, launch, node.stage, is_live)?;
+        let mut config = if note.keeps_unit() {
+            kept_unit::expected_config(&mut note, is_live)?
+        } else {
+            let mut launch = ServiceUnit::read(&note, &files)?.launch()?;
+            if is_new {
+                note.hidden_variables = hidden_variables(&launch, &node.legacy_variables);
+            }
+            launch
+                .variables
+                .retain(|name, _| !note.hidden_variables.contains(name));
+            ServiceConfig::read(&note, &files, launch, node.stage, is_live)?
+        };
         config.loaded = config.loaded.with_legacy(node.legacy_settings);
-        let names = [
-            note.legacy.unit.clone(),
-            note.service.unit(),
-            NETWORK.into(),
-        ];
+        let names = [note.legacy.unit.clone(), note.new_unit(), NETWORK.into()];
         let running = UnitFacts::of_all(&names)?
             .into_iter()
             .filter(UnitFacts::is_up);
@@ -114,7 +114,8 @@ impl UpgradeFacts {
             owner,
             drop_in: sandbox::drop_in(&note, &config.loaded, owner),
             is_service_up: !is_new
-                && running_units.contains(&note.service.unit())
+                && running_units.contains(&note.new_unit())
+                && (!note.keeps_unit() || files.has(&note.new_drop_in()))
                 && !is_legacy_up(&note, machine),
             running_units,
             rollback_problem: None,
@@ -145,7 +146,8 @@ impl UpgradeFacts {
     pub(super) fn read_checks(&mut self, machine: &MachineFacts) -> Result<(), CtlError> {
         let is_kept = self.process_with_program.is_some();
         self.rollback_problem = rollback::problem(&self.note, machine, is_kept);
-        if self.is_service_up {
+        let is_unmounted = self.note.keeps_unit() && !self.is_new() && self.data.is_none();
+        if self.is_service_up || is_unmounted {
             return Ok(());
         }
         let nodes = self
@@ -160,7 +162,9 @@ impl UpgradeFacts {
             &self.config.loaded,
             addresses.map(SocketAddr::port).collect(),
         );
-        ServiceUnit::read(&self.note, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
+        if !self.note.keeps_unit() {
+            ServiceUnit::read(&self.note, &self.files)?.try_sandbox(&self.drop_in, &needs)?;
+        }
         if !self.is_swapping && !self.note.must_rejoin() {
             let is_in_use = is_legacy_up(&self.note, machine) || legacy_files::is_catching_up();
             let data = self.data.as_ref();

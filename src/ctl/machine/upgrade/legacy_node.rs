@@ -55,6 +55,9 @@ impl NodeToUpgrade {
     pub(super) fn disturbed(note: &UpgradeNote, facts: &MachineFacts) -> Self {
         let mut node = Self::earlier(note);
         node.stage = UpgradeStage::Disturbed;
+        if note.keeps_unit() {
+            return node;
+        }
         let config = note.service.config_file();
         let has_legacy_config =
             durable::exists(&config) && translate::is_legacy_file(&rewrite::text_of(&config));
@@ -149,6 +152,7 @@ pub(super) fn first_note(
         stopped_units: BTreeSet::new(),
         displaced: Vec::new(),
         member: None,
+        kept_unit: None,
         service: PackagedService::default(),
     })
 }

@@ -4,6 +4,7 @@
 //! - `legacy_node` makes the note of a legacy node. `set_up` checks it, `directives` sorts the settings of
 //!   its unit, and `running_node` corrects the others by what its process does. `service_choice` names
 //!   its successor, `dependencies` places that among the other units, and `member` adds what a cluster needs.
+//! - `kept_unit` makes the note of a node that stays in its own unit.
 //! - `facts` reads the rest, with `config` for the service's settings and `sandbox` for its unit.
 //! - `plan` decides the steps.
 //! - `to_sqlite` does both for a node of this release on redb, and `via` for all members of a cluster.
@@ -14,6 +15,7 @@ mod config;
 mod dependencies;
 pub(super) mod directives;
 mod facts;
+mod kept_unit;
 mod legacy_node;
 mod member;
 mod ownership;
@@ -63,6 +65,9 @@ pub(crate) struct UpgradeOptions {
     /// Serve while the data is migrated
     #[arg(long)]
     live: bool,
+    /// Leave a single node in its own unit, and change only its program and its backend
+    #[arg(long, conflicts_with_all = ["cluster", "via", "missed_change"])]
+    keep_unit: bool,
     /// The cluster file, for a member of a cluster; - is standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     cluster: Option<PathBuf>,
@@ -130,6 +135,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             let plan = without_candidate(&machine, unit.as_deref())?;
             return plan.carry_out(consent, json, FactSheet::default);
         }
+        [Upgradable::Legacy(found)] if options.keep_unit => kept_unit::of(found, &machine)?,
         [Upgradable::Legacy(found)] => {
             let mut node = legacy_node::of(found, &machine)?;
             if let Some(mut file) = cluster {
@@ -172,14 +178,28 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
             return Err(Refusal::SeveralNodes { command, units }.into());
         }
     };
+    replace(node, &machine, options, json)
+}
+
+fn replace(
+    node: NodeToUpgrade,
+    machine: &MachineFacts,
+    options: &UpgradeOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
     let note = node.note.clone();
-    let mut facts = UpgradeFacts::read(node, &machine, options.live)?;
-    facts.read_checks(&machine)?;
-    let mut plan = plan::plan(facts, &machine, !options.with_others)?;
+    if options.keep_unit && !note.keeps_unit() {
+        let why = "its upgrade began without that option, so run aspenctl rollback first";
+        return Err(Refusal::cannot_keep(&note.legacy.unit, why).into());
+    }
+    let mut facts = UpgradeFacts::read(node, machine, options.live)?;
+    facts.read_checks(machine)?;
+    let mut plan = plan::plan(facts, machine, !options.with_others)?;
     if options.with_others {
         super::reports::MEMBER_FAILURE.clone_into(&mut plan.after_failure);
     }
-    super::nightly_backups::add_to(plan).carry_out(consent, json, || summary(&note, &machine))
+    super::nightly_backups::add_to(plan)
+        .carry_out(&options.consent, json, || summary(&note, machine))
 }
 
 fn check_sandbox(needs: &str) -> Result<bool, CtlError> {
@@ -200,13 +220,18 @@ pub(super) fn after_failed_rollback(unit: &String) -> Result<Vec<Step>, CtlError
 }
 
 fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
-    let service = note.service.unit();
+    let service = note.new_unit();
     let mut sheet = FactSheet::new(format!(
         "Done. {service} serves from SQLite on {}.",
         note.listen
     ));
     summary::add_migration(&mut sheet, &DataDir::new(&note.data_dir));
-    let config = note.service.config_file().display().to_string();
+    let config = if note.keeps_unit() {
+        note.new_drop_in()
+    } else {
+        note.service.config_file()
+    };
+    let config = config.display().to_string();
     let fields = json!({"service": service, "listen": note.listen, "config": config});
     sheet.add("settings", &config, fields);
     let mut rollback = machine.command_for("rollback", &note.legacy.unit);

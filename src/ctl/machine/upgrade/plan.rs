@@ -1,4 +1,5 @@
-//! The plan that replaces a legacy node by a packaged service. It reads and changes nothing.
+//! The plan that replaces a legacy node by a packaged service, or only its program. It reads and changes
+//! nothing.
 //!
 //! The order of its steps keeps two things true, wherever the command or the machine dies:
 //!
@@ -19,11 +20,11 @@ use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::programs::kept_name;
-use crate::ctl::machine::note::{DisplacedFile, UpgradeNote};
+use crate::ctl::machine::note::{DisplacedFile, KeptUnit, UpgradeNote};
 use crate::ctl::machine::plan::{FactSheet, Plan, Undo};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::{NODE_PROGRAM, SERVICE_USER};
-use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
+use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, Step, UnitStep};
 use crate::ctl::machine::{drop_ins, figures, rollback};
 use crate::fs::names::{DataDir, parent};
 
@@ -42,7 +43,7 @@ pub(super) fn plan(
         member.has_shared_files = false;
         member.awaited.clear();
     }
-    let service = note.service.unit();
+    let service = note.new_unit();
     let settings = &facts.config.loaded.settings;
     let mut plan = describe(&facts, machine)?;
 
@@ -56,13 +57,19 @@ pub(super) fn plan(
             let to = kept_name(Path::new(NODE_PROGRAM));
             plan.add(FileStep::KeepProgram { pid, to });
         }
-        split_template(&mut plan, &facts);
-        plan.add_all(member_files.unwrap_or_default());
-        write_config(&mut plan, &facts);
-        hand_over(&mut plan, &facts);
+        if let Some(kept) = &note.kept_unit {
+            change_program(&mut plan, &facts, kept);
+        } else {
+            split_template(&mut plan, &facts);
+            plan.add_all(member_files.unwrap_or_default());
+            write_config(&mut plan, &facts);
+            hand_over(&mut plan, &facts);
+        }
     }
-    plan.add(UnitStep::enable(&service));
-    plan.add(UnitStep::Start(service.clone()));
+    if !note.keeps_unit() {
+        plan.add(UnitStep::enable(&service));
+    }
+    plan.add(UnitStep::Start(service));
     let is_alone = note.listed_members() == 1;
     if is_alone {
         undo_steps_so_far(&mut plan, &facts);
@@ -79,17 +86,7 @@ pub(super) fn plan(
     if let Some(member) = &mut note.member {
         member.rejoins_as = None;
     }
-    // A member that has lost writes gets the data of the others.
-    let data = if facts.note.must_rejoin() {
-        None
-    } else {
-        facts.data.as_ref()
-    };
-    plan.add(UnitStep::AwaitNode(Box::new(ExpectedNode {
-        unit: service,
-        settings: settings.clone(),
-        data: Some(ExpectedData::of(data)),
-    })));
+    plan.add(await_node(&facts));
     // A node whose live migration has failed serves on. A rollback would need that same migration.
     if is_alone && settings.migration.mode != MigrationMode::Live {
         undo_steps_so_far(&mut plan, &facts);
@@ -100,6 +97,20 @@ pub(super) fn plan(
         "Note that the upgrade is complete",
     ));
     Ok(plan)
+}
+
+fn await_node(facts: &UpgradeFacts) -> UnitStep {
+    // A member that has lost writes gets the data of the others.
+    let data = if facts.note.must_rejoin() {
+        None
+    } else {
+        facts.data.as_ref()
+    };
+    UnitStep::AwaitNode(Box::new(ExpectedNode {
+        unit: facts.note.new_unit(),
+        settings: facts.config.loaded.settings.clone(),
+        data: Some(ExpectedData::of(data)),
+    }))
 }
 
 /// The legacy node comes back only if it ran, or if an interrupted command has stopped it.
@@ -121,12 +132,12 @@ fn undo_steps_so_far(plan: &mut Plan, facts: &UpgradeFacts) {
 
 /// Whether an earlier run has come so far that the service may start.
 fn has_handed_over(facts: &UpgradeFacts) -> bool {
-    let service = facts.note.service.unit();
+    let service = facts.note.new_unit();
     let is_in_the_way =
         |file: &DisplacedFile| facts.files.has(&file.path) && !file.is_aside(&facts.files);
     !facts.is_new()
         && !facts.note.displaced.iter().any(is_in_the_way)
-        && facts.files.has(&drop_ins::data_access_file(&service))
+        && facts.files.has(&facts.note.new_drop_in())
         && !facts.files.has(&drop_ins::guard_file(&service))
 }
 
@@ -197,7 +208,7 @@ fn describe_node(note: &UpgradeNote, machine: &MachineFacts, stage: UpgradeStage
         text += &format!("; will listen on {}, for the other members", note.listen);
     }
     let fields =
-        json!({"node_id": note.node_id, "listen": note.listen, "service": note.service.unit()});
+        json!({"node_id": note.node_id, "listen": note.listen, "service": note.new_unit()});
     sheet.add("node", &text, fields);
     let carried_over: Vec<_> = note.carried_over.iter().map(ToString::to_string).collect();
     for (at, line) in carried_over.iter().enumerate() {
@@ -263,7 +274,7 @@ fn write_config(plan: &mut Plan, facts: &UpgradeFacts) {
 fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     let UpgradeFacts { note, files, .. } = facts;
     let legacy = &note.legacy.unit;
-    let service = note.service.unit();
+    let service = note.new_unit();
     let dir = DataDir::new(&note.data_dir);
     // Otherwise the node would be down while the service waits for it.
     if !facts.is_up(NETWORK) {
@@ -285,15 +296,7 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
             plan.add(FileStep::set_aside(file));
         }
     }
-    for path in [
-        drop_ins::on_sqlite_file(legacy),
-        drop_ins::on_sqlite_variables_file(legacy),
-    ] {
-        if files.has(&path) {
-            let purpose = format!("Remove {}", path.display());
-            plan.add(FileStep::Remove { path, purpose });
-        }
-    }
+    remove_rollback_files(plan, facts);
     // An unfinished rollback has set the operator's drop-ins for the service aside.
     for aside in files.in_dir(&drop_ins::dir_of(&service)) {
         if let Some(former) = aside.to_string_lossy().strip_suffix(&note.service_suffix()) {
@@ -334,15 +337,63 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
     }
 }
 
+/// Like [`hand_over`], for a node that stays in its unit.
+fn change_program(plan: &mut Plan, facts: &UpgradeFacts, kept: &KeptUnit) {
+    let unit = &facts.note.legacy.unit;
+    plan.add(UnitStep::Stop(unit.clone()));
+    remove_rollback_files(plan, facts);
+    // An unfinished rollback may have left the files half exchanged, on a disk that is not mounted now.
+    if facts.stage == UpgradeStage::Unfinished {
+        plan.add_all(Step::start_without_node(unit));
+        plan.add(DataStep::Swap(DataDir::new(&facts.note.data_dir)));
+        plan.add(DataStep::give_to_legacy_user(&facts.note));
+        plan.add(UnitStep::Stop(unit.clone()));
+    }
+    plan.add_all(
+        kept.files_with_flag
+            .iter()
+            .cloned()
+            .map(FileStep::ChooseSqlite),
+    );
+    let file = drop_ins::kept_unit_variables_file(unit);
+    let purpose = format!("Choose the backend sqlite in {}", file.display());
+    let lines = kept
+        .variables
+        .iter()
+        .map(|(name, value)| drop_ins::variable_line(name, value));
+    plan.add(FileStep::write(file, lines.collect(), &purpose));
+    plan.add(FileStep::write(
+        facts.note.new_drop_in(),
+        drop_ins::kept_unit(unit, &kept.lines),
+        &format!("Have {unit} read that file, and run {NODE_PROGRAM}"),
+    ));
+    plan.add(FileStep::remove_guard(unit));
+}
+
+fn remove_rollback_files(plan: &mut Plan, facts: &UpgradeFacts) {
+    let unit = &facts.note.legacy.unit;
+    for path in [
+        drop_ins::on_sqlite_file(unit),
+        drop_ins::on_sqlite_variables_file(unit),
+    ] {
+        if facts.files.has(&path) {
+            plan.add(FileStep::remove(path));
+        }
+    }
+}
+
 fn retire_legacy_node(plan: &mut Plan, facts: &UpgradeFacts, machine: &MachineFacts) {
     let legacy = &facts.note.legacy;
     // `systemctl disable` would also remove a link to the unit's file. The guard is enough for that one.
     if legacy.was_enabled && !facts.note.shares_unit_name() && !facts.is_unit_linked {
         plan.add(UnitStep::Disable(legacy.unit.clone()));
     }
-    if machine
-        .legacy_nodes()
-        .any(|node| node.unit.name != legacy.unit)
+    // The wrapper of a kept unit needs the path of the legacy program.
+    if facts.note.keeps_unit()
+        || machine.kept_units().next().is_some()
+        || machine
+            .legacy_nodes()
+            .any(|node| node.unit.name != legacy.unit)
     {
         return;
     }

@@ -13,7 +13,7 @@ use crate::migration::summary::DataSummary;
 pub(super) fn choose(node: &FoundNode, facts: &MachineFacts) -> Result<PackagedService, CtlError> {
     let unit = &node.unit.name;
     let notes = facts.notes.iter().filter(|it| it.legacy.unit != *unit);
-    let mut taken: Vec<_> = notes.map(|it| it.service.unit()).collect();
+    let mut taken: Vec<_> = notes.map(UpgradeNote::new_unit).collect();
     for other in facts.nodes.iter().filter(|it| it.unit.name != *unit) {
         let has_own_data = other.has_run && other.data_dir != node.data_dir;
         if (has_own_data || other.process.is_some()) && !is_unused_default_node(other) {

@@ -2,6 +2,7 @@
 
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::note::UpgradeNote;
+use crate::fs::durable;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpgradeStage {
@@ -11,6 +12,14 @@ pub(super) enum UpgradeStage {
     Unfinished,
     /// The upgrade was complete, and something else has undone a part of it.
     Disturbed,
+}
+
+/// Whether something has undone a part of a complete upgrade.
+pub(super) fn is_disturbed(note: &UpgradeNote, facts: &MachineFacts) -> bool {
+    if note.keeps_unit() {
+        return !durable::exists(&note.new_drop_in());
+    }
+    has_legacy_unit_again(note, facts) || !durable::exists(&note.service.config_file())
 }
 
 /// As after a run of the playbook that had installed the legacy node.

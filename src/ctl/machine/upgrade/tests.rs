@@ -9,6 +9,7 @@ use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::nodes::MachineFacts;
 use crate::ctl::machine::facts::start::StartFacts;
+use crate::ctl::machine::note::KeptUnit;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::samples::{self, LEGACY_PROGRAM};
 use crate::ctl::machine::step_names::{assert_order, assert_steps, assert_undone_up_to};
@@ -92,6 +93,29 @@ fn the_legacy_unit_is_guarded_from_before_its_stop_until_its_file_is_aside() {
             "Write /etc/aspen-upgrade/",
         ],
     );
+}
+
+#[test]
+fn a_kept_unit_gets_a_drop_in_while_it_is_guarded_and_nothing_else() {
+    let plan = plan("kv-upgraded", |facts| {
+        facts.note.kept_unit = Some(KeptUnit::default())
+    })
+    .unwrap();
+    assert_steps(
+        &plan,
+        &[
+            "Write /etc/aspen-upgrade/",
+            "Guard kv",
+            "Stop kv",
+            "Write kv.service.d/zz-aspenctl-keep-unit.env",
+            "Write kv.service.d/zz-aspenctl-keep-unit.conf",
+            "Unguard kv",
+            "Start kv",
+            "AwaitNode",
+            "Write /etc/aspen-upgrade/",
+        ],
+    );
+    assert_undone_up_to(&plan, Some("AwaitNode"));
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn load_with_sqlite(
 }
 
 /// Changes `launch` as [`FileStep::ChooseSqlite`] changes the files from which it comes.
-fn choose_sqlite(launch: &mut Launch) {
+pub(super) fn choose_sqlite(launch: &mut Launch) {
     for (name, value) in &mut launch.variables {
         if name.ends_with("STORAGE_BACKEND") {
             "sqlite".clone_into(value);
