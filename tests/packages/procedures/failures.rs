@@ -14,7 +14,7 @@ use crate::packages::host::Host;
 
 const RESTORE: &str = "restore --from /root/backup.db --replace";
 
-fn fail_at(machine: &Machine, command: &str, step: usize) -> String {
+pub(super) fn fail_at(machine: &Machine, command: &str, step: usize) -> String {
     let failing = format!("ASPEN_TEST_FAIL_AT='step {step}' aspenctl {command} --yes");
     let printed = refused(machine, &failing, 74);
     println!("$ {failing}\n{printed}");

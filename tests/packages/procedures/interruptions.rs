@@ -29,7 +29,7 @@ pub(super) fn reset(machine: &Machine, node: &mut LegacyNode<'_>) {
 }
 
 /// Runs `command` up to a crash point.
-fn interrupt(machine: &Machine, command: &str, point: &str, cuts_power: bool) {
+pub(super) fn interrupt(machine: &Machine, command: &str, point: &str, cuts_power: bool) {
     println!("{command} is interrupted at {point}; power cut: {cuts_power}");
     let killed = format!("ASPEN_TEST_CRASH_AT='{point}' aspenctl {command} --yes || exit $?");
     legacy_node::refused(machine, &format!("{{ {killed}; }}"), 137);

@@ -1,11 +1,14 @@
 //! The commands of `aspenctl` that change a machine.
 
+mod both_ways;
 mod changed_cluster;
 mod cluster_interruptions;
 mod clusters;
 mod credentials;
 mod failures;
+mod guide;
 mod interruptions;
+mod kept_unit;
 mod legacy_node;
 mod obstacles;
 mod operations;

@@ -43,7 +43,14 @@ fn an_obstacle_is_named_before_anything_changes() {
     expect(upgrade, 78, "max_conections");
     host.ok("sed -i '$d' /etc/aspen/config.toml");
 
-    host.ok("fallocate -l $(($(df -B1 --output=avail /var/lib/aspen | tail -1) - 4000000)) /var/lib/aspen/filler");
+    // The plan has the figure at which the start would fail, whether or not the legacy node runs.
+    let needed =
+        || host.ok("aspenctl upgrade --dry-run --json | grep -o '\"needed_bytes\": *[0-9]*'");
+    let while_running = needed();
+    host.ok("systemctl stop kv");
+    assert_eq!(needed(), while_running);
+    node.start();
+    host.ok("fallocate -l $(($(df -B1 --output=avail /var/lib/aspen | tail -1) - 19000000)) /var/lib/aspen/filler");
     expect(upgrade, 74, "space");
     host.ok("rm /var/lib/aspen/filler");
 

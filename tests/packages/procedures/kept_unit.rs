@@ -1,0 +1,101 @@
+//! The life of a node that `upgrade --keep-unit` has left in its own unit.
+
+use super::failures::fail_at;
+use super::interruptions::{interrupt, reset, steps_of};
+use super::legacy_node::{self, UNITS, refused};
+use super::unit_settings::{node_in, on_host};
+
+const KEEP: &str = "upgrade --keep-unit";
+/// Brings the loopback interface up, which a test machine may do only in a user namespace.
+const NETWORK: &str = r#"socket(S, 2, 2, 0); ioctl(S, 0x8914, $up = pack("a16 s x22", "lo", 1)) or die $!;
+    symlink("/proc/$$/ns/net", "/run/network"); sleep"#;
+
+#[test]
+fn the_plan_says_how_the_node_is_operated() {
+    on_host(|host| {
+        let mut node = legacy_node::usual(host, "aspen-node", "young");
+        host.write(
+            &format!("{UNITS}/aspen-node.service.d/own.conf"),
+            "[Service]\nEnvironment=ASPEN_TEAM=x\n",
+        );
+        host.ok("systemctl daemon-reload");
+        refused(host, "aspenctl upgrade --keep-unit --cluster /dev/null", 64);
+        let printed = node.ctl(KEEP);
+        assert_eq!(host.property("aspen-node", "Type"), "notify");
+        node.write("later");
+        assert!(printed.contains("backup covers this node"));
+        host.ok("systemctl start aspen-backup; ls /var/backups/aspen/*");
+        assert!(refused(host, "aspenctl repair --yes", 78).contains("--data-dir"));
+        for command in printed
+            .lines()
+            .filter(|line| line.starts_with("    ") && line.contains("aspenctl "))
+        {
+            let repair = format!("rm {}/state-machine.db; aspenctl repair --yes", node.dir);
+            host.ok(&command.replace("aspenctl repair", &repair));
+        }
+        node.assert_upgraded();
+        let printed = host.dpkg("-i /root/next");
+        assert!(
+            printed.contains("needs a restart") && !printed.contains("hides"),
+            "{printed}"
+        );
+        assert!(node.ctl("upgrade").contains("nothing to do"));
+        node.ctl("rollback");
+        node.assert_rolled_back();
+        assert_eq!(node.starts_on_redb(), 1);
+    });
+}
+
+#[test]
+fn a_node_keeps_its_own_network() {
+    on_host(|host| {
+        let lines = "NetworkNamespacePath=/run/network\nProtectSystem=strict\nReadWritePaths=/srv/kv /var/log/legacy";
+        let node = node_in(
+            host,
+            "/srv/kv",
+            lines,
+            "--data-dir /srv/kv --storage-backend redb",
+        );
+        let health = "nsenter -n -t $(systemctl show -P MainPID kv) curl -sf localhost:8080/health";
+        host.write("/root/network", NETWORK);
+        host.ok("systemd-run -u network unshare --map-root-user --net perl /root/network");
+        host.wait_until("test -e /run/network");
+        host.ok("systemctl start kv");
+        host.wait_until(health);
+        host.dpkg("-i /root/this");
+        assert!(refused(host, "aspenctl upgrade --yes", 78).contains("--keep-unit"));
+        assert!(
+            node.ctl("upgrade --keep-unit --live")
+                .contains("all verified")
+        );
+        node.ctl("rollback");
+        assert_eq!(host.ok(health), "legacy on sqlite");
+    });
+}
+
+#[test]
+fn either_command_may_fail_or_lose_its_power_at_any_step() {
+    on_host(|host| {
+        let mut node = legacy_node::usual(host, "kv", "young");
+        // Before the guard, a boot starts the legacy node as ever.
+        for step in 3..steps_of(host, KEEP).len() {
+            reset(host, &mut node);
+            let starts = node.starts_on_redb();
+            interrupt(host, KEEP, &format!("step {step}"), true);
+            node.ctl(["rollback", KEEP][step % 2]);
+            node.ctl(KEEP);
+            node.assert_upgraded();
+            assert_eq!(node.starts_on_redb(), starts);
+        }
+        let starts = node.starts_on_redb();
+        for step in 1..steps_of(host, "rollback").len() {
+            node.write(&format!("before step {step}"));
+            assert!(fail_at(host, "rollback", step).contains("was undone"));
+            interrupt(host, "rollback", &format!("step {step}"), true);
+            node.ctl(["rollback", KEEP][step % 2]);
+            node.ctl(KEEP);
+            node.assert_upgraded();
+        }
+        assert_eq!(node.starts_on_redb(), starts);
+    });
+}
