@@ -9,7 +9,7 @@ use common::rig::text;
 use serde_json::{Value, json};
 
 use crate::packages::artifacts::Kind;
-use crate::packages::host::{HEALTH, Host, SERVES};
+use crate::packages::host::{HEALTH, Host};
 use crate::packages::quick_starts::put_package;
 
 const BY_HAND: &str = include_str!("../../docs/migrate/manual.md");
@@ -130,23 +130,6 @@ fn the_packaged_service_replaces_the_legacy_node_and_gives_way_to_it_again() {
 }
 
 #[test]
-fn the_operators_own_unit_needs_one_restart() {
-    let Some(host) = legacy_host(Kind::Deb) else {
-        return;
-    };
-    follow(
-        &host,
-        CLONE,
-        &steps(BY_HAND, "Keeping your own unit or container"),
-    );
-    host.wait_until(SERVES);
-    assert_taken_over(&host);
-    // It is no legacy node any more.
-    let output = host.dpkg("-i /root/next");
-    assert!(output.contains("Restarting aspen-node"), "{output}");
-}
-
-#[test]
 fn the_legacy_node_gets_the_rows_of_the_backups() {
     let Some(host) = legacy_host(Kind::Deb) else {
         return;
@@ -165,9 +148,13 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
     };
     migrate(&host);
     host.ok("aspenctl put later kept");
-    let by_conversion = steps(BY_HAND, "By conversion");
-    let from_backup = steps(BY_HAND, "From the backup");
-    let forward = steps(BY_HAND, "From this release on redb");
+    let by_conversion = steps(BY_HAND, "Going back to redb on this release");
+    let mut from_backup = by_conversion.clone();
+    from_backup[1] = steps(BY_HAND, "From the backup")[0];
+    let forward = vec![
+        steps(BY_HAND, "Migrating, step by step")[4],
+        "systemctl restart aspen-node",
+    ];
     for back in [from_backup, by_conversion] {
         for (commands, engine) in [(&back, "redb"), (&forward, "sqlite")] {
             follow(&host, DATA, commands);
