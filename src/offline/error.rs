@@ -61,7 +61,7 @@ pub(super) enum ToolError {
     #[error(
         "on redb, the legacy release needs a snapshot of all keys as one value, and {bytes} bytes \
          are too large for {limit}; name the target {STATE_MACHINE_SQLITE} to go back to its \
-         SQLite backend instead (docs/migrate/rollback.md)"
+         SQLite backend instead (docs/migrate/upgrade.md)"
     )]
     SnapshotTooLarge { bytes: u64, limit: &'static str },
 }

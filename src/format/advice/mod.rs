@@ -134,7 +134,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
              nothing. Stop the node, run this, and start it: {set_aside}"
         ),
         CorruptLiveSource => "Only the Raft log has the writes since the live migration began, so \
-            keep that, and follow \"If the source is damaged\" in migrate/live-migration.md"
+            keep that, and follow \"If the source is corrupt\" in migrate/live-migration.md"
             .to_owned(),
         CorruptLogOfSingleNode {
             id,

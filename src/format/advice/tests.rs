@@ -71,7 +71,7 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
             "Only if no other",
         ),
         (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),
-        (CorruptLiveSource, "", "If the source is damaged"),
+        (CorruptLiveSource, "", "If the source is corrupt"),
         (single, "", "node.id = 1: mv a b"),
         (CorruptLog, "join cluster-file", "If this is the only node"),
         (CorruptFile, "", "restore it from a backup"),

@@ -242,7 +242,7 @@ impl From<RequestError> for ApiError {
                 None if matches!(&**why, StorageError::Source(it) if it.exit() == Exit::Data) => {
                     let message = format!(
                         "{DAMAGED} (the source of its live migration); see \"If the source is \
-                         damaged\" in migrate/live-migration.md"
+                         corrupt\" in migrate/live-migration.md"
                     );
                     return Self::new(Code::Storage, message);
                 }

@@ -96,7 +96,7 @@ impl RepairLog {
             _ => dir.sqlite(),
         };
         if durable::exists(&dir.live_migration_unfinished()) {
-            return unsupported("see \"If the source is damaged\" in migrate/live-migration.md");
+            return unsupported("see \"If the source is corrupt\" in migrate/live-migration.md");
         }
         if durable::exists(&dir.memory_snapshot()) && !durable::exists(&state) {
             return unsupported("its state machine is in memory");

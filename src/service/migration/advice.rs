@@ -25,7 +25,7 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
         ),
         _ if error.message_id() == events::SOURCE_DAMAGED => {
             format!(
-                "read \"If the source is damaged\" in migrate/live-migration.md before you act; {text}"
+                "read \"If the source is corrupt\" in migrate/live-migration.md before you act; {text}"
             )
         }
         _ => text.to_string(),

@@ -133,7 +133,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     damage(&dir.join(R), OLD_KEY.as_bytes());
     let log = launch(&dir, &hold).start().end().with(65).log;
     assert!(
-        log.contains("If the source is damaged") && !log.contains("restore it from a backup"),
+        log.contains("If the source is corrupt") && !log.contains("restore it from a backup"),
         "{log}"
     );
 

@@ -41,7 +41,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         StartRefusal::MigratedAway if durable::exists(&dir.live_migration_unfinished()) => format!(
             "storage_backend = \"redb\", but the live migration has already made {sqlite_name}, and \
              only has to add the newest writes. Let it finish: set storage_backend = \"sqlite\", and \
-             start the node. After that, the ways of migrate/rollback.md are open"
+             start the node. After that, the ways of migrate/upgrade.md are open"
         ),
         StartRefusal::MigratedAway => {
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
