@@ -11,6 +11,9 @@ use super::{LoadedConfig, clients};
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
 
+/// A longer key or value does not widen its column. The formatter panics on a width beyond 65,535.
+const MAX_COLUMN_WIDTH: usize = 80;
+
 /// A value as TOML writes it, or [`HIDDEN`] if the key is secret.
 pub(super) fn shown(key: &Key, value: &Value) -> String {
     if key.secret {
@@ -37,6 +40,7 @@ impl LoadedConfig {
         let width = |column: fn(&(String, String, String)) -> &String| {
             rows.iter()
                 .map(|row| column(row).chars().count())
+                .filter(|width| *width <= MAX_COLUMN_WIDTH)
                 .max()
                 .unwrap_or_default()
         };

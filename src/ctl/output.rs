@@ -125,9 +125,10 @@ pub(super) fn table<const N: usize>(
         }
     }
     let row = |cells: [&str; N]| {
+        // The formatter's own padding panics on a width beyond 65,535.
         let cells = cells.iter().zip(widths);
         let text: Vec<_> = cells
-            .map(|(cell, width)| format!("{cell:width$}"))
+            .map(|(cell, width)| (*cell).to_owned() + &" ".repeat(width - cell.chars().count()))
             .collect();
         text.join("  ").trim_end().to_owned()
     };

@@ -185,3 +185,19 @@ fn the_report_of_any_configuration_loads_as_the_same_configuration() {
         assert_eq!(load_file(&report).settings, loaded.settings);
     }
 }
+
+#[test]
+fn a_very_long_value_is_reported_without_widening_the_other_lines() {
+    let dir = common::fixture::scratch();
+    let file = dir.join("config.toml");
+    let filter = ["aspen=info"; 8_000].join(",");
+    std::fs::write(&file, format!("log.filter = \"{filter}\"\n")).unwrap();
+    let mut check = std::process::Command::new(common::paths::node_program());
+    check
+        .args(["--check-config", "--config"])
+        .arg(&file)
+        .env_remove("RUST_LOG");
+    let run = common::finished(&check.output().unwrap());
+    assert_eq!(run.code, 0, "{}", run.err);
+    assert!((filter.len()..2 * filter.len()).contains(&run.out.len()));
+}
