@@ -11,7 +11,7 @@ use super::disk_reserve::{PageGauge, Pages};
 use super::engine::{EngineFile, EngineWal, StorageEngine, WholeView};
 use super::running_checksum::Correction;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StateDigests, StateMachine,
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine,
     StorageError, snapshot_file,
 };
 use crate::format::checksum::{Coverage, RowSum};
@@ -71,6 +71,10 @@ impl<E: StorageEngine> StateMachine for E {
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         StorageEngine::read(self, query)
+    }
+
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        StorageEngine::read_keys(self, range)
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

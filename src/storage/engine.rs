@@ -1,4 +1,4 @@
-//! What an engine has to do. Every method is required; `adapter` makes a
+//! What an engine has to do. `adapter` makes a
 //! [`StateMachine`](super::StateMachine) of it, and has the contracts of the methods of the same
 //! name.
 
@@ -11,7 +11,7 @@ use super::compaction::ReadLog;
 use super::digest::Digesting;
 use super::disk_reserve::PageGauge;
 use super::running_checksum::Correction;
-use super::{Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError};
+use super::{Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError};
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::LogId;
@@ -21,6 +21,9 @@ pub(super) trait StorageEngine: Send + Sync {
     const NAME: &'static str;
     fn applied(&self) -> Applied;
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError>;
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        self.read(Query::Page(range))
+    }
     fn expiries(&self) -> Result<Expiries, StorageError>;
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError>;
     /// Runs `work` on the data as it is now. The file is not replaced meanwhile.

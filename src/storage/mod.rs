@@ -191,6 +191,14 @@ pub trait StateMachine: Send + Sync {
         )
     }
 
+    /// A page for a caller that needs only its keys. The values may be empty, and the ttls missing.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        self.read(Query::Page(range))
+    }
+
     /// All keys with a ttl.
     ///
     /// # Errors

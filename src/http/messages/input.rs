@@ -289,6 +289,23 @@ pub fn range(query: Option<&str>) -> Result<(Range, Consistency), ApiError> {
     Ok((range, consistency))
 }
 
+/// The prefix of the keys to count, and how fresh the count has to be.
+pub(crate) fn count(query: Option<&str>) -> Result<(String, Consistency), ApiError> {
+    let [prefix, consistency, max_lag] = parameters(query, ["prefix", "consistency", "max_lag"])?;
+    let consistency = parse_consistency(consistency.as_deref(), max_lag.as_deref())?;
+    Ok((prefix.unwrap_or_default(), consistency))
+}
+
+/// The flag `keys` of `/status`. A query without it is ignored, as in earlier releases.
+pub(crate) fn wants_keys(query: Option<&str>) -> Result<bool, ApiError> {
+    let mut pairs = query.unwrap_or_default().split('&');
+    if !pairs.any(|pair| pair == "keys" || pair.starts_with("keys=")) {
+        return Ok(false);
+    }
+    let [keys] = parameters(query, ["keys"])?;
+    flag("keys", keys.as_deref())
+}
+
 /// What to watch, after which index, and how long to wait. A browser that resumes a stream repeats
 /// its first query, so `Last-Event-ID` overrides `after`.
 pub(crate) fn watch(

@@ -12,7 +12,7 @@ pub(super) fn need_of(path: &str) -> Option<Need<'static>> {
     Some(match path {
         "/" | "/health" | "/livez" | "/readyz" => return None,
         "/metrics" | "/status" => Need::Monitor,
-        "/api/kv" | watch::PATH | "/openapi.json" => Need::SomeKeys,
+        "/api/kv" | "/api/keys" | "/api/count" | watch::PATH | "/openapi.json" => Need::SomeKeys,
         "/admin" => Need::Admin,
         _ if path.starts_with("/api/kv/") || legacy_paths::is_for_keys(path) => Need::SomeKeys,
         _ if path.starts_with("/admin/") || legacy_paths::is_for_admins(path) => Need::Admin,

@@ -1,10 +1,11 @@
 //! The routes, one file per resource. Each function carries its own description, from which
 //! `openapi` makes `/openapi.json`. A route without a description does not compile.
-//! It uses every room of `http` but `listener`.
+//! It uses every module of `http` but `listener`.
 
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod health;
+mod keys_and_count;
 pub(crate) mod kv;
 pub(crate) mod kv_list_and_batch;
 pub(crate) mod legacy;
@@ -51,6 +52,8 @@ pub(super) fn router(app: AppState) -> Router {
             routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
             false,
         ))
+        .routes(route(routes!(keys_and_count::list_keys), false))
+        .routes(route(routes!(keys_and_count::count_keys), false))
         .routes(route(routes!(watch::watch), true))
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))

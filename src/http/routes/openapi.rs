@@ -226,6 +226,8 @@ failures! {
     COMMON;
     /// Errors of routes that have only the common errors.
     CommonErrors = ;
+    /// Errors of `/status`.
+    StatusErrors = BadRequest;
     /// Errors of a read of one key.
     ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
     /// Errors of a read of a key that the body names.

@@ -1,25 +1,38 @@
 //! `/status`: the state of this node and of its cluster.
 
-use axum::extract::State;
-use axum::http::StatusCode;
-use axum::response::Response;
+use std::time::Duration;
 
-use super::openapi::CommonErrors;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use tokio::time::timeout;
+
+use super::openapi::StatusErrors;
 use crate::format::rfc3339;
 use crate::format::wire::api::answers;
 use crate::http::AppState;
 use crate::http::app_state::VERSION;
-use crate::http::messages::build_answer;
 use crate::http::messages::error::ApiError;
+use crate::http::messages::{build_answer, input};
 use crate::migration::history::Record;
-use crate::raft::{RaftStatus, RecoveryRecord};
+use crate::raft::{Consistency, RaftStatus, RecoveryRecord};
 use crate::telemetry::recent_events::{RecentEvent, recent};
+
+/// Enough for millions of keys. The rest of the status must arrive even if the disk hangs.
+const COUNT_TIME: Duration = Duration::from_secs(3);
 
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
-    responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
-pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiError> {
+    params(("keys" = Option<bool>, Query, description = "Also counts the keys, which reads all of them; without a value it means `true`")),
+    responses((status = 200, description = "The state of this node", body = answers::Status), StatusErrors))]
+pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = app.node()?;
+    // First, because the count may find corruption.
+    let mut keys = None;
+    if input::wants_keys(uri.query())? {
+        let count = node.count_keys(String::new(), Consistency::Stale);
+        keys = timeout(COUNT_TIME, count).await.ok().and_then(Result::ok);
+    }
     node.recheck_differences().await;
     // In this order, an answer never has redb without the migration that is replacing it.
     let (live_migration, status) = (app.live_migration(), app.status().await?);
@@ -33,6 +46,8 @@ pub(crate) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     body.former_members.retain(is_no_member);
     body.configured_peers = node.configured_peers();
     body.configured_peers.retain(|id, _| is_no_member(id));
+    body.storage.keys = keys;
+    body.storage.data_dir = Some(node.data_dir().path().display().to_string());
     body.token_settings = node.token_settings();
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
@@ -75,6 +90,8 @@ fn body(
         quorum_age_ms: status.quorum_age_ms,
         storage: answers::Storage {
             backend: status.backend.to_owned(),
+            data_dir: None,
+            keys: None,
             database_bytes: status.sizes.database,
             wal_bytes: status.sizes.wal,
             log_bytes: status.log_bytes,

@@ -6,7 +6,11 @@ use crate::os::blocking_pool::SCANS;
 use crate::raft::damage::actions::forwarded_read::Wanted;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
-use crate::storage::{PairPage, Query, QueryResult, Range};
+use crate::storage::{PairPage, Query, QueryResult, Range, StateMachine, StorageError};
+
+/// A count reads so many keys or bytes at a time, which takes a few milliseconds.
+const COUNTED_KEYS: usize = 10_000;
+const COUNTED_BYTES: usize = 1 << 20;
 
 impl Node {
     /// Executes a write. Returns once it is durable on a majority and applied on the leader.
@@ -69,6 +73,54 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<QueryResult, RequestError> {
+        self.page_by(range, consistency, |machine, range| {
+            machine.read(Query::Page(range))
+        })
+        .await
+    }
+
+    /// See [`StateMachine::read_keys`].
+    pub(crate) async fn read_keys(
+        &self,
+        range: Range,
+        consistency: Consistency,
+    ) -> Result<QueryResult, RequestError> {
+        self.page_by(range, consistency, |machine, range| {
+            machine.read_keys(range)
+        })
+        .await
+    }
+
+    /// Counts a page at a time, because one long read would hold up checkpoints, and with them the writes.
+    /// A key that is added or removed meanwhile may or may not be counted.
+    pub(crate) async fn count_keys(
+        &self,
+        prefix: String,
+        consistency: Consistency,
+    ) -> Result<u64, RequestError> {
+        let mut range = Range {
+            prefix,
+            after: None,
+            limit: COUNTED_KEYS,
+            max_bytes: COUNTED_BYTES,
+        };
+        let mut count = 0;
+        loop {
+            let mut page = self.read_keys(range.clone(), consistency).await?.page;
+            count += page.pairs.len() as u64;
+            match page.pairs.pop() {
+                Some((last, _)) if page.more => range.after = Some(last),
+                _ => return Ok(count),
+            }
+        }
+    }
+
+    async fn page_by(
+        &self,
+        range: Range,
+        consistency: Consistency,
+        scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
+    ) -> Result<QueryResult, RequestError> {
         let wanted = Wanted::Page(range.clone());
         let read = async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
@@ -77,7 +129,7 @@ impl Node {
                     .confirm(confirmation, LEADER_WAIT_LIMIT)
                     .await?;
             }
-            self.run_on(&SCANS, move |machine| machine.read(Query::Page(&range)))
+            self.run_on(&SCANS, move |machine| scan(machine, &range))
                 .await
         };
         match self.if_servable(consistency, read).await {

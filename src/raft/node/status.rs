@@ -8,6 +8,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use super::Node;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::damage::Integrity;
+use crate::fs::names::DataDir;
 use crate::raft::Member;
 use crate::raft::client::feature_level;
 use crate::raft::leader::{leadership_transfer, members};
@@ -103,6 +104,11 @@ impl Node {
     /// Where this node reaches `member`. A configured address overrides the stored one.
     pub(crate) fn peer_address(&self, member: &Member) -> String {
         self.0.context.peers.address(member.id, &member.address)
+    }
+
+    /// With an absolute path.
+    pub(crate) fn data_dir(&self) -> DataDir {
+        DataDir::new(self.0.context.space.dir()).absolute()
     }
 
     /// The peer addresses in `cluster.initial_members`.

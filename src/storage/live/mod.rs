@@ -24,8 +24,8 @@ use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Scrub, Sizes, StateDigests, StateMachine,
-    StorageError,
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Scrub, Sizes, StateDigests,
+    StateMachine, StorageError,
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
@@ -213,6 +213,13 @@ impl StateMachine for LiveEngine {
 
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.either(|layers| layers.read(query), |sqlite| sqlite.read(query))
+    }
+
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        self.either(
+            |layers| layers.read(Query::Page(range)),
+            |sqlite| sqlite.read_keys(range),
+        )
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

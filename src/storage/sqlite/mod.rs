@@ -48,7 +48,8 @@ use super::compaction::ReadLog;
 use super::disk_reserve::{self, PageGauge};
 use super::running_checksum::Correction;
 use super::{
-    Applied, Checkpoint, Effect, Query, QueryResult, Sizes, StorageError, engine, running_checksum,
+    Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StorageError, engine,
+    running_checksum,
 };
 use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
@@ -282,6 +283,11 @@ impl engine::StorageEngine for SqliteEngine {
     fn read(&self, query: Query<'_>) -> Result<QueryResult, StorageError> {
         self.database
             .read(|connection| read::run(connection, query))
+    }
+
+    fn read_keys(&self, range: &Range) -> Result<QueryResult, StorageError> {
+        self.database
+            .read(|connection| read::keys(connection, range))
     }
 
     fn expiries(&self) -> Result<Expiries, StorageError> {

@@ -24,25 +24,33 @@ pub(super) fn run(connection: &Connection, query: Query<'_>) -> rusqlite::Result
         query.run(
             last,
             get,
-            |range| scan(connection, range),
+            |range| scan(connection, range, "value"),
             |key| expiries.get(key),
         )
     })
 }
 
-fn scan(connection: &Connection, range: &Range) -> rusqlite::Result<PairPage> {
-    let (sql, start) = match Collector::start(range) {
-        Bound::Excluded(start) => (
-            "SELECT key, value FROM state_machine_kv WHERE key > ?1 ORDER BY key",
-            start,
-        ),
-        Bound::Included(start) => (
-            "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key",
-            start,
-        ),
+/// Reads only the index of the keys, so the size of the values does not matter.
+pub(super) fn keys(connection: &Connection, range: &Range) -> rusqlite::Result<QueryResult> {
+    in_read_transaction(connection, || {
+        Ok(QueryResult {
+            index: last_applied(connection)?.map_or(0, |last| last.index),
+            page: scan(connection, range, "''")?,
+            ..QueryResult::default()
+        })
+    })
+}
+
+/// `value` is the SQL expression for the value of a pair.
+fn scan(connection: &Connection, range: &Range, value: &'static str) -> rusqlite::Result<PairPage> {
+    let (comparison, start) = match Collector::start(range) {
+        Bound::Excluded(start) => (">", start),
+        Bound::Included(start) => (">=", start),
         Bound::Unbounded => return Ok(PairPage::default()),
     };
-    let mut select = connection.prepare_cached(sql)?;
+    let sql =
+        format!("SELECT key, {value} FROM state_machine_kv WHERE key {comparison} ?1 ORDER BY key");
+    let mut select = connection.prepare_cached(&sql)?;
     let mut rows = select.query([start])?;
     let mut page = Collector::new(range);
     while let Some(row) = rows.next()? {

@@ -64,7 +64,7 @@ fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
         (_, "/" | "/health" | "/livez" | "/readyz") => (EVERYBODY, "", Value::Null),
         (_, "/metrics" | "/status") => ("monitor all admin", "", Value::Null),
         ("GET", "/api/kv/{key}") => (readers, "", Value::Null),
-        ("GET", "/api/kv") => (readers, "?prefix=shop/", Value::Null),
+        ("GET", "/api/kv" | "/api/keys" | "/api/count") => (readers, "?prefix=shop/", Value::Null),
         ("GET", "/api/watch") => (readers, "?key=shop/k&wait=0", Value::Null),
         ("POST", "/read") => (readers, "", pair),
         ("POST" | "PUT", "/api/kv/{key}") => (writers, "", json!({"value": "v"})),
@@ -131,6 +131,8 @@ fn no_member_lets_a_request_reach_beyond_its_prefixes() {
         ("GET /api/kv", Value::Null),
         ("GET /api/kv?prefix=shop&after=shop/", Value::Null),
         ("GET /api/watch?prefix=shop", Value::Null),
+        ("GET /api/keys?prefix=shop", Value::Null),
+        ("GET /api/count", Value::Null),
         ("DELETE /api/kv/common%2Fk", Value::Null),
         (
             "PUT /api/kv/common/k",
@@ -170,7 +172,7 @@ fn no_member_lets_a_request_reach_beyond_its_prefixes() {
             ask(address, &header("all"), "GET /api/kv", &Value::Null).json()["pairs"],
             json!([])
         );
-        assert!(metrics(address).contains("aspen_http_denied_total{client=\"shop\"} 12\n"));
+        assert!(metrics(address).contains("aspen_http_denied_total{client=\"shop\"} 14\n"));
         eventually("both reasons", || {
             cluster.logged(id, "the client shop is denied") >= 2
         });

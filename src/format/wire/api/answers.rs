@@ -54,6 +54,21 @@ pub(crate) struct Page<'a> {
     pub(crate) next: Option<Cow<'a, str>>,
 }
 
+/// Keys in their byte order.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct KeyPage {
+    pub(crate) keys: Vec<String>,
+    /// The `after` parameter for the next page; null on the last page.
+    #[schema(required)]
+    pub(crate) next: Option<String>,
+}
+
+/// The number of keys with a prefix.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub(crate) struct KeyCount {
+    pub(crate) count: u64,
+}
+
 /// A key that was written.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Written {
@@ -275,6 +290,13 @@ impl Status {
 pub(crate) struct Storage {
     /// The engine: `sqlite`, `redb` or `memory`.
     pub(crate) backend: String,
+    /// The data directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) data_dir: Option<String>,
+    /// The number of keys on this node. Only with the parameter `keys`, and if they can be counted within
+    /// a few seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keys: Option<u64>,
     /// Size of the state machine; 0 with the `memory` engine.
     pub(crate) database_bytes: u64,
     /// Size of the state machine's write-ahead log; null on an engine without one.
