@@ -242,7 +242,9 @@ fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
         assert_degraded(&dir, address);
         let export = ctl(&dir, address, &["export", "all.jsonl"]);
         assert!(
-            export.code == 65 && export.err.contains("salvage"),
+            export.code == 65
+                && export.err.contains("aspenctl status")
+                && !export.err.contains("salvage"),
             "{export:?}"
         );
         assert_eq!(ctl(&dir, address, &["scrub", "--accept"]).code, 65);

@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
+use super::listing::Listing;
 use crate::config::visible_path;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::limits::{self, MAX_VALUE_BYTES};
-use crate::format::wire::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
+use crate::format::wire::api::answers::{BatchDone, KeyValue, Removed, Written};
 use crate::format::wire::api::damage::DAMAGED;
 use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
 use crate::telemetry::{self, Chain};
 use crate::typed::{quantity, standard_stream};
 
-/// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
-/// an import use it, too; the API's limit for a batch is a little higher.
+/// The number of keys in one batch of an import. The API's limit is a little higher.
 pub(super) const KEYS_PER_REQUEST: usize = 1000;
 
 /// Options of `aspenctl get`.
@@ -274,10 +274,11 @@ pub(crate) fn delete(
 
 /// Deletes the keys that begin with `prefix`, a page at a time.
 fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result<bool, CtlError> {
+    let listing = Listing::new(client, prefix, false);
     // `--prefix "$APP/"` is `/` if the variable is not set, and all keys may begin with that.
     let is_suspect = !prefix.contains(char::is_alphanumeric);
     if !yes && (is_suspect || io::stdin().is_terminal()) {
-        let count = for_each_page(client, prefix, false, |_| Ok(()))?;
+        let count = listing.count()?;
         let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
         if count > 0 && !output::ask_yes_or_no(&question)? {
             let why =
@@ -286,8 +287,7 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
         }
     }
     let (mut deleted, bar) = (0, progress::keys());
-    let done = for_each_page(client, prefix, false, |pairs| {
-        let keys: Vec<_> = pairs.into_iter().map(|it| it.key.into_owned()).collect();
+    let done = listing.keys(|keys| {
         if !keys.is_empty() {
             deleted += write_batch(client, Vec::new(), keys)?.deleted;
             bar.set_position(deleted);
@@ -311,70 +311,45 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
     Ok(deleted > 0)
 }
 
-/// Calls `take` for every page of the pairs whose key begins with `prefix`. A `stale` read needs
-/// only one node, not a majority. Returns the number of pairs.
-pub(super) fn for_each_page(
-    client: &Client,
-    prefix: &str,
-    stale: bool,
-    mut take: impl FnMut(Vec<KeyValue<'_>>) -> Result<(), CtlError>,
-) -> Result<u64, CtlError> {
-    let (mut after, mut count) = (None::<String>, 0);
-    loop {
-        let mut page = format!(
-            "/api/kv?limit={KEYS_PER_REQUEST}&prefix={}",
-            encoded(prefix)
-        );
-        if stale {
-            page += "&consistency=stale";
-        }
-        if let Some(after) = &after {
-            page += &format!("&after={}", encoded(after));
-        }
-        let page: Page<'_> =
-            client
-                .ask(HttpRequest::get(&page))
-                .map_err(|error| match error.is_damage() {
-                    true => CtlError::Data(format!(
-                        "{error}. The damage is within the {KEYS_PER_REQUEST} keys after {:?}; \
-                     `aspenctl salvage` saves all that is readable",
-                        after.as_deref().unwrap_or(prefix)
-                    )),
-                    false => error,
-                })?;
-        count += page.pairs.len() as u64;
-        take(page.pairs)?;
-        match page.next {
-            Some(next) => after = Some(next.into_owned()),
-            None => return Ok(count),
-        }
-    }
-}
-
 /// Escapes `text`, so that a line break in it cannot be mistaken for the end of a line of the list.
 pub(super) fn on_one_line(text: &str) -> String {
     telemetry::visible(&text.replace('\\', "\\\\"))
 }
 
 pub(crate) fn list(client: &Client, options: &ListOptions, json: bool) -> Result<bool, CtlError> {
-    let print = |pair: KeyValue<'_>| match (options.keys_only, json) {
-        _ if options.count => Ok(()),
-        (true, true) => output::json(&json!({ "key": pair.key })),
-        (true, false) => output::raw_line(&on_one_line(&pair.key)),
-        (false, true) => output::json(&pair),
-        (false, false) => {
-            let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
-            output::raw_line(&format!("{key}\t{value}"))
+    let listing = Listing::new(client, &options.prefix, options.stale);
+    let print = |object: serde_json::Value, line: String| {
+        if json {
+            output::json(&object)
+        } else {
+            output::raw_line(&line)
         }
     };
-    let count = for_each_page(client, &options.prefix, options.stale, |pairs| {
-        pairs.into_iter().try_for_each(print)?;
-        output::require_reader()
-    })?;
-    match (options.count, json) {
-        (true, true) => output::json(&json!({ "count": count }))?,
-        (true, false) => output::line(&count.to_string())?,
-        (false, _) => {}
+    if options.count {
+        let count = listing.count()?;
+        print(json!({ "count": count }), count.to_string())?;
+    } else if options.keys_only {
+        listing.keys(|keys| {
+            for key in keys {
+                print(json!({ "key": key }), on_one_line(&key))?;
+            }
+            output::require_reader()
+        })?;
+    } else {
+        listing.pairs(|pairs| {
+            for pair in pairs {
+                if json {
+                    output::json(&pair)?;
+                } else {
+                    output::raw_line(&format!(
+                        "{}\t{}",
+                        on_one_line(&pair.key),
+                        on_one_line(&pair.value)
+                    ))?;
+                }
+            }
+            output::require_reader()
+        })?;
     }
     Ok(true)
 }
@@ -391,7 +366,7 @@ pub(crate) fn export(
         let failed = CtlError::file("write to", path);
         let mut expiring = 0;
         let bar = progress::keys();
-        let count = for_each_page(client, prefix, options.stale, |pairs| {
+        let count = Listing::new(client, prefix, options.stale).pairs(|pairs| {
             bar.inc(pairs.len() as u64);
             expiring += pairs.iter().filter(|pair| pair.ttl.is_some()).count();
             let written = pairs.iter().try_for_each(|pair| {

@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod compare_members;
 pub(crate) mod import;
 pub(crate) mod keys;
+mod listing;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod restore;

@@ -2,7 +2,8 @@
 
 use clap::Args;
 
-use super::keys::{for_each_page, key_path, on_one_line};
+use super::keys::{key_path, on_one_line};
+use super::listing::Listing;
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
@@ -100,10 +101,9 @@ pub(crate) fn watch(client: &Client, options: &WatchOptions, json: bool) -> Resu
     match &options.key {
         _ if !options.initial => {}
         Some(key) => current(client, key)?.map_or(Ok(()), print_pair)?,
-        None => for_each_page(client, &options.prefix, false, |pairs| {
-            pairs.into_iter().try_for_each(print_pair)
-        })
-        .map(drop)?,
+        None => Listing::new(client, &options.prefix, false)
+            .pairs(|pairs| pairs.into_iter().try_for_each(print_pair))
+            .map(drop)?,
     }
     while !output::is_closed() {
         feed.poll()?.into_iter().try_for_each(print)?;

@@ -7,6 +7,7 @@ mod generated_clients;
 mod health_and_reads;
 mod idempotency;
 mod keys;
+mod keys_and_count;
 mod legacy;
 mod legacy_members;
 mod proxies;
