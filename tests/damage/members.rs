@@ -195,7 +195,7 @@ fn a_kill_at_any_step_of_a_repair_loses_neither_the_damage_nor_the_vote() {
         assert!(cluster.status(id)["term"].as_u64() >= term);
         assert_eq!(
             get(address, "/api/kv/a000?consistency=stale").error_code(),
-            "not_member"
+            "data_corrupt"
         );
         cluster.stop(id);
         others.iter().for_each(|other| _ = cluster.start(*other));
@@ -342,7 +342,7 @@ fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
     put(address, "pins", "the reader");
     let mut events = Events::open(address, "prefix=never", "");
     assert!(scrub(&cluster, 3).is_string());
-    assert_eq!(events.next().unwrap()["error"]["code"], "not_member");
+    assert_eq!(events.next().unwrap()["error"]["code"], "data_corrupt");
     eventually("an obstacle", || {
         let obstacle = &super::integrity(address)["damage"]["obstacle"];
         obstacle.as_str().is_some_and(|it| it.contains("waits"))

@@ -109,6 +109,7 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         let swap = json!({"value": "0", "expect": RIGHT});
         let refused = ask(address, "PUT", "/api/kv/z299", Some(&swap));
         assert_eq!(refused.status, 503, "{refused:?}");
+        assert_eq!(refused.error_code(), "data_corrupt");
         assert!(value(address, "z299").is_some());
     }
 }

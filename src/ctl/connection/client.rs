@@ -425,7 +425,7 @@ fn is_unconfirmed(error: &CtlError) -> bool {
 /// A node that says "nothing was done" speaks only of the attempt that it refuses.
 fn with_doubt(mut error: CtlError, is_in_doubt: bool) -> CtlError {
     if let CtlError::Refused {
-        status: 401 | 403 | 503 | 507,
+        status: 401 | 403 | 500 | 503 | 507,
         message,
         ..
     } = &mut error

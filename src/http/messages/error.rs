@@ -117,9 +117,9 @@ codes! { public {
     TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has reached its connection limit.";
     NoLeader = SERVICE_UNAVAILABLE "no_leader" "The cluster has no leader, or the leader reaches no majority; nothing was done.";
     StorageLocked = SERVICE_UNAVAILABLE "storage_locked" "Another process holds a lock on the leader's database; nothing was done, and reads go on.";
-    DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer, or has damaged its data; nothing was done.";
+    DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer; nothing was done.";
     CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "A reader of an old state, or a writer, keeps the write-ahead log from being emptied; the message names it.";
-    NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, is barred, or is repairing its data; nothing was done. Ask another node.";
+    NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, or is barred; nothing was done. Ask another node.";
     NotYet = SERVICE_UNAVAILABLE "not_yet" "The change is not complete, or cannot begin yet; repeat the request.";
     Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has reached its limit of requests or of memory; nothing was done.";
     Timeout = GATEWAY_TIMEOUT "timeout" "The read did not finish in time.";
@@ -131,6 +131,8 @@ codes! { public {
     TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
 } private {
     DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
+    CorruptNode = SERVICE_UNAVAILABLE "data_corrupt" "This node does not serve its own data, which is corrupt; nothing was done. Ask another node.";
+    CorruptLeader = SERVICE_UNAVAILABLE "data_corrupt" "The leader takes no such write until its corrupt data is repaired; nothing was done.";
 }}
 
 /// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to
@@ -221,6 +223,10 @@ impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
         let code = match error {
             RequestError::NoLeader => Code::NoLeader,
+            // Only the text tells, because it may come from a leader of an earlier release. The status
+            // stays 503, on which clients and proxies try another member.
+            RequestError::NoMember(ref why) if why.contains(DAMAGED) => Code::CorruptNode,
+            RequestError::Stalled(ref why) if why.contains(DAMAGED) => Code::CorruptLeader,
             RequestError::NoMember(_) => Code::NotMember,
             RequestError::DiskFull(_) => Code::DiskFull,
             RequestError::Locked(_) => Code::StorageLocked,
@@ -244,7 +250,7 @@ impl From<RequestError> for ApiError {
                         "{DAMAGED} (the source of its live migration); see \"If the source is \
                          corrupt\" in migrate/live-migration.md"
                     );
-                    return Self::new(Code::Storage, message);
+                    return Self::new(Code::DataCorrupt, message);
                 }
                 None => Code::Storage,
             },

@@ -229,31 +229,31 @@ failures! {
     /// Errors of `/status`.
     StatusErrors = BadRequest;
     /// Errors of a read of one key.
-    ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
+    ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of a read of a key that the body names.
-    ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
+    ReadByBodyErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed KeyNotFound NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of an unconditional write of the pairs in the body.
     SetPairsErrors = BadRequest InvalidIdempotencyKey BodyTooSlow BodyTooLarge KeyTooLong ValueTooLarge BatchTooLarge
-        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
+        NotJson Compressed NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a read of a page of keys.
-    ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage DataCorrupt;
+    ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
-        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
+        NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a watch.
-    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt;
+    WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt CorruptNode;
     /// Errors of a compaction.
     CompactErrors = Refused NotYet NotMember CheckpointBusy DiskFull Storage DataCorrupt;
     /// Errors of a scrub.
     ScrubErrors = BadRequest Refused DiskFull Storage DataCorrupt;
     /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed
-        DiskFull StorageLocked DiskStalled Storage DataCorrupt;
+        DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
-        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt;
+        ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
     /// Errors of a backup, a snapshot, or a dry run of a migration.
-    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt;
+    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage DataCorrupt CorruptNode;
     /// Errors of a digest.
     DigestErrors = BadRequest NotThere Busy Storage DataCorrupt;
     /// Errors of a checkpoint.

@@ -108,7 +108,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     assert_fails(address, "is damaged");
     for target in [&path, &format!("/api/kv?prefix={key}")] {
         let answer = common::client::ask_with_retry(address, "GET", target, None);
-        assert_eq!(answer.error_code(), "storage_failed");
+        assert_eq!(answer.error_code(), "data_corrupt");
     }
     let export = ctl_at(address, &format!("export {}", good.join("all").display()));
     assert!(
@@ -119,7 +119,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     for (method, body) in [("POST", Some(&if_absent)), ("DELETE", None)] {
         assert_eq!(
             ask(address, method, &path, body).error_code(),
-            "storage_failed"
+            "data_corrupt"
         );
     }
     std::thread::scope(|scope| {

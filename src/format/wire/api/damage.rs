@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use crate::format::advice::{NodeState, RepairCommand, next_step};
 use crate::format::rfc3339;
 
-/// How the message of an error begins if damage is its cause.
+/// How the message of an error begins if damage is its cause. Other releases match these words.
 pub(crate) const DAMAGED: &str = "the state machine is damaged";
 
 /// What a node does about its damage.

@@ -59,6 +59,7 @@ fn legacy_status(code: Code) -> StatusCode {
         Code::DiskFull => StatusCode::INTERNAL_SERVER_ERROR,
         Code::NoLeader
         | Code::NotMember
+        | Code::CorruptNode
         | Code::Timeout
         | Code::Unconfirmed
         | Code::CommandUnconfirmed => StatusCode::BAD_GATEWAY,
