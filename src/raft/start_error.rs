@@ -117,7 +117,7 @@ pub enum StartError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// There is no space for what a start has to write.
-    #[error("the node cannot start: {0}; free some space (df -h) and start it again")]
+    #[error("the node cannot start: {0}. No data is lost")]
     Full(String),
     /// The thread that applies entries cannot be started.
     #[error(transparent)]

@@ -444,7 +444,10 @@ async fn unless_disk_full<T>(
             return done;
         }
         if sigbus::waiting_for_space().is_some() {
-            let why = format!("the disk or the quota of {} is full", dir.path().display());
+            let why = format!(
+                "the disk or the quota of {} is full; free some space (df -h)",
+                dir.path().display()
+            );
             return Err(StartError::Full(why).into());
         }
     }

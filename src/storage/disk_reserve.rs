@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::StorageError;
@@ -41,10 +42,11 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some space \
-     (df -h), or delete keys, and writes are taken again; `aspenctl compact` gives the space of \
-     deleted keys back",
-    dir.display()
+    "the disk is nearly full: {} has {} free, and writes need {}. No data is lost, and writes resume \
+     once you free some space (df -h)",
+    dir.display(),
+    DecimalBytes(*free),
+    DecimalBytes(*needed)
 )]
 pub struct NoSpace {
     /// The data directory.
@@ -53,18 +55,6 @@ pub struct NoSpace {
     pub free: u64,
     /// Bytes that must stay free.
     pub needed: u64,
-}
-
-impl NoSpace {
-    pub(crate) fn during_live_migration(&self) -> String {
-        let Self { dir, free, needed } = self;
-        format!(
-            "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free \
-             some space (df -h), and writes are taken again. Until the live migration is done, \
-             deleting keys frees nothing; see \"If it fails\" in migrate/live-migration.md",
-            dir.display()
-        )
-    }
 }
 
 /// The space of a file system, in bytes.
@@ -100,7 +90,7 @@ pub type PageGauge = Box<dyn Fn() -> Pages + Send>;
 pub(crate) struct Demand {
     pub(crate) bytes: u64,
     /// Whether it sets a key.
-    pub(super) adds: bool,
+    pub(crate) adds: bool,
 }
 
 impl Demand {
@@ -309,6 +299,12 @@ impl Space {
             Some(now) if now.is_full() => Err(self.no_space(&now, now.space.reserved)),
             _ => Ok(()),
         }
+    }
+
+    /// Whether a part of the reserve is left for deletes. Another program may have taken all of it.
+    pub(crate) fn takes_deletes(&self) -> bool {
+        let latest = self.ledger.lock().latest;
+        latest.is_none_or(|now| now.room > 0 && now.space.free > floor(now.space.size))
     }
 
     fn no_space(&self, now: &Measurement, needed: u64) -> NoSpace {

@@ -17,7 +17,6 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::os::system_resources::Exhausted;
-use crate::telemetry::Chain;
 
 /// Pause between two attempts on a full disk. It is short, so that an operator who frees space
 /// notices no delay.
@@ -106,7 +105,7 @@ impl EnospcRetry {
         if state.ended || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
-        let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
+        let reason = format!("{why}: {error}; {}", why.cure());
         state.waiting_calls += usize::from(!has_waited);
         state.reason = Some(reason);
         self.changed.wait_for(&mut state, PAUSE);

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use indicatif::DecimalBytes;
 use rusqlite::{ErrorCode, ffi};
 
 use super::redb::check_and_open;
@@ -138,10 +139,10 @@ pub enum StorageError {
     Closed,
     /// The file system has too little free space for a copy or a transaction; nothing was written.
     #[error(
-        "no room in {}: {needed} bytes are needed and {free} are free, so {} bytes are missing; \
-         free some space (df -h), or delete more keys",
+        "no room in {}: {} needed, {} free; free some space (df -h)",
         dir.display(),
-        needed - free
+        DecimalBytes(*needed),
+        DecimalBytes(*free)
     )]
     NoRoom {
         /// The directory.

@@ -54,9 +54,15 @@ impl WriteGate {
 
     /// The lack of space, with the advice that works in the node's state.
     fn describe(&self, lack: NoSpace) -> String {
-        match self.state_machine.is_migrating() {
-            true => lack.during_live_migration(),
-            false => lack.to_string(),
+        if self.state_machine.is_migrating() {
+            format!(
+                "{lack}. Until the live migration is done, deleting keys frees nothing; see \"If it \
+                 fails\" in migrate/live-migration.md"
+            )
+        } else if self.space.takes_deletes() {
+            format!("{lack}. If the keys fill the disk, delete some, and run `aspenctl compact`")
+        } else {
+            lack.to_string()
         }
     }
 
@@ -135,9 +141,13 @@ impl WriteGate {
                     let _ = OPERATORS.run(move || machine.checkpoint()).await;
                 }
                 Err(Lack::Full(full) | Lack::Claimed(full) | Lack::InWal(full)) => {
-                    return Err(WriteResult::DiskFull(
-                        self.with_node_id(self.describe(full)),
-                    ));
+                    let is_delete = demands.first().is_some_and(|demand| !demand.adds);
+                    let why = if is_delete {
+                        full.to_string()
+                    } else {
+                        self.describe(full)
+                    };
+                    return Err(WriteResult::DiskFull(self.with_node_id(why)));
                 }
             }
             sleep(POLL_INTERVAL).await;

@@ -3,6 +3,7 @@
 
 use crate::config::sections::Sections;
 use crate::config::settings::{Backend, MigrationMode};
+use crate::format::sqlite::OpenError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::planner::wording::damage;
@@ -63,6 +64,17 @@ pub(in crate::service) fn for_ended_node(
 }
 
 fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Sections) -> String {
+    if let StorageError::Open(OpenError::Sqlite { path, .. }) = error
+        && error.is_full()
+    {
+        // SQLite's own words for this are "disk I/O error", which suggests a broken disk.
+        let lack = error.exhausted();
+        return format!(
+            "Failed to open SQLite database {}: {lack}. No data is lost; {}, and start the node again",
+            path.display(),
+            lack.cure()
+        );
+    }
     let finding = Chain(error).to_string();
     let named = match error {
         _ if error.exit() != Exit::Data => None,

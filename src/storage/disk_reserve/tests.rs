@@ -63,13 +63,11 @@ fn the_room_that_a_migration_advises_is_enough_to_take_writes() {
 fn a_full_disk_refuses_a_put_and_takes_the_largest_batch_of_deletes() {
     let space = small_volume(12 * MIB - 1, Files::default(), Pages::default());
     let text = space.check().unwrap_err().to_string();
-    for part in [
-        "/data",
-        "12582911 bytes are free",
-        "12582912 must stay free",
-    ] {
+    for part in ["/data", "12.58 MB free", "need 12.58 MB"] {
         assert!(text.contains(part), "{text}");
     }
+    assert!(space.takes_deletes());
+    assert!(!small_volume(0, Files::default(), Pages::default()).takes_deletes());
     assert!(matches!(space.claim(&[put(1)]), Err(Lack::Full(_))));
     let writes = [delete(crate::format::limits::MAX_BATCH_KEYS), put(1)];
     assert_eq!(space.claim(&writes).unwrap().writes, 1);

@@ -121,7 +121,7 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
     for (method, path) in [("POST", "/admin/compact"), ("GET", "/admin/backup")] {
         let refused = ask(address, method, path, None);
         assert_eq!(refused.error_code(), "disk_full", "{refused:?}");
-        assert!(refused.body.contains("bytes are missing"), "{refused:?}");
+        assert!(refused.body.contains("no room in"), "{refused:?}");
     }
     let body = json!({ "value": "v" });
     let write = || ask(address, "PUT", "/api/kv/again", Some(&body));

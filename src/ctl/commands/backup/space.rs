@@ -5,6 +5,8 @@
 
 use std::path::Path;
 
+use indicatif::DecimalBytes;
+
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
@@ -85,10 +87,12 @@ impl NodeDisk {
             return Ok(());
         }
         let message = format!(
-            "no backup was made, because it would take space that the node needs: a copy takes {bytes} \
-             bytes, {free} are free on the node's disk, and {} must stay free. Free some space (df -h), or \
+            "no backup was made, because it would take space that the node needs: a copy takes {}, \
+             {} are free on the node's disk, and {} must stay free. Free some space (df -h), or \
              back up to another disk, without --keep",
-            self.must_stay_free
+            DecimalBytes(bytes),
+            DecimalBytes(free),
+            DecimalBytes(self.must_stay_free)
         );
         Err(CtlError::Partial {
             message,
