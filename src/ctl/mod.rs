@@ -446,7 +446,10 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
         CtlCommand::Renew(options) => renew::run(options, json),
         CtlCommand::Repair(options) => repair::run(options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
-        CtlCommand::Restore(options) if options.replace => machine::restore::run(options, json),
+        CtlCommand::Restore(options) if options.replace => match &options.data_dir {
+            Some(dir) => machine::restore_in_place::run(options, dir, json),
+            None => machine::restore::run(options, json),
+        },
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),
     }?;

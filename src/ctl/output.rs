@@ -101,6 +101,14 @@ pub(super) fn nodes(ids: &[u64]) -> String {
     names.join(", ")
 }
 
+/// `1 key`, or `2 keys`.
+pub(super) fn keys(count: impl ToString) -> String {
+    match count.to_string().as_str() {
+        "1" => "1 key".to_owned(),
+        count => format!("{count} keys"),
+    }
+}
+
 /// Writes one JSON object on a line.
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
     let text = serde_json::to_string(value).map_err(|error| CtlError::Output(error.into()))?;

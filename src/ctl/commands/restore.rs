@@ -57,23 +57,29 @@ pub(crate) struct RestoreOptions {
     /// standard input
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     pub(crate) from: PathBuf,
-    /// Replace the data of this machine's service, which is stopped and started for that; as root
-    #[arg(long, conflicts_with_all = ["data_dir", "node_id", "peer"])]
+    /// Replace the data of this machine's service, which is stopped and started for that; as root.
+    /// With --data-dir and --node-id, replace the data in that directory
+    #[arg(long)]
     pub(crate) replace: bool,
     /// With --replace: the service, if this machine has several
-    #[arg(long, value_name = "NAME", requires = "replace")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "replace",
+        conflicts_with = "data_dir"
+    )]
     pub(crate) unit: Option<String>,
     #[command(flatten)]
     pub(crate) consent: ConsentOptions,
-    /// The data directory; it must hold no data of a node, and is created if it is missing
-    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse), conflicts_with = "dry_run")]
-    data_dir: Option<PathBuf>,
+    /// The data directory; it is created if it is missing. Without --replace, it must hold no data of a node
+    #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
+    pub(crate) data_dir: Option<PathBuf>,
     /// The id of this node, the first member of the new cluster
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-    node_id: Option<u64>,
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "data_dir")]
+    pub(crate) node_id: Option<u64>,
     /// The address at which the other nodes will reach this node
-    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
-    peer: String,
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN, requires = "data_dir")]
+    pub(crate) peer: String,
 }
 
 /// Options of `aspenctl new-cluster`.
@@ -164,6 +170,9 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
                 .to_owned(),
         ));
     };
+    if options.consent.dry_run {
+        return Err(CtlError::Usage("--dry-run needs --replace".to_owned()));
+    }
     let Restored {
         founded,
         record,

@@ -37,6 +37,7 @@ pub(super) mod renew;
 pub(super) mod repair;
 mod reports;
 pub(super) mod restore;
+pub(super) mod restore_in_place;
 pub(super) mod rollback;
 pub(super) mod rotate;
 #[cfg(test)]

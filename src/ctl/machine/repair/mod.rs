@@ -68,7 +68,7 @@ pub(crate) fn run(options: &RepairOptions, json: bool) -> Result<bool, CtlError>
 }
 
 /// The packaged service whose data is in `dir`, if this process may stop it.
-fn service_on(dir: &Path) -> Result<Option<OwnService>, CtlError> {
+pub(super) fn service_on(dir: &Path) -> Result<Option<OwnService>, CtlError> {
     if !systemd::is_running() || !nix::unistd::geteuid().is_root() {
         return Ok(None);
     }
