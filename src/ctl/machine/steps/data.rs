@@ -162,7 +162,9 @@ impl fmt::Display for DataStep {
             ),
             Self::DiscardLegacyFiles(_) => f.write_str("Remove the files of an earlier attempt"),
             Self::SetAside { dir, .. } => write!(f, "Set the data aside in {}", dir.path().display()),
-            Self::PutBack { dir, .. } => write!(f, "Put the former data back in {}", dir.path().display()),
+            Self::PutBack { dir, from } => {
+                write!(f, "Move the data from {} to {}", from.display(), dir.path().display())
+            }
             Self::AssignCluster { cluster_id, .. } => {
                 write!(f, "Let the node join only the cluster {cluster_id}")
             }
