@@ -41,9 +41,8 @@ pub enum LockError {
     },
     /// A file that is in use, or the whole directory, was taken away.
     #[error(
-        "{} is gone, or another file is in its place: it or the data directory was removed, \
-         moved or replaced while the node ran, and later writes would be lost; \
-         stop whatever does that, put the data back if this was a mistake, and start again",
+        "{} is gone, or another file is in its place. The node has stopped, so that no later write is \
+         lost. If the file or its directory was moved, put it back. The next start checks what is left",
         path.display()
     )]
     Lost {

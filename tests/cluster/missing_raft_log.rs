@@ -1,16 +1,11 @@
-//! A node starts on the state machine of a cluster, without its Raft log. It used to take over the
-//! cluster with that data, and writes that the others had acknowledged were lost. Now the node
-//! refuses to start, and prints a working command that creates a new cluster from the data.
-
-use std::path::Path;
-use std::process::Command;
+//! A node does not start on the state machine of a cluster without its Raft log: it could take over the
+//! cluster with that data, and undo confirmed writes.
 
 use common::client::{put, value};
 use common::cluster::Cluster;
-use common::paths::ctl_program;
 
 #[test(slow)]
-fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_run() {
+fn a_state_machine_without_its_raft_log_is_refused_until_it_begins_a_new_cluster() {
     let mut old = Cluster::all(&["sqlite"; 3]);
     put(old.address(1), "key", "kept");
     let address = old.address(2);
@@ -25,14 +20,30 @@ fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_
     let ended = new.launch(1, &new.members()).start().end().with(65);
     let last = ended.notifications.last().unwrap();
     assert!(last.contains("Raft log"), "{last}");
-    let (_, command) = ended.log.split_once("with this data: ").unwrap();
+    assert!(
+        last.contains("aspenctl join") && !last.contains("restore"),
+        "{last}"
+    );
 
-    let programs = Path::new(ctl_program()).parent().unwrap();
-    let path = format!("{}:/usr/bin:/bin", programs.display());
-    let mut shell = Command::new("sh");
-    let ran = shell.args(["-ec", command]).env("PATH", path).output();
-    let ran = ran.unwrap();
-    assert!(ran.status.success(), "{command}: {ran:?}");
+    let dir = new.data(1).display().to_string();
+    let from = format!("--from={dir}/{name}");
+    let restore = |consent| {
+        common::ctl(&[
+            "restore",
+            &from,
+            "--replace",
+            "--node-id=1",
+            "--data-dir",
+            &dir,
+            consent,
+        ])
+    };
+    let before = common::contents(&new.data(1));
+    assert_eq!(restore("--dry-run").code, 0);
+    assert_eq!(common::contents(&new.data(1)), before);
+    let restored = restore("--yes");
+    assert_eq!(restored.code, 0, "{restored:?}");
     let address = new.start(1);
+    assert_eq!(restore("--yes").code, 75);
     assert_eq!(value(address, "key").as_deref(), Some("kept"));
 }

@@ -277,8 +277,9 @@ fn a_single_node_whose_log_has_a_damaged_identity_goes_on_with_the_printed_comma
     log.close().unwrap();
     drop(log);
     let refusal = launch(&cluster).start().end().with(65).log;
-    let (_, command) = refusal.split_once("node.id = 1: ").expect(&refusal);
-    let status = Command::new("sh").args(["-ec", command]).status();
+    let (_, command) = refusal.split_once("run: aspenctl ").expect(&refusal);
+    let command = format!("{} {} --yes", common::paths::ctl_program(), command.trim());
+    let status = Command::new("sh").args(["-ec", &command]).status();
     assert!(status.unwrap().success(), "{command}");
     assert_eq!(value(cluster.start(1), "last").as_deref(), Some("kept"));
 }

@@ -292,12 +292,12 @@ fn a_repaired_member_has_the_timers_and_the_history_and_shows_its_repair() {
     assert!(metrics.contains("\naspen_storage_repairs_total 1\n"));
     let changes = get(address, &format!("/api/watch?key=watched&after={before}"));
     assert_eq!(changes.json()["changes"][0]["value"], "seen", "{changes:?}");
-    assert!(cluster.wait_for_notification(3, "it was damaged until"));
+    assert!(cluster.wait_for_notification(3, "it recovered from corruption"));
     cluster.stop(3);
     cluster.start(3);
     let status = ctl_at(address, &["status"]);
     assert!(
-        status.out.contains("node 3 was damaged until"),
+        status.out.contains("node 3 recovered from corruption"),
         "{status:?}"
     );
 }

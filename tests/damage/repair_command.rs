@@ -91,7 +91,7 @@ fn a_backup_that_meets_the_log_brings_every_write_back_and_another_changes_nothi
 }
 
 #[test]
-fn without_a_recent_backup_the_advice_is_to_salvage_or_restore() {
+fn without_a_recent_backup_the_advice_is_to_salvage() {
     let mut cluster = with_short_logs(&["sqlite"]).started();
     let address = cluster.address(1);
     fill(address);
@@ -119,11 +119,11 @@ fn without_a_recent_backup_the_advice_is_to_salvage_or_restore() {
     );
     for message in messages {
         for (advice, is_right) in [
-            ("aspenctl restore", true),
-            (" --salvage`", true),
+            ("aspenctl restore", false),
+            (" --salvage", true),
             ("loses no", false),
             ("aspenctl join", false),
-            ("Back it up", false),
+            ("aspen-backup", false),
         ] {
             assert_eq!(message.contains(advice), is_right, "{advice}: {message}");
         }

@@ -9,7 +9,6 @@ use super::facts::files::FileListing;
 use super::facts::start::Space;
 use super::note::UpgradeNote;
 use super::own_service::OwnService;
-use super::plan::Plan;
 use super::service::PackagedService;
 use crate::config::LoadedConfig;
 use crate::config::cluster_file::ClusterFile;
@@ -105,20 +104,4 @@ pub(super) fn report<F>(found: F) -> MemberReport<F> {
 
 pub(super) fn reports<F>(found: [F; 3]) -> MemberReports<F> {
     (1..).zip(found.map(report)).collect()
-}
-
-pub(super) fn steps(plan: &Plan) -> Vec<String> {
-    plan.steps.iter().map(ToString::to_string).collect()
-}
-
-/// The plan has exactly one step for each of `beginnings`, in their order.
-#[track_caller]
-pub(super) fn assert_steps(plan: &Plan, beginnings: &[&str]) {
-    let steps = steps(plan);
-    let fits = steps.len() == beginnings.len()
-        && steps
-            .iter()
-            .zip(beginnings)
-            .all(|(step, start)| step.starts_with(start));
-    assert!(fits, "expected {beginnings:#?}, found {steps:#?}");
 }

@@ -1,6 +1,6 @@
 //! The next step for a node whose files are missing, or lack writes.
 
-use super::REPLACE_MEMBER;
+use super::{OTHERS_HAVE_ALL, REPLACE_MEMBER};
 
 /// What is missing, and what is left.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub(crate) enum MissingData {
     OlderCopyLeft { data: String, put_back: String },
     /// It has only a backup.
     BackupLeft(NewCluster),
+    /// A single node has only a purged log in `dir`, and no backup was found.
+    OnlyLogLeft { dir: String, restore: String },
     /// It had data, and no state machine was found.
     NothingLeft,
 }
@@ -50,6 +52,7 @@ pub(crate) enum WrongFile {
 /// What the other members run, if there are any. A legacy cluster has no cluster file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Members {
+    Alone,
     Aspen,
     Legacy,
 }
@@ -88,9 +91,9 @@ pub(super) fn next_step(data: &MissingData) -> String {
             members,
             new_cluster,
         } => fit_files(wrong_file, *members, new_cluster.as_ref()),
-        CopyFitsLog { file, put_back } => format!(
-            "The log goes back to {file}, and has the later writes. To go on with it: {put_back}"
-        ),
+        CopyFitsLog { file, put_back } => {
+            format!("{file} and the Raft log have every write. Run: {put_back}")
+        }
         DataElsewhere { dir, put_back } => format!(
             "To use the data in {dir}, set node.data_dir to that directory, or move the data here \
              while no node uses it: {put_back}"
@@ -101,6 +104,10 @@ pub(super) fn next_step(data: &MissingData) -> String {
         BackupLeft(NewCluster { data, restore }) => {
             format!("If nothing newer is left, restore {data}: {restore}")
         }
+        OnlyLogLeft { dir, restore } => format!(
+            "No backup was found. If you have one elsewhere, run `{restore}`. Otherwise the keys are \
+             lost: to start empty, move all files out of {dir}"
+        ),
         NothingLeft => {
             "To get the data back, put its files back, correct node.data_dir, or restore \
             a backup (`aspenctl restore`)"
@@ -129,19 +136,18 @@ fn fit_files(wrong_file: &WrongFile, members: Members, new_cluster: Option<&NewC
             engine that this node had before"
             .to_owned(),
     };
-    let replace = match members {
-        Members::Aspen => format!("replace this member: {REPLACE_MEMBER}"),
-        Members::Legacy => {
-            "start a node with an empty data directory and a new ID as a new member".to_owned()
-        }
+    let go_on = match new_cluster {
+        Some(NewCluster { data, restore }) => format!("go on with {data}: {restore}"),
+        None => "restore a backup (`aspenctl restore`)".to_owned(),
     };
-    let advice = format!("{put_back}. Otherwise, if other members serve, {replace}");
-    match new_cluster {
-        Some(NewCluster { data, restore }) => format!(
-            "{advice}. Only if no other node is left, begin a new cluster with {data}: {restore}"
-        ),
-        None => format!(
-            "{advice}. Only if no other node is left, restore a backup (`aspenctl restore`)"
+    match members {
+        Members::Alone => format!("{put_back}. Otherwise, {go_on}"),
+        Members::Aspen => {
+            format!("{OTHERS_HAVE_ALL}. {put_back}, or replace this member: {REPLACE_MEMBER}")
+        }
+        Members::Legacy => format!(
+            "{put_back}. Otherwise, if other members serve, add a node with an empty data directory and \
+             a new ID as a new member. Only if no other node is left, {go_on}"
         ),
     }
 }

@@ -4,6 +4,9 @@
 //! node describes it as a [`NodeState`], and appends [`next_step`]. So `aspenctl status`, the status
 //! page, `systemctl status`, the journal and a refused start agree.
 //!
+//! The advice says whether data is at risk, and names one safe command. Alternatives belong in that
+//! command's plan. No command has `--yes`, so the operator sees the plan.
+//!
 //! Where the advice ends with a command that is made for one directory, nothing may follow it:
 //! operators copy the rest of the line.
 
@@ -37,7 +40,7 @@ pub(crate) enum NodeState {
     /// The node runs on a corrupt state machine, and no member has an intact one.
     ServingCorruptData { repair: RepairCommand },
     /// The node runs, and has failed to get the data of another member so far.
-    WaitingForCopy { repair: RepairCommand },
+    WaitingForCopy { repair: String },
     /// The corruption has come back after each copy from another member.
     CorruptAgain,
     /// The state machine is corrupt, and the node does not run.
@@ -50,11 +53,7 @@ pub(crate) enum NodeState {
     /// The source of an unfinished live migration is corrupt.
     CorruptLiveSource,
     /// The Raft log of a single node is corrupt, and its state machine is readable.
-    CorruptLogOfSingleNode {
-        id: u64,
-        applied: String,
-        set_aside: String,
-    },
+    CorruptLogOfSingleNode { id: u64, command: String },
     /// A Raft log is corrupt, and nothing tells whether its node has other members.
     CorruptLog,
     /// A file is corrupt, and no other file can make up for it.
@@ -69,6 +68,8 @@ pub(crate) enum NodeState {
     LostMember,
     /// The same for a member of a legacy cluster, which has no cluster file.
     LostLegacyMember { id: Option<u64>, set_aside: String },
+    /// Too few voters answer. Node `id` has the most up-to-date log among them.
+    LostQuorum { id: u64, data_dir: String },
     /// A file is missing, or lacks writes.
     Missing(MissingData),
 }
@@ -77,53 +78,28 @@ pub(crate) enum NodeState {
 const REPLACE_MEMBER: &str = "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` \
     on its machine (without that file, make one on a working member: `aspenctl cluster-file FILE`)";
 
-const NO_REPAIR: &str = "No known backup is recent enough for a repair: the Raft log no longer \
-    goes back that far";
-
-fn salvage_or_restore(repair: &str) -> String {
-    format!(
-        "run `{repair} --salvage`, which lists the lost keys and serves the rest, or restore a backup \
-         (`aspenctl restore`), which loses the later writes"
-    )
-}
-
-const ACCEPT: &str =
-    "If you have edited the rows on purpose, accept them instead (`aspenctl scrub --accept`)";
+const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every confirmed write";
+const LOSSLESS: &str = "A repair loses no write";
+const NO_REPAIR: &str =
+    "No known backup is recent enough for a repair, so the corrupt keys are lost";
+const SALVAGE: &str = "To list them, and serve the rest, run";
 
 /// What to do in `state`, in whole sentences without the last full stop.
 pub(crate) fn next_step(state: &NodeState) -> String {
     use NodeState::*;
     use RepairCommand::*;
     match state {
-        NoRecentBackup => "Back it up; if this note returns, do that more often, or raise \
-            raft.log_keep"
-            .to_owned(),
-        ServingCorruptData {
-            repair: Lossless(repair),
-        } => {
-            format!("Run `{repair}`, which loses no write. {ACCEPT}")
+        NoRecentBackup => {
+            "Run `systemctl start aspen-backup`. If this note returns, raise raft.log_keep"
+                .to_owned()
         }
         ServingCorruptData {
-            repair: OnlySalvage(repair),
-        } => {
-            format!(
-                "{NO_REPAIR}. To recover, {}. {ACCEPT}",
-                salvage_or_restore(repair)
-            )
-        }
-        WaitingForCopy {
             repair: Lossless(repair),
-        } => {
-            format!("If no member can provide it, run `{repair}`")
-        }
-        WaitingForCopy {
+        } => format!("{LOSSLESS}: run `{repair}`"),
+        ServingCorruptData {
             repair: OnlySalvage(repair),
-        } => {
-            format!(
-                "If no member can provide it, {}",
-                salvage_or_restore(repair)
-            )
-        }
+        } => format!("{NO_REPAIR}. {SALVAGE} `{repair} --salvage`"),
+        WaitingForCopy { repair } => format!("If no member can provide it, run `{repair}`"),
         CorruptAgain => "Check its disk and memory; a restart tries again".to_owned(),
         CorruptState {
             repair,
@@ -136,11 +112,10 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         CorruptLiveSource => "Only the Raft log has the writes since the live migration began, so \
             keep that, and follow \"If the source is corrupt\" in migrate/live-migration.md"
             .to_owned(),
-        CorruptLogOfSingleNode {
-            id,
-            applied,
-            set_aside,
-        } => go_on_without_log(*id, applied, set_aside),
+        CorruptLogOfSingleNode { id, command } => format!(
+            "The state machine has every confirmed write, except perhaps the last ones before a crash. \
+             To go on without the log, as node {id}, run: {command}"
+        ),
         CorruptLog => format!(
             "If this is the only node, move the file away (mv, never rm), together with \
              raft-log.journal, and start again: the last writes may be missing, and with \
@@ -158,33 +133,24 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         CorruptBackup => "It cannot be repaired, so use another backup".to_owned(),
         LostMember => format!("To replace the member, {REPLACE_MEMBER}"),
         LostLegacyMember { id, set_aside } => replace_legacy_member(*id, set_aside),
+        LostQuorum { id, data_dir } => format!(
+            "Bring the missing members back, which loses nothing. Only if they are gone for good, begin a \
+             new cluster, which can lose the last writes (\"Lost quorum\" in operate/disaster-recovery.md): \
+             stop all remaining nodes with `systemctl stop aspen-node`, and on node {id} run: \
+             aspenctl new-cluster --data-dir {data_dir}"
+        ),
         Missing(data) => missing_data::next_step(data),
     }
 }
 
 fn recover_stopped_node(repair: &RepairCommand, has_other_members: bool) -> String {
     match repair {
-        RepairCommand::Lossless(repair) => {
-            format!("A repair loses nothing. Run this, and start the node: {repair} --yes")
+        RepairCommand::Lossless(repair) => format!("{LOSSLESS}. Run: {repair}"),
+        RepairCommand::OnlySalvage(_) if has_other_members => {
+            format!("{OTHERS_HAVE_ALL}. To replace this one, {REPLACE_MEMBER}")
         }
-        RepairCommand::OnlySalvage(repair) if has_other_members => format!(
-            "{NO_REPAIR}. Replace this member: {REPLACE_MEMBER}. Only if no other member is \
-             intact, {}",
-            salvage_or_restore(repair)
-        ),
-        RepairCommand::OnlySalvage(repair) => {
-            format!("{NO_REPAIR}. To recover, {}", salvage_or_restore(repair))
-        }
+        RepairCommand::OnlySalvage(repair) => format!("{NO_REPAIR}. {SALVAGE}: {repair} --salvage"),
     }
-}
-
-fn go_on_without_log(id: u64, applied: &str, set_aside: &str) -> String {
-    format!(
-        "This is the only node, and its state machine has applied up to {applied}. That is \
-         every confirmed write if the node had stopped cleanly; after a crash, the last writes \
-         may be missing. To go on without the log, stop the node, run this (mv, never rm), and \
-         start it with node.id = {id}: {set_aside}"
-    )
 }
 
 fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {

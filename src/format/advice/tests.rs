@@ -13,9 +13,10 @@ fn assert_advice((state, commands, words): (NodeState, &str, &str)) {
     let advice = next_step(&state);
     assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
     assert!(advice.contains(words), "{state:?}: {advice}");
+    assert!(!advice.contains("--yes"), "{advice}");
     // A corrupt node refuses to make a backup.
     assert_eq!(
-        advice.contains("Back it up"),
+        advice.contains("aspen-backup"),
         state == NoRecentBackup,
         "{advice}"
     );
@@ -32,47 +33,51 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
     };
     let single = CorruptLogOfSingleNode {
         id: 1,
-        applied: "7".to_owned(),
-        set_aside: shell(),
+        command: shell(),
     };
     let legacy_member = LostLegacyMember {
         id: Some(3),
         set_aside: shell(),
     };
     let table = [
-        (NoRecentBackup, "", "Back it up"),
+        (NoRecentBackup, "", "aspen-backup"),
         (
             ServingCorruptData { repair: repair() },
-            "repair scrub",
+            "repair",
             "loses no write",
         ),
         (
             ServingCorruptData { repair: none() },
-            "repair restore scrub",
+            "repair",
             "No known backup",
         ),
         (
-            WaitingForCopy { repair: repair() },
+            WaitingForCopy {
+                repair: "aspenctl repair".to_owned(),
+            },
             "repair",
             "If no member",
         ),
         (
-            WaitingForCopy { repair: none() },
-            "repair restore",
-            "If no member",
+            LostQuorum {
+                id: 3,
+                data_dir: "/data".to_owned(),
+            },
+            "new-cluster",
+            "Lost quorum",
         ),
         (CorruptAgain, "", "disk and memory"),
-        (stopped(repair(), false), "repair", "/data --yes"),
-        (stopped(repair(), true), "repair", "/data --yes"),
-        (stopped(none(), false), "repair restore", "--salvage"),
+        (stopped(repair(), false), "repair", "loses no write"),
+        (stopped(repair(), true), "repair", "loses no write"),
+        (stopped(none(), false), "repair", "--salvage"),
         (
             stopped(none(), true),
-            "join cluster-file repair restore",
-            "Only if no other",
+            "join cluster-file",
+            "every confirmed write",
         ),
         (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),
         (CorruptLiveSource, "", "If the source is corrupt"),
-        (single, "", "node.id = 1: mv a b"),
+        (single, "", "node 1, run: mv a b"),
         (CorruptLog, "join cluster-file", "If this is the only node"),
         (CorruptFile, "", "restore it from a backup"),
         (EmptyFile, "", "or remove it"),
@@ -122,7 +127,7 @@ fn so_does_each_state_of_missing_data() {
         ),
         (
             misfit(WrongFile::OlderLog, Members::Aspen, Some(backup())),
-            "join cluster-file restore",
+            "join cluster-file",
             "the newer log back",
         ),
         (
@@ -131,8 +136,8 @@ fn so_does_each_state_of_missing_data() {
             "as a new member",
         ),
         (
-            misfit(WrongFile::OlderMemorySnapshot, Members::Aspen, None),
-            "join cluster-file restore",
+            misfit(WrongFile::OlderMemorySnapshot, Members::Alone, None),
+            "restore",
             "cluster.storage_backend",
         ),
         (
@@ -141,7 +146,7 @@ fn so_does_each_state_of_missing_data() {
                 put_back: shell(),
             },
             "",
-            "with it: mv a b",
+            "Run: mv a b",
         ),
         (
             DataElsewhere {

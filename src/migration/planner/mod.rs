@@ -31,7 +31,7 @@ mod peer_addresses;
 pub(crate) mod plan;
 pub(crate) mod request;
 mod rules;
-mod signs_of_data;
+pub(crate) mod signs_of_data;
 mod stale_ttls;
 mod steps;
 pub(crate) mod stored_log;

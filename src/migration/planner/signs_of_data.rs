@@ -25,6 +25,11 @@ const NAME_PARTS: [&str; 7] = [
     "backup.tar",
 ];
 
+/// Where `aspen-backup.service` puts its backups. Each instance has a directory of its own in there.
+pub(crate) const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
+/// How the name of a directory begins in which `aspenctl repair` keeps corrupt files.
+pub(crate) const SET_ASIDE_DAMAGED: &str = "set-aside-damaged";
+
 /// What was found.
 #[derive(Debug)]
 pub(crate) struct Signs {
@@ -40,6 +45,7 @@ pub(super) struct StateFile {
     pub(super) kind: Kind,
     /// The index of its last applied entry.
     pub(super) applied: Option<u64>,
+    pub(super) cluster: Option<String>,
     /// Whether it is a backup of a running node, which only a restore accepts.
     pub(super) is_backup: bool,
     /// Its place in the search: the lower, the more likely it is this node's.
@@ -115,7 +121,8 @@ impl Signs {
 
     /// The state machines among the signs, the one with the most entries first. This opens each.
     pub(super) fn state_files(&self) -> Vec<StateFile> {
-        let dirs = self.dirs.iter().map(DataDir::new);
+        let is_intact = |dir: &&PathBuf| !lowercase_name(dir).starts_with(SET_ASIDE_DAMAGED);
+        let dirs = self.dirs.iter().filter(is_intact).map(DataDir::new);
         let paths = dirs.flat_map(|dir| [dir.sqlite(), dir.redb()]);
         let paths = paths.chain(self.files.iter().cloned()).enumerate();
         let mut found: Vec<_> = paths
@@ -123,6 +130,30 @@ impl Signs {
             .collect();
         found.sort_by_key(|file| (Reverse(file.applied), file.is_backup));
         found
+    }
+}
+
+/// The nightly backups of all nodes on this machine. This opens each.
+pub(super) fn nightly_backups() -> impl Iterator<Item = StateFile> {
+    let top = entries(Path::new(NIGHTLY_BACKUPS));
+    let below = Vec::from_iter(top.iter().flat_map(|dir| entries(dir)));
+    let complete = top
+        .into_iter()
+        .chain(below)
+        .filter(|path| !lowercase_name(path).contains(names::TEMPORARY));
+    complete.filter_map(|path| state_file(path, 0))
+}
+
+impl StateFile {
+    /// For a message about going back to this file.
+    pub(super) fn with_loss(&self) -> String {
+        let applied = self.applied.map(|index| format!(" (entry {index})"));
+        let name = self.path.file_name().unwrap_or_default();
+        format!(
+            "{}{}, without what was written after it",
+            name.display(),
+            applied.unwrap_or_default()
+        )
     }
 }
 
@@ -162,7 +193,8 @@ fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
     // Merely opening a device can have side effects.
     durable::require_file(&path).ok()?;
     let source = Source::open(&path, Arc::default()).ok()?;
-    let applied = source.metadata().ok()?.last_applied.map(|id| id.index);
+    let metadata = source.metadata().ok()?;
+    let applied = metadata.last_applied.map(|id| id.index);
     if applied.is_none() && source.rows().ok()? == 0 {
         return None;
     }
@@ -172,6 +204,7 @@ fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
         path,
         kind,
         applied,
+        cluster: metadata.cluster_id().map(str::to_owned),
         is_backup,
         rank,
     })

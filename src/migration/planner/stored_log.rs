@@ -12,7 +12,8 @@ use std::path::Path;
 
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
 use crate::format::later_legacy;
-use crate::format::raft_metadata::{self, LogId, Membership, RecordError};
+use crate::format::log_records::COMMITTED_MEMBERSHIP;
+use crate::format::raft_metadata::{self, LogId, Membership, RecordError, StoredMembership};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
 use crate::statefile::reader::{
@@ -134,6 +135,21 @@ impl StoredLog {
             }
         })?;
         Ok(found)
+    }
+
+    pub(crate) fn committed_members(&self) -> Option<StoredMembership> {
+        raft_metadata::membership(self.records.get(COMMITTED_MEMBERSHIP)?).ok()
+    }
+
+    /// The latest members, committed or not, if the log alone tells. Reads all entries.
+    pub(crate) fn latest_members(&self) -> Result<Option<Membership>, MigrationError> {
+        let mut latest = self.committed_members().map(|stored| stored.membership);
+        self.for_each_entry(after(self.purged), |entry| {
+            if let Payload::Membership(members) = entry.payload {
+                latest = Some(members);
+            }
+        })?;
+        Ok(latest)
     }
 
     /// Hands the entries from the index `first` on to `visit`.

@@ -111,10 +111,9 @@ fn corruption_is_reported_with_both_positions() {
     );
 }
 
-/// The data was moved away first, and the restore refused the address 0.0.0.0: the next start began
-/// with nothing.
+/// A restore refuses the address 0.0.0.0.
 #[test]
-fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_nothing_before() {
+fn the_command_that_begins_a_new_cluster_names_an_address_for_others() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let command = |listen: &str, member: Option<&str>| {
@@ -128,7 +127,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     let at = dir.display();
     let expected = |peer: &str| {
         format!(
-            "aspenctl restore --from {at}/state-machine.db --data-dir {at}/restored --node-id 2{peer} && "
+            "aspenctl restore --from {at}/state-machine.db --replace --data-dir {at} --node-id 2{peer}"
         )
     };
     for (listen, member, peer) in [
@@ -141,7 +140,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
         ("0.0.0.0:7000", None, ""),
     ] {
         let command = command(listen, member);
-        assert!(command.starts_with(&expected(peer)), "{command}");
+        assert_eq!(command, expected(peer));
         assert!(!command.contains('\\'), "systemd drops it: {command}");
     }
 }

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::config::settings::Backend;
 use crate::format::entry::{Entry, Payload};
-use crate::format::log_records::{ACCEPTED, COMMITTED_MEMBERSHIP, IDENTITY, stored_index};
-use crate::format::raft_metadata::{self, LogId, Membership, StoredMembership};
+use crate::format::log_records::{ACCEPTED, IDENTITY, stored_index};
+use crate::format::raft_metadata::{LogId, Membership, StoredMembership};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
@@ -14,7 +14,7 @@ use crate::migration::planner::damaged_records::require_usable;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
 use crate::migration::planner::obstacle::Misfit;
-use crate::migration::planner::stored_log::{StoredLog, after};
+use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
 use crate::raft::identity::records::NodeIdentity;
@@ -102,7 +102,9 @@ impl RepairLog {
             return unsupported("its state machine is in memory");
         }
         if !durable::exists(&dir.raft_log()) {
-            return unsupported("it has none; check the path");
+            return unsupported(
+                "it has none. Check the path; if the log is lost, a start of the node says what to do",
+            );
         }
         let stored = StoredLog::peek(&dir.raft_log())?;
         if stored.is_legacy() {
@@ -130,6 +132,10 @@ impl RepairLog {
         self.stored.purged.is_none() && self.accepted().is_none()
     }
 
+    pub(crate) fn stored(&self) -> &StoredLog {
+        &self.stored
+    }
+
     pub(crate) fn is_of_member(&self) -> bool {
         damage::is_of_member(&self.stored)
     }
@@ -139,20 +145,17 @@ impl RepairLog {
     }
 
     pub(super) fn committed_members(&self) -> Option<StoredMembership> {
-        raft_metadata::membership(self.stored.records.get(COMMITTED_MEMBERSHIP)?).ok()
+        self.stored.committed_members()
     }
 
     /// The latest members, committed or not. Reads all entries.
     pub(crate) fn members(&self) -> Result<Option<Membership>, MigrationError> {
-        let mut latest = self.committed_members().map(|stored| stored.membership);
-        let mut note = |entry: Entry| {
-            if let Payload::Membership(members) = entry.payload {
-                latest = Some(members);
+        let mut latest = self.stored.latest_members()?;
+        for entry in &self.in_wal {
+            if let Payload::Membership(members) = &entry.payload {
+                latest = Some(members.clone());
             }
-        };
-        self.stored
-            .for_each_entry(after(self.stored.purged), &mut note)?;
-        self.in_wal.iter().cloned().for_each(note);
+        }
         Ok(latest)
     }
 

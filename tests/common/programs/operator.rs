@@ -155,6 +155,15 @@ impl Operator {
     }
 }
 
+/// A printed `command`, with the answer to its question if it asks one.
+pub fn confirmed(command: &str) -> String {
+    let command = command.trim();
+    if command.starts_with("aspenctl repair ") || command.contains(" --replace") {
+        return format!("{command} --yes");
+    }
+    command.to_owned()
+}
+
 /// Runs the `mv` command from the error `message`, which moves the write-ahead log away.
 pub fn move_wal_away(message: &str) {
     let command = message.split_once("mv -n ").map(|(_, rest)| rest);

@@ -138,7 +138,9 @@ fn if_no_majority_is_sound_one_member_begins_a_new_cluster() {
         edit::set_back(&members.installation.data(id), [257, 256, 256 * 401]);
     }
     let commands = [1, 2, 3].map(|id| members.follow_refusal(id, 65));
-    members.installation.shell(&commands[0][3]);
+    members
+        .installation
+        .shell(&common::operator::confirmed(&commands[0][3]));
     let mut nodes = members.start(&[1]);
     nodes.push(members.bring_back(2, &commands[1]));
     nodes.push(members.bring_back(3, &commands[2]));

@@ -154,7 +154,7 @@ fn check_case(seed: &[u8]) -> bool {
     let can_work = |command: &&str| !(is_edited && command.starts_with("aspenctl restore"));
     if let Some(command) = first_command(&dry_run.err).filter(can_work) {
         println!("{story}: {}", dry_run.err);
-        installation.shell(command);
+        installation.shell(&common::operator::confirmed(command));
         let again = launch().env(variable, value).dry_run();
         assert_ne!(again.err, dry_run.err, "{story}");
     }

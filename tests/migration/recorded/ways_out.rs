@@ -37,11 +37,9 @@ fn way_out(message: &str) -> &str {
 }
 
 /// The command at the end of a message.
-fn command(message: &str) -> &str {
-    let start = message
-        .rfind(": mkdir ")
-        .or(message.rfind(": aspenctl repair "));
-    &message[start.expect(message) + 2..]
+fn command(message: &str) -> String {
+    let start = message.rfind(": mkdir ").or(message.rfind(": aspenctl "));
+    common::operator::confirmed(&message[start.expect(message) + 2..])
 }
 
 /// Starts the recorded node, writes, and stops it. Returns its rows.
@@ -72,7 +70,7 @@ fn a_single_node_gets_every_write_back_by_the_printed_command() {
         let message = refusal(&installation, 1, || installation.node(1), 65);
         let of_verify = verify(&installation.data(1).join(file));
         assert_eq!(way_out(&message), way_out(&of_verify));
-        installation.shell(command(&message));
+        installation.shell(&command(&message));
         assert_serves(|| installation.node(1), expected);
     }
 }
@@ -87,7 +85,7 @@ fn a_flipped_bit_in_the_log_of_a_single_node_has_the_same_way_out_everywhere() {
     common::damage::flip_bit(&log);
     let message = refusal(&installation, 1, || installation.node(1), 65);
     assert_eq!(way_out(&message), way_out(&verify(&log)));
-    installation.shell(command(&message));
+    installation.shell(&command(&message));
     let mut expected = installation.expected();
     expected.insert(common::damage::KEY.into(), common::damage::RIGHT.into());
     assert_serves(|| installation.node(1), expected);

@@ -217,10 +217,7 @@ fn a_node_whose_data_directory_is_removed_says_so_and_stops() {
     node.ready();
     std::fs::remove_dir_all(&data).unwrap();
     let ended = node.end().with(66);
-    assert!(
-        ended.log.contains("the data directory was removed"),
-        "{ended:?}"
-    );
+    assert!(ended.log.contains("is gone"), "{ended:?}");
     assert_eq!(listing(&dir), [] as [&str; 0]);
 }
 

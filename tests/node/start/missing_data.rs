@@ -9,6 +9,7 @@ use common::client::{put, until, value};
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::node::{Launch, bare_node, get, node_on, reserved_address};
+use common::operator::confirmed;
 use common::paths::ctl_program;
 use common::seed::one_of;
 use common::{finished, has, listing, read};
@@ -77,12 +78,15 @@ fn refusal(launch: Launch) -> String {
 /// whether the write after the migration is back, too.
 fn recover(dir: &Path) -> (String, bool) {
     let message = refusal(node_on(dir));
-    assert!(message.contains("To start empty on purpose"), "{message}");
+    assert!(!message.contains("aspenctl join"), "{message}");
     assert_eq!(
         dir.join(S).exists(),
         !message.contains("state-machine.db is missing")
     );
-    shell(Path::new("/"), message.rsplit_once(": ").unwrap().1);
+    shell(
+        Path::new("/"),
+        &confirmed(message.rsplit_once(": ").unwrap().1),
+    );
     let mut node = node_on(dir).start();
     let has_later = value(node.ready(), "later").as_deref() == Some("kept");
     node.stop().with(0);
@@ -185,6 +189,11 @@ fn a_purged_log_without_its_state_machine_is_refused_with_the_best_file_that_is_
     for (mistake, is_whole) in [
         ("rm state-machine.db*", false),
         (&emptied, false),
+        ("rm state-machine.db && touch state-machine.db-wal", false),
+        (
+            "mkdir set-aside-damaged-1 && mv state-machine.db set-aside-damaged-1",
+            false,
+        ),
         ("mv state-machine.db state-machine.db.old", true),
         ("mkdir aside && mv state-machine.db* aside", true),
     ] {
@@ -193,7 +202,11 @@ fn a_purged_log_without_its_state_machine_is_refused_with_the_best_file_that_is_
         shell(&dir, mistake);
         let (message, has_later) = recover(&dir);
         assert_eq!(has_later, is_whole, "{mistake}");
-        assert!(message.contains("state-machine.redb.backup-"), "{message}");
+        assert_eq!(message.contains("redb.backup-"), !is_whole, "{message}");
+        assert!(
+            !message.contains("&&") && !message.contains("start empty"),
+            "{message}"
+        );
     }
 }
 

@@ -29,7 +29,7 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
         "systemctl stop aspen-node; dd if=/dev/zero of={database} bs=100 count=1 conv=notrunc
          if systemctl start aspen-node; then exit 1; fi; journalctl --sync"
     ));
-    host.ok("eval \"$(journalctl -u aspen-node -o cat | grep -o 'aspenctl repair --data-dir [^ ]* --yes' | tail -n 1)\"");
+    host.ok("eval \"$(journalctl -u aspen-node -o cat | grep -o 'aspenctl repair --data-dir [^ ]*' | tail -n 1) --yes\"");
     node.assert_upgraded();
 
     // A restore takes the same directory, and names the backup that it has chosen.

@@ -8,22 +8,20 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::facts::start::Space;
 use crate::ctl::machine::own_service::OwnService;
-use crate::ctl::machine::steps::{aside, data};
+use crate::ctl::machine::steps::data;
 use crate::ctl::machine::time_stamp;
-use crate::format::advice::{NodeState, RepairCommand, next_step};
+use crate::format::advice::{NodeState, next_step};
 use crate::format::wire::api::damage::Scrubbed;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::backup::allocated_bytes;
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::migration::history::RunInfo;
+use crate::migration::planner::signs_of_data::{NIGHTLY_BACKUPS, SET_ASIDE_DAMAGED};
 use crate::migration::planner::wording::damage;
 use crate::os::exit::Exit;
 use crate::raft::{Loss, RebuildError, RepairLog, Salvage};
 use crate::telemetry::Chain;
-
-/// Where `aspen-backup.service` puts its backups.
-const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
 
 /// A damaged state machine, and what it can be rebuilt from.
 pub(super) struct DamageFacts {
@@ -75,7 +73,7 @@ impl DamageFacts {
                 chosen => Base::Backup(chosen?),
             };
         }
-        let aside = format!("{}-damaged-{}", aside::SET_ASIDE, time_stamp());
+        let aside = format!("{SET_ASIDE_DAMAGED}-{}", time_stamp());
         Ok(Some(Self {
             state: log.state.clone(),
             cause,
@@ -106,16 +104,19 @@ fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
             "node {node_id} is a member of a cluster, whose other members may have every key. Nothing was changed.\n\
              {}.\n\
              Only if no member is intact, stop all of them, run this here, and salvage again: \
-             aspenctl new-cluster --data-dir {} --peer {peer}",
+             aspenctl new-cluster --data-dir {}",
             next_step(&NodeState::LostMember),
             shell_quote::path(dir.path())
         )));
     }
     let loss = Loss::foresee(dir, log).map_err(|error| match error {
-        RebuildError::Migration(error) if [Exit::Data, Exit::NoInput].contains(&error.exit()) => CtlError::Data(format!(
-            "no key can be salvaged: {}. Nothing was changed. Restore a backup (`aspenctl restore`)",
-            finding_in(&error)
-        )),
+        RebuildError::Migration(error) if [Exit::Data, Exit::NoInput].contains(&error.exit()) => {
+            CtlError::Data(format!(
+                "no key can be salvaged: {}. Nothing was changed. {}",
+                finding_in(&error),
+                next_step(&damage::after_total_loss(dir, log.stored()))
+            ))
+        }
         error => error.into(),
     })?;
     let bytes_of =
@@ -171,7 +172,11 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
     }
     let log = read_log(dir)?;
     if !durable::exists(&log.state) {
-        return Ok((!log.is_whole()).then(|| "it is missing".to_owned()));
+        // A start rebuilds it from a whole log, but not beside its write-ahead log.
+        let has_remains = names::with_companions(&log.state)
+            .iter()
+            .any(|file| durable::exists(file));
+        return Ok((has_remains || !log.is_whole()).then(|| "it is missing".to_owned()));
     }
     match verify_backup::read_all(&log.state) {
         Ok(verified) if verified.is_empty() && log.is_whole() => Ok(None),
@@ -277,10 +282,15 @@ fn no_backup_fits(dir: &DataDir, log: &RepairLog, searched: &str, rejected: &[St
         lines.push("The log has every entry, so no backup is needed: leave out --from".to_owned());
     } else {
         lines.push("If you have a newer backup elsewhere, name it with --from.".to_owned());
-        lines.push(next_step(&NodeState::CorruptState {
-            repair: RepairCommand::OnlySalvage(shell_quote::repair(dir.path())),
-            has_other_members: log.is_of_member(),
-        }));
+        lines.push(next_step(&damage::recovery(
+            dir,
+            &log.state,
+            log.stored(),
+            false,
+        )));
+        if log.is_of_member() {
+            lines.push("Only if no member is intact, add --salvage".to_owned());
+        }
     }
     CtlError::Data(lines.join("\n"))
 }

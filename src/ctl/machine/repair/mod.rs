@@ -86,15 +86,24 @@ fn repair(
 ) -> Result<bool, CtlError> {
     let unit = own.map(|own| own.service.unit());
     let damage = DamageFacts::read(dir, own, options.from.as_deref(), options.salvage)?;
-    let salvaged = damage
-        .as_ref()
-        .filter(|damage| matches!(damage.base, Base::Salvage(..)));
-    let lost_keys = salvaged.map(|damage| Loss::file_in(&damage.aside).display().to_string());
+    let mut is_salvaged = false;
+    let mut lost_keys = None;
+    if let Some(DamageFacts {
+        base: Base::Salvage(salvage, _),
+        aside,
+        ..
+    }) = &damage
+    {
+        is_salvaged = true;
+        if !salvage.loss.lost.is_empty() {
+            lost_keys = Some(Loss::file_in(aside).display().to_string());
+        }
+    }
     let is_damaged = damage.is_some();
     let plan = plan::plan(dir, own, damage)?;
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
-            Some(unit) if lost_keys.is_some() => format!("Done. {unit} serves the kept keys."),
+            Some(unit) if is_salvaged => format!("Done. {unit} serves the kept keys."),
             Some(unit) if !is_damaged => format!("Done. {unit} serves."),
             Some(unit) => format!("Done. {unit} serves, with every write."),
             None => "Done. Start the node: it applies the rest of its Raft log.".to_owned(),
@@ -102,6 +111,8 @@ fn repair(
         summary::add_result(&mut sheet, dir);
         if let Some(file) = lost_keys {
             sheet.add("lost keys", &file, json!({"lost_keys_file": file}));
+        }
+        if is_salvaged {
             sheet.add(
                 "next",
                 "make a backup: a repair cannot use older ones",

@@ -9,14 +9,20 @@ use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{DataStep, ExpectedNode, UnitStep};
+use crate::ctl::output;
+use crate::format::checksum::WRONG_ROWS;
 use crate::fs::names::DataDir;
 use crate::raft::{Loss, Rebuild, Salvage};
 
 /// The text of a plan lists at most so many lost keys.
 const MAX_LISTED: usize = 500;
 
-const NEW_CLUSTER: &str = "The lost keys will no longer exist. As after a restore, the node begins a new \
-    cluster, so watchers must read their keys again.";
+const KEYS_LOST: &str = "The lost keys will no longer exist. To go back to an older backup instead, which \
+    loses the later writes, use `aspenctl restore`.";
+const NEW_CLUSTER: &str =
+    "As after a restore, the node begins a new cluster, so watchers must read their keys again.";
+const EDIT_UNDONE: &str = "If you have edited the database on purpose, this does not keep your edit; \
+    `aspenctl scrub --accept` does.";
 
 /// `own` is the service whose data is in `dir`. Without one, the operator stops and starts the node.
 pub(super) fn plan(
@@ -40,10 +46,16 @@ pub(super) fn plan(
         plan.add(UnitStep::Stop(own.service.unit()));
     }
     if let Some(damage) = damage {
+        if damage.cause.contains(WRONG_ROWS) {
+            plan.warnings.push(EDIT_UNDONE.to_owned());
+        }
         let (backup, salvage) = match damage.base {
             Base::Nothing => (None, None),
             Base::Backup(backup) => (Some(backup.path), None),
             Base::Salvage(salvage, _) => {
+                if !salvage.loss.lost.is_empty() {
+                    plan.warnings.push(KEYS_LOST.to_owned());
+                }
                 plan.warnings.push(NEW_CLUSTER.to_owned());
                 plan.warnings.extend_from_slice(&salvage.loss.warnings);
                 (Some(Salvage::rows_file(dir)), Some(salvage))
@@ -89,8 +101,8 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
         first = backup.applied + 1;
         since = " since";
         let text = format!(
-            "{} keys in {}",
-            HumanCount(backup.keys),
+            "{} in {}",
+            output::keys(HumanCount(backup.keys)),
             backup.path.display()
         );
         found.add("backup", &text, json!({"backup": backup.path}));
@@ -110,7 +122,7 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
 }
 
 fn add_loss(found: &mut FactSheet, loss: &Loss) {
-    let kept = format!("{} keys", HumanCount(loss.kept_keys));
+    let kept = output::keys(HumanCount(loss.kept_keys));
     found.add("kept", &kept, json!({"kept_keys": loss.kept_keys}));
     found.add("lost", &count_of_lost(loss), json!({"lost": loss.lost}));
     for keys in loss.lost.iter().take(MAX_LISTED) {
@@ -125,9 +137,11 @@ fn count_of_lost(loss: &Loss) -> String {
     let named = loss.lost.iter().filter(|keys| keys.is_one()).count();
     match (named, loss.lost.len() - named) {
         (0, 0) => "no key".to_owned(),
-        (1, 0) => "1 key:".to_owned(),
-        (_, 0) => format!("{named} keys:"),
+        (_, 0) => format!("{}:", output::keys(named)),
         (0, _) => "the keys that cannot be read in these ranges:".to_owned(),
-        _ => format!("{named} keys, and those that cannot be read in these ranges:"),
+        _ => format!(
+            "{}, and those that cannot be read in these ranges:",
+            output::keys(named)
+        ),
     }
 }

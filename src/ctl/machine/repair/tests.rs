@@ -3,7 +3,9 @@
 
 use super::facts::{Base, ChosenBackup, DamageFacts};
 use super::plan::plan;
-use crate::ctl::machine::samples::{self, assert_steps};
+use crate::ctl::machine::samples;
+use crate::ctl::machine::step_names::assert_steps;
+use crate::format::checksum::WRONG_ROWS;
 use crate::fs::names::DataDir;
 
 /// `free` is the space for the copy of a backup, if one is needed.
@@ -32,21 +34,31 @@ fn a_service_is_stopped_for_the_rebuild_and_started_even_without_damage() {
     stopped.is_up = false;
     let cases: [(_, _, &[&str]); 5] = [
         (Some(&running), None, &[]),
-        (Some(&stopped), None, &["Stop", "Start", "Check its"]),
+        (Some(&stopped), None, &["Stop", "Start", "AwaitNode"]),
         (
             Some(&running),
             damage(None),
-            &["Stop", "Check the Raft log, and set", "Start", "Check its"],
+            &["Stop", "Rebuild", "Start", "AwaitNode"],
         ),
         (
             Some(&running),
             damage(Some(100)),
-            &["Stop", "Check the Raft log, and put", "Start", "Check its"],
+            &["Stop", "Rebuild", "Start", "AwaitNode"],
         ),
-        (None, damage(None), &["Check the Raft log"]),
+        (None, damage(None), &["Rebuild"]),
     ];
     for (own, damage, steps) in cases {
         assert_steps(&plan(&dir, own, damage).unwrap(), steps);
     }
     assert!(plan(&dir, Some(&running), damage(Some(99))).is_err());
+}
+
+#[test]
+fn accepting_is_offered_only_for_what_an_edit_can_cause() {
+    for (cause, is_offered) in [(WRONG_ROWS, true), ("Rowid 7 out of order", false)] {
+        let mut damage = damage(None).unwrap();
+        damage.cause = format!("page 3 has a wrong checksum, and {cause}");
+        let plan = plan(&DataDir::new("/data"), None, Some(damage)).unwrap();
+        assert_eq!(plan.text().contains("--accept"), is_offered, "{cause}");
+    }
 }

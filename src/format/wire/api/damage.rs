@@ -53,7 +53,9 @@ impl Damage {
         let repair = RepairCommand::new(command.to_owned(), self.log_meets_backup != Some(false));
         match self.repair {
             Repair::Repairing if self.obstacle.is_none() => None,
-            Repair::Repairing => Some(NodeState::WaitingForCopy { repair }),
+            Repair::Repairing => Some(NodeState::WaitingForCopy {
+                repair: command.to_owned(),
+            }),
             Repair::NoSoundMember => Some(NodeState::ServingCorruptData { repair }),
             Repair::GaveUp => Some(NodeState::CorruptAgain),
         }
@@ -76,10 +78,10 @@ impl fmt::Display for Damage {
                     (true, false) => "what it can read, and takes no writes",
                     (true, true) => "only stale reads, and takes no writes",
                 };
-                write!(
-                    f,
-                    "No member has an intact copy{why}, so this node serves {limits}"
-                )?;
+                if self.obstacle.is_some() {
+                    write!(f, "No member has an intact copy{why}. ")?;
+                }
+                write!(f, "This node serves {limits}")?;
             }
             Repair::GaveUp => f.write_str(
                 "The corruption came back after each repair, so this node has given up and serves \
@@ -108,7 +110,7 @@ impl fmt::Display for Repaired {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = OffsetDateTime::from_unix_timestamp(self.ended_at.cast_signed());
         let at = rfc3339(at.unwrap_or(OffsetDateTime::UNIX_EPOCH));
-        write!(f, "was damaged until {at}, when {}", self.how)
+        write!(f, "recovered from corruption at {at} ({})", self.how)
     }
 }
 

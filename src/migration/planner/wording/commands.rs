@@ -1,54 +1,54 @@
-//! The shell commands in the messages. None removes data, and none replaces a file.
+//! The commands in the messages. None removes data. The shell is only for the files of a migration, on
+//! which no command of `aspenctl` works.
 
 use std::path::{Path, PathBuf};
 
 use crate::config;
-use crate::fs::names::DataDir;
+use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::planner::obstacle::NodeFiles;
 use crate::migration::planner::request::ConfiguredNode;
 
-/// The commands that begin a new cluster with a node's state machine.
+/// The command that begins a new cluster with a node's own state machine.
 pub(super) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
     let state = std::path::absolute(&files.state).unwrap_or_else(|_| files.state.clone());
-    restore_in_place_of(durable::parent(&files.log), &state, node)
+    restore_in(
+        durable::parent(&files.log),
+        &state,
+        node.id,
+        peer_of(node).as_deref(),
+    )
 }
 
-/// The commands that replace the files in `dir` by a new cluster with the state machine `from`. They
-/// move nothing until the restore has succeeded: otherwise the next start could find no data and begin
-/// empty. The directory itself stays: it may be a mount point, or a link to another disk.
-pub(super) fn restore_in_place_of(dir: &Path, from: &Path, node: &ConfiguredNode) -> String {
+/// The command that replaces the files in `dir` by a new cluster with the state machine `from`.
+pub(super) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
     let dir = DataDir::new(dir).absolute();
-    let new = durable::unused_name(dir.path().join("restored"));
-    let restore = restore_into(&new, from, node);
-    let set_aside = set_node_aside(dir.path());
-    let [dir, new] = [dir.path(), &new].map(shell_quote::path);
-    format!("{restore} && {set_aside} && mv {new}/* {dir} && rmdir {new}")
+    let [from, dir] = [from, dir.path()].map(shell_quote::path);
+    let command =
+        format!("aspenctl restore --from {from} --replace --data-dir {dir} --node-id {id}");
+    match peer.filter(|peer| config::is_address(peer)) {
+        Some(peer) => format!("{command} --peer {}", shell_quote::word(peer)),
+        None => command,
+    }
 }
 
-/// The command that begins a new cluster with the state machine `from` in `dir`, which has no data.
-pub(super) fn restore_into(dir: &Path, from: &Path, node: &ConfiguredNode) -> String {
-    // The address at which peers reach this node, if known. The listen address may be a wildcard.
-    let listen = node.peer_listen.to_string();
-    let configured = node.members.get(&node.id);
-    let mut known = configured.into_iter().chain([&listen]);
-    let peer = known.find(|address| config::is_address(address));
-    let peer = peer.map_or_else(String::new, |peer| {
-        format!(" --peer {}", shell_quote::word(peer))
-    });
-    let [from, dir] = [from, dir].map(shell_quote::path);
-    let id = node.id;
-    format!("aspenctl restore --from {from} --data-dir {dir} --node-id {id}{peer}")
+/// The address at which peers reach `node`, if known. The listen address may be a wildcard.
+pub(super) fn peer_of(node: &ConfiguredNode) -> Option<String> {
+    let configured = node.members.get(&node.id).cloned();
+    let mut known = configured.into_iter().chain([node.peer_listen.to_string()]);
+    known.find(|address| config::is_address(address))
 }
 
-/// The commands that move the files of the node in `dir` into a new directory.
+/// The commands that move the files of the legacy node in `dir` into a new directory.
 pub(super) fn set_node_aside(dir: &Path) -> String {
-    // The status line of `systemctl status` may lose backslashes.
-    const OWN_FILES: &str = "'(' -name 'state-machine.*' -o -name 'raft-log.*' -o -name 'memory-snapshot.*' -o -name metadata.redb -o -name recoveries.jsonl ')'";
     let dir = DataDir::new(dir).absolute();
-    let to = new_directory(dir.path());
-    let dir = shell_quote::path(dir.path());
-    format!("mkdir {to} && find -H {dir} -maxdepth 1 {OWN_FILES} -exec mv -t {to} {{}} +")
+    let mut own = durable::list(dir.path()).unwrap_or_default();
+    own.retain(|name| {
+        name == names::LEGACY_METADATA || names::is_data_file(&name.to_string_lossy())
+    });
+    own.sort();
+    let files = Vec::from_iter(own.iter().map(|name| dir.path().join(name)));
+    set_files_aside(dir.path(), &files)
 }
 
 /// The commands that move `database` into a new directory. Its write-ahead log goes with it: SQLite

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use super::commands::{set_files_aside, set_node_aside};
-use crate::format::advice::{NodeState, RepairCommand, next_step};
+use super::commands::{restore_in, set_files_aside, set_node_aside};
+use crate::format::advice::{MissingData, NewCluster, NodeState, RepairCommand, next_step};
 use crate::format::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{OpenError, SCHEMA_DAMAGED};
@@ -15,7 +15,7 @@ use crate::fs::{durable, shell_quote};
 use crate::migration::planner::contents::identity_in;
 use crate::migration::planner::data_files::log_of;
 use crate::migration::planner::decide::inspect::InspectError;
-use crate::migration::planner::signs_of_data::is_legacy_node;
+use crate::migration::planner::signs_of_data::{Signs, is_legacy_node, nightly_backups};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::{MigrationError, history};
 use crate::os::exit::Exit;
@@ -75,6 +75,19 @@ pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
             | NodeState::LostLegacyMember { .. }
     );
     loses_nothing.then(|| next_step(&state))
+}
+
+/// The next step if `aspenctl repair` can rebuild the state machine `path`.
+pub(super) fn repair_of(path: &Path) -> Option<String> {
+    let state = state_without(path);
+    matches!(
+        state,
+        NodeState::CorruptState {
+            repair: RepairCommand::Lossless(_),
+            ..
+        }
+    )
+    .then(|| next_step(&state))
 }
 
 /// The next step if there is no [`lossless_recovery`], and `path` belongs to a node.
@@ -166,16 +179,69 @@ fn without_state(dir: &DataDir, state: &Path) -> Option<NodeState> {
     let last_backup = stored_index(log.records.get(LAST_BACKUP_INDEX).map(Vec::as_slice));
     let last_backup = last_backup.max(history::last_entry_in_backup(dir));
     let has_source = log.purged.map(|purged| purged.index) <= last_backup;
-    Some(NodeState::CorruptState {
-        repair: RepairCommand::new(shell_quote::repair(dir.path()), has_source),
-        has_other_members: is_of_member(&log),
+    Some(recovery(dir, state, &log, has_source))
+}
+
+/// The state of a node that cannot use the file `state`. `has_source` says whether a repair would work.
+pub(crate) fn recovery(
+    dir: &DataDir,
+    state: &Path,
+    log: &StoredLog,
+    has_source: bool,
+) -> NodeState {
+    let has_other_members = is_of_member(log);
+    let may_have_keys = durable::metadata(state).is_ok_and(|file| file.len() > 0);
+    if has_source || has_other_members || may_have_keys {
+        let repair = RepairCommand::new(shell_quote::repair(dir.path()), has_source);
+        return NodeState::CorruptState {
+            repair,
+            has_other_members,
+        };
+    }
+    after_total_loss(dir, log)
+}
+
+/// The state of a single node that can be neither repaired nor salvaged. It is left with its best backup.
+pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
+    let Ok(Some(identity)) = identity_in(log) else {
+        return NodeState::Missing(MissingData::NothingLeft);
+    };
+    let id = identity.node_id;
+    let mut files = Signs::around(&dir.absolute(), id, &[]).state_files();
+    files.extend(
+        nightly_backups().filter(|file| file.cluster.as_ref() == Some(&identity.cluster_id)),
+    );
+    let own = log
+        .committed_members()
+        .and_then(|mut stored| stored.membership.nodes.remove(&id));
+    let restore = |from: &Path| {
+        restore_in(
+            dir.path(),
+            from,
+            id,
+            own.as_ref().map(|own| own.addr.as_str()),
+        )
+    };
+    NodeState::Missing(match files.iter().max_by_key(|file| file.applied) {
+        Some(file) => MissingData::BackupLeft(NewCluster {
+            data: file.with_loss(),
+            restore: restore(&file.path),
+        }),
+        None => MissingData::OnlyLogLeft {
+            dir: dir.path().display().to_string(),
+            restore: restore(Path::new("BACKUP")),
+        },
     })
 }
 
 /// Whether `log`, which is not a legacy one, shows that its node has other members.
 pub(crate) fn is_of_member(log: &StoredLog) -> bool {
     let identity = identity_in(log).ok().flatten();
-    has_other_members(log, identity.map(|identity| identity.node_id))
+    let id = identity.map(|identity| identity.node_id);
+    // The nodes that it has met may have been removed since.
+    let is_left_alone =
+        || matches!(log.latest_members(), Ok(Some(members)) if members.nodes.keys().eq(&id));
+    has_other_members(log, id) && !is_left_alone()
 }
 
 fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<NodeState> {
@@ -214,7 +280,7 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
         Some((state.metadata_without_ttls().ok()?, state))
     });
     let (metadata, state) = states.max_by_key(|(it, _)| it.last_applied.map(|id| id.index))?;
-    let applied = metadata.last_applied?;
+    metadata.last_applied?;
     let members = metadata.membership?.membership.nodes;
     if members.len() > 1 && metadata.cluster.is_some() {
         return Some(NodeState::LostMember);
@@ -226,7 +292,11 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
     if state.commit() == CommitChoice::BeforeTorn {
         return None;
     }
-    let id = members.keys().next()?;
+    let (id, own) = members.first_key_value()?;
+    if metadata.cluster.is_some() && state.path() == dir.sqlite() {
+        let command = restore_in(dir.path(), state.path(), *id, Some(&own.addr));
+        return Some(NodeState::CorruptLogOfSingleNode { id: *id, command });
+    }
     let mut files = vec![log.to_owned(), names::raft_log_wal(log)];
     if metadata.cluster.is_none() && matches!(state.newest_record(), Ok(None)) {
         // With this file, a start would look for the legacy node's log.
@@ -234,8 +304,7 @@ fn without_log(dir: &DataDir, log: &Path) -> Option<NodeState> {
     }
     Some(NodeState::CorruptLogOfSingleNode {
         id: *id,
-        applied: applied.to_string(),
-        set_aside: set_files_aside(dir.path(), &files),
+        command: set_files_aside(dir.path(), &files),
     })
 }
 

@@ -21,7 +21,11 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
     let advice = |wrong_file, data: Option<&str>| {
         advice_for(MissingData::FilesDoNotFit {
             wrong_file,
-            members: members_of(durable::parent(&files.log)),
+            members: match members_of(durable::parent(&files.log)) {
+                // The log may be the wrong file, from a time when the node was alone.
+                Members::Alone if node.join || node.members.len() > 1 => Members::Aspen,
+                members => members,
+            },
             new_cluster: data.map(|data| NewCluster {
                 data: data.to_owned(),
                 restore: restore(files, node),
@@ -57,12 +61,17 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
         ),
         Misfit::StateTooOld { applied, purged } => {
             let has_file = applied.is_some() || files.backend != Backend::Memory;
+            // An older redb file is usually a rollback, whose newer data is still there.
+            let repair = match files.backend {
+                Backend::Sqlite => damage::repair_of(&files.state),
+                _ => None,
+            };
             let data = "this state machine, without what was written after it";
             format!(
                 "the state machine has applied up to {}, but the log {log} was purged up to \
                  {purged}: the entries between are gone. {}",
                 describe(*applied),
-                advice(older_state(files), has_file.then_some(data))
+                repair.unwrap_or_else(|| advice(older_state(files), has_file.then_some(data)))
             )
         }
         Misfit::OtherValues { applied, entry } => format!(
@@ -90,7 +99,7 @@ pub(crate) fn other_cluster(found: &str, recorded: &str, log: &Path, restore: &s
         log.display(),
         advice_for(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::ForeignState,
-            members: Members::Aspen,
+            members: members_of(durable::parent(log)),
             new_cluster: Some(NewCluster {
                 data: THIS_STATE_MACHINE.to_owned(),
                 restore: restore.to_owned(),
@@ -118,20 +127,16 @@ fn older_state(files: &NodeFiles) -> WrongFile {
     }
 }
 
-pub(super) fn log_missing(members: &[u64], files: &NodeFiles, node: &ConfiguredNode) -> String {
+pub(super) fn log_missing(members: &[u64], files: &NodeFiles) -> String {
     format!(
-        "the Raft log {} is missing, and the state machine belongs to a cluster of the nodes \
-         {}: this node has forgotten what it promised the others, and could undo confirmed \
-         writes. {}",
+        "the Raft log {} is missing, and without it this node must not vote in its cluster of the \
+         nodes {}. {}",
         files.log.display(),
         ids(members),
         advice_for(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::MissingLog,
             members: Members::Aspen,
-            new_cluster: Some(NewCluster {
-                data: "this data".to_owned(),
-                restore: restore(files, node),
-            }),
+            new_cluster: None,
         })
     )
 }

@@ -2,12 +2,10 @@
 
 use std::path::Path;
 
-use super::commands::{restore_in_place_of, restore_into};
-use super::{damage, listed, members_of};
+use super::commands::{peer_of, restore_in};
+use super::{CORRUPTION, damage, listed, members_of, own_log};
 use crate::format::Kind;
-use crate::format::advice::{
-    MissingData, NewCluster, NodeState, RepairCommand, WrongFile, next_step,
-};
+use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -51,8 +49,8 @@ pub(super) fn data_elsewhere(
 ) -> String {
     let dir = dir.absolute();
     format!(
-        "{} is missing, but there are signs of data: {}. No empty store was made. To start empty \
-         on purpose, create the file {}. {}",
+        "{} is missing, but there are signs of data: {}. The node does not start empty \
+         unless you create the file {}. {}",
         state.display(),
         listed(&signs.paths()),
         dir.start_empty().display(),
@@ -68,41 +66,55 @@ pub(super) fn purged_log(
     node: &ConfiguredNode,
 ) -> String {
     let dir = &dir.absolute();
-    let signs = Signs::around(dir, node.id, &[]);
-    let fits = |file: &StateFile| !file.is_backup && file.applied >= Some(purged.index);
-    let files = signs.state_files();
-    let state = match (
-        files.iter().find(|file| fits(file)),
-        damage::state_without(&dir.sqlite()),
-    ) {
-        (Some(file), _) => NodeState::Missing(MissingData::CopyFitsLog {
+    if let Some(repair) = damage::repair_of(&dir.sqlite()) {
+        return format!("{problem}. {repair}");
+    }
+    let files = Signs::around(dir, node.id, &[]).state_files();
+    let fits = |file: &&StateFile| !file.is_backup && file.applied >= Some(purged.index);
+    let state = match (files.iter().find(fits), own_log(dir.path())) {
+        (Some(file), log) => NodeState::Missing(MissingData::CopyFitsLog {
             file: file.path.display().to_string(),
-            put_back: put_back(file, dir),
-        }),
-        (
-            None,
-            repairable @ NodeState::CorruptState {
-                repair: RepairCommand::Lossless(_),
-                ..
+            put_back: if log.is_some() && file.kind == Kind::Sqlite {
+                format!(
+                    "{} --from {}",
+                    shell_quote::repair(dir.path()),
+                    shell_quote::path(&file.path)
+                )
+            } else {
+                put_back(file, dir)
             },
-        ) => repairable,
+        }),
+        (None, Some(log)) if !damage::is_of_member(&log) => damage::after_total_loss(dir, &log),
         (None, _) => NodeState::Missing(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::MissingState,
             members: members_of(dir.path()),
-            new_cluster: files.first().map(|file| NewCluster {
-                data: with_loss(file),
-                restore: restore_in_place_of(dir.path(), &file.path, node),
-            }),
+            new_cluster: files.first().map(|file| restore_of(file, dir, node)),
         }),
     };
     format!(
-        "{problem}, but the log {} was purged up to {purged}, so it cannot be made again from the log alone. \
-         Other signs of data: {}. To start empty on purpose, move the files in {} away. {}",
-        dir.raft_log().display(),
-        listed(&signs.paths()),
-        dir.path().display(),
+        "{problem}, and the Raft log was purged up to {purged}. {}",
         next_step(&state)
     )
+}
+
+/// The database was removed under a running node, which has left its write-ahead log. `None` if the
+/// directory has another state machine, or no log of this release.
+pub(super) fn removed_database(dir: &DataDir, node: &ConfiguredNode) -> Option<String> {
+    if durable::exists(&dir.redb()) {
+        return None;
+    }
+    let problem = format!("{CORRUPTION}: {} is missing", dir.sqlite().display());
+    match own_log(dir.path())?.purged {
+        Some(purged) => Some(purged_log(dir, &problem, purged, node)),
+        None => Some(format!("{problem}. {}", damage::repair_of(&dir.sqlite())?)),
+    }
+}
+
+fn restore_of(file: &StateFile, dir: &DataDir, node: &ConfiguredNode) -> NewCluster {
+    NewCluster {
+        data: file.with_loss(),
+        restore: restore_in(dir.path(), &file.path, node.id, peer_of(node).as_deref()),
+    }
 }
 
 fn data_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> MissingData {
@@ -117,32 +129,14 @@ fn data_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> Miss
             put_back: put_back(file, dir),
         },
         (None, Some(file)) if file.is_backup => {
-            let log = dir.raft_log();
-            let restore = match durable::exists(&log) || durable::exists(&names::raft_log_wal(&log))
-            {
-                true => restore_in_place_of,
-                false => restore_into,
-            };
-            MissingData::BackupLeft(NewCluster {
-                data: with_loss(file),
-                restore: restore(dir.path(), &file.path, node),
-            })
+            MissingData::BackupLeft(restore_of(file, dir, node))
         }
         (None, Some(file)) => MissingData::OlderCopyLeft {
-            data: with_loss(file),
+            data: file.with_loss(),
             put_back: put_back(file, dir),
         },
         (None, None) => MissingData::NothingLeft,
     }
-}
-
-fn with_loss(file: &StateFile) -> String {
-    let applied = file.applied.map(|index| format!(" (entry {index})"));
-    format!(
-        "{}{}, without what was written after it",
-        file.path.display(),
-        applied.unwrap_or_default()
-    )
 }
 
 /// The commands that make `file` the state machine of `dir`, together with the files that were

@@ -17,9 +17,10 @@ pub(crate) mod settings;
 
 use std::path::{Path, PathBuf};
 
+use super::decide::plan::StartRefusal;
 use super::obstacle::{Misfit, NodeFiles, StartObstacle};
 use super::request::ConfiguredNode;
-use super::signs_of_data::is_legacy_node;
+use super::stored_log::StoredLog;
 use crate::format::advice::Members;
 use crate::format::redb::header::Header;
 use crate::fs::durable;
@@ -66,6 +67,10 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         StartObstacle::Unwritable { paths, database } => {
             files::unwritable(dir, &paths, database.as_deref())
         }
+        StartObstacle::Files(why @ StartRefusal::OrphanedCompanions, inventory) => {
+            missing_state::removed_database(dir, node)
+                .unwrap_or_else(|| files::explain(why, dir, &inventory).to_string())
+        }
         StartObstacle::Files(why, inventory) => files::explain(why, dir, &inventory).to_string(),
         StartObstacle::MisnamedDatabase(why, in_the_way) => {
             files::explain_misnamed(why, dir, in_the_way).to_string()
@@ -88,7 +93,7 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         StartObstacle::Misfit(why, files) => {
             format!("{CORRUPTION}: {}", misfit::explain(&why, &files, node))
         }
-        StartObstacle::LogMissing { members, files } => misfit::log_missing(&members, &files, node),
+        StartObstacle::LogMissing { members, files } => misfit::log_missing(&members, &files),
         StartObstacle::SetBack {
             disorder,
             peer,
@@ -150,15 +155,22 @@ pub(crate) fn as_migration_error(obstacle: StartObstacle, dir: &DataDir) -> Migr
     }
 }
 
-/// The commands that begin a new cluster with a node's state machine.
+/// The command that begins a new cluster with a node's state machine.
 pub(crate) fn restore_command(files: &NodeFiles, node: &ConfiguredNode) -> String {
     commands::restore(files, node)
 }
 
+/// The Raft log in `dir`, if it can be read and is not a legacy one.
+fn own_log(dir: &Path) -> Option<StoredLog> {
+    let log = StoredLog::peek(&DataDir::new(dir).raft_log()).ok()?;
+    (!log.is_legacy()).then_some(log)
+}
+
 fn members_of(dir: &Path) -> Members {
-    match is_legacy_node(dir) {
-        true => Members::Legacy,
-        false => Members::Aspen,
+    match own_log(dir) {
+        Some(log) if damage::is_of_member(&log) => Members::Aspen,
+        Some(_) => Members::Alone,
+        None => Members::Legacy,
     }
 }
 

@@ -98,8 +98,8 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
         ),
         StartWarning::DamagedRows => {
             "The state machine is damaged, or somebody has edited it. The \
-            node starts degraded: a member repairs itself, and operate/disaster-recovery.md has \
-            the ways out for a single node"
+            node starts degraded: a member repairs itself, and `aspenctl status` says what \
+            a single node needs"
                 .to_owned()
         }
         StartWarning::TtlsEnded(keys) => ttls_ended(*keys),
