@@ -10,6 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, tim
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, record_members, reload};
+use crate::format::wire::api::answers::without_node_id;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;
@@ -147,7 +148,9 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     if status.membership == "removed" {
         return "Not a member of its cluster".to_owned();
     }
-    let mut notes = Vec::from_iter(what_it_waits_for(&status));
+    let mut notes =
+        Vec::from_iter(problem_of(&status).map(|problem| format!("Degraded: {problem}")));
+    notes.extend(what_it_waits_for(&status));
     if let Some(signs) = app_state.signs_of_data() {
         notes.push(format!("Empty, although there are signs of data: {signs}"));
     }
@@ -159,6 +162,26 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
         return format!("Ready: {serves}");
     }
     format!("{}; {serves}", notes.join(". "))
+}
+
+/// The line that goes with `READY=1`. [`status_line`] adds the details a moment later.
+pub(super) fn first_status_line(url: &str, node: &Node) -> String {
+    let status = node.status();
+    let is_degraded = status.integrity.damage.is_some() || problem_of(&status).is_some();
+    let state = if is_degraded { "Degraded" } else { "Ready" };
+    format!("{state}: {} on {url}", status.backend)
+}
+
+/// Why the node refuses writes, or may have wrong data although it has found no corruption.
+fn problem_of(status: &RaftStatus) -> Option<&str> {
+    let problems = [
+        &status.full,
+        &status.locked,
+        &status.stalled,
+        &status.difference,
+    ];
+    let first = problems.into_iter().flatten().next()?;
+    Some(without_node_id(first, status.node_id))
 }
 
 /// Why a node that has started cannot serve its clients yet.

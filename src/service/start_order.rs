@@ -36,7 +36,7 @@ use super::progress::StartStage;
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments, api_protection, node_options, stop};
+use super::{Lifecycle, NodeArguments, api_protection, node_options, serve, stop};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -350,7 +350,7 @@ impl Lifecycle {
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
         let url = format!("{scheme}://{address}");
-        let ready = format!("Ready: {backend} on {url}");
+        let ready = serve::first_status_line(&url, &node);
         // Flush the text log before `READY=1`. An error here is a panic, which is logged already.
         let _ = blocking(telemetry::flush_unless_stuck).await;
         self.notify.ready(&ready);

@@ -16,6 +16,13 @@ pub use super::members::{Member, Members};
 /// helps then, so `aspenctl` looks for these words.
 pub(crate) const NEWCOMER_UNREACHABLE: &str = "must run and wait to be added";
 
+/// A `problem` of node `id` without its "on node ID, ", for a place that names the node already.
+pub(crate) fn without_node_id(problem: &str, id: u64) -> &str {
+    problem
+        .strip_prefix(&format!("on node {id}, "))
+        .unwrap_or(problem)
+}
+
 /// An answer that is an error.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Failure {
