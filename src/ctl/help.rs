@@ -127,7 +127,7 @@ const RECOVERY: &[Entry] = &[
     ),
     local(
         "new-cluster",
-        &["aspenctl new-cluster --data-dir /var/lib/aspen --peer db1:7000"],
+        &["aspenctl new-cluster --data-dir /var/lib/aspen"],
     ),
 ];
 

@@ -20,7 +20,7 @@ use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
 use super::verify_backup;
-use crate::config::visible_path;
+use crate::config::{is_address, visible_path};
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
@@ -36,7 +36,9 @@ use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
 use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::progress::Control;
+use crate::migration::summary::DataSummary;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
 use crate::typed::standard_stream;
@@ -88,9 +90,9 @@ pub(crate) struct NewClusterOptions {
     /// The data directory of the surviving node
     #[arg(long, value_name = "DIR", value_parser = visible_path().try_map(standard_stream::refuse))]
     data_dir: PathBuf,
-    /// The address at which the other nodes will reach this node
-    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address, default_value = DEFAULT_PEER_LISTEN)]
-    peer: String,
+    /// The address at which the other nodes will reach this node [default: its present address]
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::ctl::parse_address)]
+    peer: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -275,8 +277,8 @@ fn print_next_steps(
         "Node {id} is the only member of the new cluster {}.\n\n\
          To put it into service:\n  \
          1. Start it with node.id = {id}{settings} on {},\n     \
-            or on the directory to which you move these files\n  \
-         2. Back it up: no backup of the former cluster can serve aspenctl repair\n  \
+            or on the directory to which you move these files (systemctl start aspen-node)\n  \
+         2. Back it up, because a repair cannot use older backups (systemctl start aspen-backup)\n  \
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
             {change_address_first}Each former member must be replaced.\n     \
             {}\n\n\
@@ -364,9 +366,14 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
         Some(snapshot) if is_installed(&dir, snapshot)? => Some(snapshot),
         _ => None,
     };
+    let peer = options
+        .peer
+        .clone()
+        .or_else(|| stored_address(&dir, node_id));
+    let peer = peer.unwrap_or_else(|| DEFAULT_PEER_LISTEN.to_owned());
     let missing = "writes that were answered and had not reached this node";
     let question = format!(
-        "Node {node_id} of cluster {cluster_id} is going to be the only member of a new cluster.\n\
+        "Node {node_id} of cluster {cluster_id} is going to be the only member of a new cluster, at {peer}.\n\
          What may be missing: {missing}.\n\
          The other nodes of the old cluster must never be started on their data again."
     );
@@ -377,14 +384,27 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     let from = format!("cluster {cluster_id}");
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     recovery.append_to_history(&dir)?;
-    let founded = raft::found_cluster(&log, applied, node_id, &options.peer, &recovery)?;
+    let founded = raft::found_cluster(&log, applied, node_id, &peer, &recovery)?;
     drop(locked);
     if json {
         let (id, at) = (&founded.cluster_id, founded.at.index);
         output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at }))?;
         return Ok(true);
     }
-    print_next_steps(&founded, &options.data_dir, &options.peer, "")
+    print_next_steps(&founded, &options.data_dir, &peer, "")
+}
+
+/// The peer address of member `id`. A corrupt state machine must not keep the log from telling.
+fn stored_address(dir: &DataDir, id: u64) -> Option<String> {
+    let in_log = || {
+        StoredLog::peek(&dir.raft_log())
+            .ok()?
+            .latest_members()
+            .ok()?
+    };
+    let in_state = || Some(DataSummary::read(dir).ok()??.membership);
+    let address = in_state().or_else(in_log)?.nodes.remove(&id)?.addr;
+    is_address(&address).then_some(address)
 }
 
 /// Whether the state machine in `dir` is the snapshot whose last entry is `snapshot`. This command
