@@ -151,6 +151,11 @@ impl UnitFacts {
         UnitSettings::read(self.files()).located_at(self.file.as_ref())
     }
 
+    /// What systemd has logged about the failure of its latest start.
+    pub(super) fn complaints(&self) -> Option<String> {
+        journal(&format!("INVOCATION_ID={}", self.invocation), "notice")
+    }
+
     /// The last lines that its latest start has logged, or else what systemd has logged about it.
     pub(super) fn last_words(&self) -> String {
         let by_program = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
