@@ -170,10 +170,7 @@ fn hint(status: u16, code: &str, message: &str) -> &'static str {
         (400, _) if message.contains("unknown field") => {
             "; the node is older than aspenctl: upgrade it"
         }
-        (_, "no_leader") => {
-            "; bring the other nodes back, or, if quorum is lost for good, see aspenctl \
-             new-cluster --help"
-        }
+        (_, "no_leader") => "; if this lasts, `aspenctl status` says what to do",
         _ => "",
     }
 }
@@ -188,8 +185,8 @@ fn no_answer(why: &str) -> String {
              longer, give a larger --timeout"
         ),
         false => format!(
-            "no node answers: {why}; check that a node runs at each address, or name others with \
-             --endpoint"
+            "no node answers: {why}; check that a node runs at each address (for a service, `aspenctl \
+             status` on its machine says why not), or name others with --endpoint"
         ),
     }
 }

@@ -95,7 +95,8 @@ enum CtlCommand {
     /// Show the state of every member
     ///
     /// It shows the role, version, backend, applied entries and lag of each member, and names each
-    /// problem with the next step. Exits 1 if anything is wrong.
+    /// problem with the next step. Run it first, whatever is wrong: if this machine's node is down, it
+    /// says why. Exits 1 if anything is wrong, and 69 if no node answers.
     Status,
     /// Print the value of a key
     ///
@@ -406,10 +407,10 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
             .timeout
             .map(|it| it.saturating_add(watch::POLL_SECONDS));
     }
-    let client = || Client::new(&connection);
+    let client = || Client::new(&connection, machine::environment::of_local_node);
     require_no_connection_for_local_work(arguments)?;
     let is_well = match &arguments.command {
-        CtlCommand::Status => cluster::status(&client()?, json),
+        CtlCommand::Status => machine::status::run(&connection, json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
         CtlCommand::Put(options) => keys::put(&client()?, options, json),
         CtlCommand::Watch(options) => watch::watch(&client()?, options, json),

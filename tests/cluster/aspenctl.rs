@@ -94,8 +94,10 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys()
 fn status_exits_with_0_while_all_members_are_up_and_names_a_member_that_is_down() {
     let mut cluster = ready_cluster();
     let all = until_printed(|| ctl(&cluster, &[1, 2, 3], &["status"], ""), 0, "");
-    assert_eq!(all.lines().count(), 4, "{all}");
-    assert!(all.lines().all(|line| line.len() <= 80), "{all}");
+    assert_eq!(all.lines().count(), 5, "{all}");
+    let data = format!("node 1 has 0 keys in {}\n", cluster.data(1).display());
+    assert!(all.ends_with(&data), "{all}");
+    assert!(all.lines().take(4).all(|line| line.len() <= 80), "{all}");
     until_printed(|| ctl(&cluster, &[1, 2, 3], &["digest"], ""), 0, "");
     let down = cluster.others(cluster.leader())[0];
     let survivors: Vec<_> = (1..=3).filter(|id| *id != down).collect();

@@ -12,6 +12,7 @@ pub(crate) mod maintenance;
 pub(crate) mod restore;
 pub(crate) mod rolling_restart;
 pub(crate) mod salvage;
+pub(crate) mod status;
 pub(crate) mod verify_backup;
 pub(super) mod wait_migration;
 pub(crate) mod watch;

@@ -463,7 +463,7 @@ mod tests {
             cacert: None,
             timeout: None,
         };
-        let client = Client::new(&connection).unwrap();
+        let client = Client::new(&connection, Vec::new).unwrap();
         let options = RollingOptions {
             restart: None,
             dry_run: true,

@@ -19,7 +19,7 @@ use ureq::http::Response;
 use super::endpoints::{self, Endpoints};
 use super::request::{Sender, Wait, require_success};
 use super::tls::{ClientTls, LocalCertificate};
-use super::token::BearerToken;
+use super::token::{BearerToken, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::ctl::error::CtlError;
@@ -58,8 +58,11 @@ struct Seen {
 }
 
 impl Client {
-    pub(crate) fn new(connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        Self::for_endpoints(Endpoints::of(connection)?, connection)
+    pub(crate) fn new(
+        connection: &ConnectionOptions,
+        environment: ReadEnvironment,
+    ) -> Result<Self, CtlError> {
+        Self::for_endpoints(Endpoints::of(connection, environment)?, connection)
     }
 
     /// Asks the node on this machine that has these settings.

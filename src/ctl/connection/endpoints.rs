@@ -8,7 +8,7 @@ use std::path::Path;
 use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
-use super::token::BearerToken;
+use super::token::{BearerToken, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::config::{self, ConfigError};
@@ -47,19 +47,23 @@ impl Endpoints {
         }
     }
 
-    pub(crate) fn of(connection: &ConnectionOptions) -> Result<Self, CtlError> {
-        let mut lists = with_those_before_the_command(&connection.endpoints);
-        if lists.is_empty() {
-            let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
-            let named = named.to_string_lossy().into_owned();
-            lists.extend(Some(named).filter(|list| !address::split_list(list).is_empty()));
-        }
+    /// Whether the command is for the node on this machine.
+    pub(crate) fn are_local(connection: &ConnectionOptions) -> bool {
+        named_lists(connection).is_empty()
+    }
+
+    /// `environment` is that of the node on this machine.
+    pub(crate) fn of(
+        connection: &ConnectionOptions,
+        environment: ReadEnvironment,
+    ) -> Result<Self, CtlError> {
+        let lists = named_lists(connection);
         let token = connection.token_file.as_deref().map(BearerToken::from_file);
         let token = token.transpose()?;
         let mut found = Self::default();
         if lists.is_empty() {
-            let variables = Vec::from_iter(std::env::vars_os());
-            found = local_node(Path::new(config::DEFAULT_FILE), &variables)?;
+            found = local_node(Path::new(config::DEFAULT_FILE), &environment())?;
+            found.token.read_again_in(environment);
         }
         for list in &lists {
             let mut named = address::split_list(list);
@@ -76,6 +80,17 @@ impl Endpoints {
         found.token = token.unwrap_or(found.token);
         Ok(found)
     }
+}
+
+/// The lists of endpoints on the command line, or else in the environment.
+fn named_lists(connection: &ConnectionOptions) -> Vec<String> {
+    let mut lists = with_those_before_the_command(&connection.endpoints);
+    if lists.is_empty() {
+        let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
+        let named = named.to_string_lossy().into_owned();
+        lists.extend(Some(named).filter(|list| !address::split_list(list).is_empty()));
+    }
+    lists
 }
 
 /// Completes an endpoint without a scheme. A token does not leave the machine unencrypted unless

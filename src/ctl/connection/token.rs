@@ -1,6 +1,7 @@
 //! The token that requests carry. A command may run for longer than its token is valid, so the token
 //! is read again when a node refuses it.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -12,13 +13,16 @@ use crate::ctl::error::CtlError;
 use crate::typed::standard_stream::{self, or_standard_input};
 use crate::typed::{secret, words};
 
+/// Reads the variables of the node on this machine.
+pub(crate) type ReadEnvironment = fn() -> Vec<(OsString, OsString)>;
+
 #[derive(Default)]
 enum TokenSource {
     /// Or a pipe, which can be read only once.
     #[default]
     Nothing,
     File(PathBuf),
-    LocalNode,
+    LocalNode(ReadEnvironment),
 }
 
 #[derive(Default)]
@@ -48,9 +52,13 @@ impl BearerToken {
     pub(super) fn of_local_node(http: &HttpSection) -> Self {
         let token = http.admin_token.as_ref().or(http.token.as_ref());
         Self {
-            source: TokenSource::LocalNode,
+            source: TokenSource::LocalNode(|| std::env::vars_os().collect()),
             current: Mutex::new(token.map(|it| it.reveal().to_owned())),
         }
+    }
+
+    pub(super) fn read_again_in(&mut self, environment: ReadEnvironment) {
+        self.source = TokenSource::LocalNode(environment);
     }
 
     pub(super) fn current(&self) -> Option<String> {
@@ -62,9 +70,9 @@ impl BearerToken {
         let token = match &self.source {
             TokenSource::Nothing => return None,
             TokenSource::File(path) => read_token(path).ok()?,
-            TokenSource::LocalNode => {
+            TokenSource::LocalNode(environment) => {
                 let file = config::DEFAULT_FILE.as_ref();
-                let loaded = config::LoadedConfig::of_local_node(std::env::vars_os(), file).ok()?;
+                let loaded = config::LoadedConfig::of_local_node(environment(), file).ok()?;
                 Self::of_local_node(&loaded.settings.http).current()?
             }
         };

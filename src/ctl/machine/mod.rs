@@ -15,11 +15,13 @@
 //! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
 //!   into a member's settings, and `reports` makes a plan of what the members answer.
 //! - `figures` and `summary` describe the data, before and after a command.
+//! - `environment` finds this machine's node for all commands, and `status` says why it is down.
 //! - `backend_choice` edits the files that choose redb.
 
 mod backend_choice;
 pub(super) mod cluster;
 mod drop_ins;
+pub(super) mod environment;
 mod executor;
 mod facts;
 mod figures;
@@ -43,6 +45,7 @@ pub(super) mod rotate;
 #[cfg(test)]
 mod samples;
 mod service;
+pub(super) mod status;
 #[cfg(test)]
 mod step_names;
 mod steps;

@@ -60,7 +60,7 @@ fn a_removed_node_as_the_first_endpoint_is_not_mistaken_for_the_cluster() {
 }
 
 #[test(slow)]
-fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
+fn without_a_majority_stale_reads_work_and_the_status_names_the_recovery() {
     let mut cluster = ready_cluster();
     let left = cluster.leader();
     put(cluster.address(left), "key", "value");
@@ -88,6 +88,17 @@ fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     assert_eq!(printed(&ctl(&["list", "--stale"]), 0), "key\tvalue\n");
     let exported = "{\"key\":\"key\",\"value\":\"value\"}\n";
     assert_eq!(printed(&ctl(&["export", "-", "--stale"]), 0), exported);
+
+    let (_, command) = status.split_once("run: aspenctl ").expect(&status);
+    let mut words = Vec::from_iter(command.lines().next().unwrap().split(' '));
+    words.push("--yes");
+    cluster.stop(left);
+    assert_eq!(common::ctl(&words).code, 0);
+    assert!(value(cluster.start(left), "key").is_some());
+    assert_eq!(
+        cluster.status(left)["members"][0]["address"],
+        cluster.peer_address(left)
+    );
 }
 
 #[test(slow)]

@@ -1,0 +1,406 @@
+//! `aspenctl status`: the members as they report themselves, and each problem with its next step.
+
+use std::collections::BTreeSet;
+
+use indicatif::HumanCount;
+use serde::Serialize;
+use serde_json::json;
+
+use super::cluster::{differences, is_ready, or_dash};
+use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
+use crate::ctl::connection::discover_members::{ReachableNode, Survey};
+use crate::ctl::error::CtlError;
+use crate::ctl::output;
+use crate::format::advice::{NodeState, next_step};
+use crate::format::limits::LARGE_WAL_BYTES;
+use crate::format::wire::api::answers::{LiveMigration, Member, Members, without_node_id};
+use crate::fs::shell_quote;
+
+fn seconds(milliseconds: u64) -> String {
+    format!("{:.1} s", milliseconds as f64 / 1000.0)
+}
+
+/// Prints one line for each member, and for each other node that answers. Lag, last contact and
+/// address come from the list of members; so does the role of a member that does not answer.
+/// Returns `false` if there is a problem. `local_service` explains an endpoint that does not answer.
+pub(crate) fn status(
+    client: &Client,
+    local_service: impl Fn() -> Option<String>,
+    json: bool,
+) -> Result<bool, CtlError> {
+    let (mut survey, mut problems) = match Survey::of(client) {
+        // No list of members would be true of both clusters.
+        Err(error @ CtlError::Clusters(_)) => (Survey::default(), vec![error.to_string()]),
+        survey => (survey?, Vec::new()),
+    };
+    let data = count_keys(client, &mut survey);
+    let ready = ready_nodes(client, &survey);
+    for failure in survey.failed_endpoints(client) {
+        problems.push(failure);
+        problems.extend(local_service());
+    }
+    problems.extend(problems_of_cluster(&survey));
+    problems.extend(survey.local_certificate_problem(client));
+    let no_members = Members::default();
+    let member_list = survey.members.as_ref().unwrap_or(&no_members);
+    let ids = member_list.members.iter().map(|member| member.id);
+    let ids: BTreeSet<u64> = ids.chain(survey.nodes.keys().copied()).collect();
+    let (mut rows, mut unasked) = (Vec::new(), Vec::new());
+    for id in ids {
+        let node = survey.nodes.get(&id);
+        let node = node.map(|node| (node, ready.contains(&id)));
+        let member = member_list.members.iter().find(|member| member.id == id);
+        let node_problems = match node {
+            Some((node, ready)) => {
+                problems_of_node(node, ready, member.is_some(), member_list.leader)
+            }
+            None => problem_of_silent_node(&survey, member_list.leader, id, member)
+                .into_iter()
+                .chain(survey.certificate_problem_of(id))
+                .collect(),
+        };
+        if node.is_none() && node_problems.is_empty() {
+            // The leader reports no problem with this node. Probably its API is only closed to this
+            // machine, as it is by default.
+            unasked.push(format!(
+                "node {id} could not be asked: {}",
+                survey.why_no_answer(id)
+            ));
+        }
+        problems.extend(
+            node_problems
+                .iter()
+                .map(|problem| format!("node {id} {problem}")),
+        );
+        rows.push(row(id, member_list.leader, member, node));
+    }
+    let notes: Vec<_> = survey.nodes.values().flat_map(notes_on_damage).collect();
+    if json {
+        output::json(&json!({
+            "leader": member_list.leader,
+            "members": rows,
+            "problems": problems,
+            "unasked": unasked,
+            "notes": notes,
+        }))?;
+    } else {
+        print_table(rows)?;
+        if let Some(data) = &data {
+            output::line(data)?;
+        }
+        for problem in &problems {
+            output::line(&format!("! {problem}"))?;
+        }
+        for (id, node) in &survey.nodes {
+            if let Some(running @ LiveMigration { error: None, .. }) = &node.status.live_migration {
+                output::line(&format!("(node {id} is {running})"))?;
+            }
+        }
+        for note in notes.iter().chain(&unasked) {
+            output::line(&format!("({note})"))?;
+        }
+    }
+    Ok(problems.is_empty())
+}
+
+/// Has one of the endpoints count its keys, and describes its data. Its new status replaces the old one,
+/// because a count may find corruption.
+fn count_keys(client: &Client, survey: &mut Survey) -> Option<String> {
+    let mut nodes = survey.nodes.values_mut();
+    let node = nodes.find(|node| client.endpoints().contains(&node.endpoint))?;
+    // A node before 0.7.0 tells neither its directory nor its keys.
+    let dir = node.status.storage.data_dir.clone()?;
+    node.status = client
+        .ask_one(&node.endpoint, HttpRequest::get("/status?keys"))
+        .ok()?;
+    let keys = node
+        .status
+        .storage
+        .keys
+        .map(|keys| output::keys(HumanCount(keys)));
+    Some(format!(
+        "node {} has {} in {dir}",
+        node.status.node_id,
+        keys.as_deref().unwrap_or("its data")
+    ))
+}
+
+fn print_table(rows: Vec<MemberRow>) -> Result<(), CtlError> {
+    let cells: Vec<_> = rows.into_iter().map(MemberRow::cells).collect();
+    let headings = [
+        "ID", "ROLE", "READY", "VERSION", "STORAGE", "APPLIED", "LAG", "HEARD", "ADDRESS",
+    ];
+    output::table(headings, &cells)
+}
+
+/// The IDs of the nodes that are ready.
+fn ready_nodes(client: &Client, survey: &Survey) -> BTreeSet<u64> {
+    let nodes = survey.nodes.values();
+    let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
+    let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
+    let ready = survey.nodes.keys().zip(ready);
+    let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
+    ready.map(|(id, _)| *id).collect()
+}
+
+/// What is no problem now, but may become one.
+fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
+    let id = node.status.node_id;
+    let integrity = &node.status.integrity;
+    let mut notes = Vec::new();
+    if let Some(repaired) = integrity.history.recent_repair()
+        && integrity.damage.is_none()
+    {
+        notes.push(format!(
+            "node {id} {repaired}; unless you know the cause, check its disk"
+        ));
+    }
+    if integrity.page_checksums == Some(false) {
+        let mut note =
+            format!("node {id} has no page checksums, so it could serve a corrupt value");
+        // A corrupt node refuses to compact, and its repair adds them.
+        if integrity.damage.is_none() {
+            note.push_str(". To add them, run on that node: aspenctl compact");
+        }
+        notes.push(note);
+    }
+    // A member has the others, and a damaged node refuses to make a backup.
+    let needs_backup = integrity.damage.is_none() && node.status.members.len() == 1;
+    if needs_backup && integrity.log_meets_backup == Some(false) {
+        notes.push(format!(
+            "node {id} has no recent backup, so a repair would not be possible. {}",
+            next_step(&NodeState::NoRecentBackup)
+        ));
+    }
+    notes
+}
+
+/// What is wrong with the cluster as a whole.
+fn problems_of_cluster(survey: &Survey) -> Vec<String> {
+    let mut problems = Vec::new();
+    for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
+        let (id, why) = (status.node_id, status.barred.as_ref());
+        let why = why.unwrap_or(&status.membership);
+        problems.push(format!("{endpoint} also runs as node {id}: {why}"));
+    }
+    if let Some(Members {
+        leader: None,
+        members,
+    }) = &survey.members
+    {
+        problems.push(without_leader(survey, members));
+    }
+    // Each member compares itself with all that it reaches, so most report the same.
+    let lists = survey.nodes.values().filter(|node| node.is_member());
+    let differences: BTreeSet<_> = lists
+        .flat_map(|node| differences(&node.status.members))
+        .collect();
+    problems.extend(differences);
+    problems
+}
+
+/// Names the node with the most up-to-date log, because only that one may begin a new cluster.
+fn without_leader(survey: &Survey, members: &[Member]) -> String {
+    let mut text = "no node leads: nothing can be written".to_owned();
+    let answering = || survey.nodes.values().map(|node| &node.status);
+    let Some(best) = answering()
+        .filter(|status| status.is_member())
+        .max_by_key(|status| status.last_log())
+    else {
+        return text;
+    };
+    let id = best.node_id;
+    text += &format!(
+        "; the most up-to-date log among the members that answer is that of node {id}, up to entry {}",
+        or_dash(best.last_log_index)
+    );
+    if answering().any(|status| status.barred.is_some()) {
+        text += ", unless a barred node reports that a member has lost confirmed writes";
+    }
+    let voters = members.iter().filter(|member| member.voter).count();
+    // With a quorum, this is an election or a network problem, and a new cluster would be a mistake.
+    if answering()
+        .filter(|status| status.membership == "voter")
+        .count()
+        <= voters / 2
+    {
+        let data_dir = shell_quote::word(best.storage.data_dir.as_deref().unwrap_or("DIR"));
+        text += &format!(
+            ".\n  {}",
+            next_step(&NodeState::LostQuorum { id, data_dir })
+        );
+    }
+    text
+}
+
+/// One row of `aspenctl status`.
+#[derive(Serialize)]
+struct MemberRow {
+    id: u64,
+    role: String,
+    ready: Option<bool>,
+    version: Option<String>,
+    backend: Option<String>,
+    data_dir: Option<String>,
+    /// Only one node counts them.
+    keys: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    live_migration: Option<LiveMigration>,
+    last_applied: Option<u64>,
+    lag: Option<u64>,
+    last_heard_ms: Option<u64>,
+    address: Option<String>,
+}
+
+fn row(
+    id: u64,
+    leader: Option<u64>,
+    member: Option<&Member>,
+    node: Option<(&ReachableNode, bool)>,
+) -> MemberRow {
+    let status = node.map(|(node, _)| &node.status);
+    let role = match (leader == Some(id), member, status) {
+        (true, _, _) => "leader".to_owned(),
+        (_, None, Some(status)) => status.membership.clone(),
+        (_, _, Some(status)) => status.role.clone(),
+        (_, Some(member), _) => member.membership().to_owned(),
+        _ => "-".to_owned(),
+    };
+    // A barred node may have lost the entries that the leader counts as acknowledged.
+    let barred = status.is_some_and(|status| status.barred.is_some());
+    MemberRow {
+        id,
+        role,
+        ready: node.map(|(_, ready)| ready),
+        version: status.map(|status| status.version.clone()),
+        backend: status.map(|status| status.storage.backend.clone()),
+        data_dir: status.and_then(|status| status.storage.data_dir.clone()),
+        keys: status.and_then(|status| status.storage.keys),
+        live_migration: status.and_then(|status| status.live_migration.clone()),
+        last_applied: status.and_then(|status| status.last_applied),
+        lag: member.and_then(|member| member.lag).filter(|_| !barred),
+        last_heard_ms: member.and_then(|member| member.last_heard_ms),
+        address: member.map(|member| member.address.clone()),
+    }
+}
+
+/// What is wrong with a node that answers.
+fn problems_of_node(
+    node: &ReachableNode,
+    ready: bool,
+    is_member: bool,
+    leader: Option<u64>,
+) -> Vec<String> {
+    let status = &node.status;
+    let id = status.node_id;
+    let mut problems = Vec::new();
+    match status.membership.as_str() {
+        "joining" if leader.is_none() => problems.push(
+            "is empty and waits to be added, because cluster.join is set or its legacy node never \
+             received an entry, but no leader is known. If its cluster runs, name a member with \
+             --endpoint; a legacy member needs the others' cluster.initial_members. If all nodes \
+             were emptied, restore a backup on one of them, or remove cluster.join and restart them \
+             to begin without data"
+                .to_owned(),
+        ),
+        // The node learns that it was added only with the data.
+        "joining" if is_member => problems.push(
+            "was added, but has no data yet. If that lasts, the leader's journal says why"
+                .to_owned(),
+        ),
+        "joining" => problems.push(format!(
+            "waits to be added: aspenctl members add {id} HOST:PORT"
+        )),
+        // `status.barred` is added below.
+        "barred" => {}
+        // The node may not know yet that it was removed.
+        _ if !is_member => {
+            problems.push("was removed: stop it, and leave it out of --endpoint".to_owned());
+        }
+        // These causes have lines of their own.
+        _ if status.integrity.damage.is_some() || leader.is_none() => {}
+        _ if !ready => problems.push("is not ready; see /readyz?verbose".to_owned()),
+        _ => {}
+    }
+    if let Some(signs) = &status.signs_of_data {
+        problems.push(format!(
+            "has started empty, although there are signs of data: {signs}. If that is its data, \
+             stop it before it takes writes, and check node.data_dir"
+        ));
+    }
+    let reported = [
+        &status.barred,
+        &status.disk_full,
+        &status.disk_stalled,
+        &status.storage_locked,
+        &status.integrity.problem(),
+        &status.members_differ,
+        &status.watchers_exhausted,
+        &status.failed,
+    ];
+    let reported = reported.into_iter().flatten();
+    problems.extend(reported.map(|problem| format!("reports: {}", without_node_id(problem, id))));
+    let failed = status.live_migration.iter().filter(|it| it.error.is_some());
+    problems.extend(failed.map(|failed| format!("reports: {failed}")));
+    if let Some(bytes) = status
+        .storage
+        .wal_bytes
+        .filter(|bytes| *bytes > LARGE_WAL_BYTES)
+    {
+        problems.push(format!(
+            "has a write-ahead log of {} MB: stop the long-running readers of the database, then run aspenctl \
+             checkpoint --endpoint {}",
+            bytes / 1_000_000,
+            node.endpoint
+        ));
+    }
+    problems
+}
+
+/// What is wrong with a node whose status could not be read. `None` if no problem is known: the
+/// node's API may merely be closed to this machine.
+fn problem_of_silent_node(
+    survey: &Survey,
+    leader: Option<u64>,
+    id: u64,
+    member: Option<&Member>,
+) -> Option<String> {
+    if let Some(CtlError::Refused {
+        status, message, ..
+    }) = survey.failure_of(id)
+    {
+        match status {
+            503 => return Some(format!("does not serve: {message}")),
+            // Members before release 0.7.0 do not compare their tokens.
+            401 | 403 => {
+                return Some(format!(
+                    "refuses a token that other members accept, or they need none: {message}"
+                ));
+            }
+            _ => {}
+        }
+    }
+    let member = member?;
+    match (member.reachable, member.last_heard_ms) {
+        (None | Some(false), _) if leader.is_none() => Some("does not answer".to_owned()),
+        (Some(false), Some(ms)) => Some(format!("has not answered the leader for {}", seconds(ms))),
+        (Some(false), None) => Some("has not answered since the leader was elected".to_owned()),
+        _ => None,
+    }
+}
+
+impl MemberRow {
+    fn cells(self) -> [String; 9] {
+        [
+            self.id.to_string(),
+            self.role,
+            or_dash(self.ready.map(|ready| if ready { "yes" } else { "no" })),
+            or_dash(self.version),
+            or_dash(self.backend),
+            or_dash(self.last_applied),
+            or_dash(self.lag),
+            or_dash(self.last_heard_ms.map(seconds)),
+            or_dash(self.address),
+        ]
+    }
+}

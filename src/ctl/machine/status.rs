@@ -1,0 +1,201 @@
+//! Adds to `aspenctl status` what systemd knows, if this machine's node does not answer. It changes nothing.
+
+use std::path::{Path, PathBuf};
+
+use super::service::PackagedService;
+use super::systemd::unit_file::UnitSettings;
+use super::systemd::{self, UnitFacts};
+use super::{drop_ins, environment};
+use crate::config::{DEFAULT_FILE, LoadedConfig};
+use crate::ctl::ConnectionOptions;
+use crate::ctl::commands::status::status;
+use crate::ctl::connection::client::Client;
+use crate::ctl::connection::endpoints::Endpoints;
+use crate::ctl::error::CtlError;
+use crate::fs::names::DataDir;
+use crate::fs::{durable, shell_quote};
+use crate::migration::planner::signs_of_data::NIGHTLY_BACKUPS;
+use crate::os::exit::Exit;
+use crate::telemetry::Chain;
+
+pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
+    let local_service = || {
+        if !Endpoints::are_local(connection) {
+            return None;
+        }
+        describe_services(&environment::local_service()?)
+    };
+    let client = Client::new(connection, environment::of_local_node);
+    let error = match client.and_then(|client| status(&client, local_service, json)) {
+        Err(
+            error @ (CtlError::Usage(_)
+            | CtlError::Refused {
+                status: 401 | 403, ..
+            }),
+        ) => return Err(error),
+        Err(error) => error,
+        done => return done,
+    };
+    let Some(services) = local_service() else {
+        return Err(error);
+    };
+    let failure = match &error {
+        CtlError::NoAnswer(_) => format!("no node answers: {}", error.node_message()),
+        error => Chain(error).to_string(),
+    };
+    Err(CtlError::Partial {
+        message: format!("{failure}\n{services}"),
+        exit: error.exit(),
+    })
+}
+
+/// Describes the service that was `asked`. If that is neither started nor enabled, the node may have another
+/// unit, and the advice to start this one would be wrong.
+fn describe_services(asked: &PackagedService) -> Option<String> {
+    let own = UnitFacts::of(&asked.unit()).ok()?;
+    let mut units = Vec::new();
+    if !is_in_use(&own) && asked.instance.is_none() {
+        units = UnitFacts::of_all(&systemd::service_names().ok()?).ok()?;
+        units.retain(|unit| is_in_use(unit) && runs_node(unit));
+    }
+    if units.is_empty() && own.load_state != "not-found" {
+        units.push(own);
+    }
+    let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked)));
+    (!texts.is_empty()).then(|| texts.join("\n"))
+}
+
+/// A legacy unit, which reports no readiness, may have failed when it was replaced.
+fn is_in_use(unit: &UnitFacts) -> bool {
+    unit.is_up() || unit.is_enabled || unit.active_state == "failed" && unit.reports_readiness
+}
+
+fn runs_node(unit: &UnitFacts) -> bool {
+    let settings = UnitSettings::read(unit.files());
+    settings
+        .last("ExecStart")
+        .is_some_and(|command| command.value.contains("/aspen-node"))
+}
+
+fn data_dir(unit: &UnitFacts) -> Option<PathBuf> {
+    let service = PackagedService::named(&unit.name)?;
+    let mut variables = environment::of_service(&service);
+    if variables.is_empty() {
+        return None;
+    }
+    variables.insert("STATE_DIRECTORY".into(), service.state_dir().into());
+    let loaded = LoadedConfig::of_local_node(variables, Path::new(DEFAULT_FILE)).ok()?;
+    Some(loaded.settings.node.data_dir)
+}
+
+fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
+    let mut lines = vec![format!("{} {}.", unit.name, state_of(unit))];
+    let dir = data_dir(unit);
+    if let Some(dir) = &dir {
+        lines[0] += &format!(" Its data directory is {}.", dir.display());
+    }
+    let reason = match unit.status_text.strip_prefix("Failed: ") {
+        Some(reason) => reason.to_owned(),
+        None if !unit.has_ended() => unit.status_text.clone(),
+        None if unit.active_state == "inactive" => String::new(),
+        // The node was killed, or never ran. What it has said last is no reason.
+        None => unit.complaints().unwrap_or_default(),
+    };
+    lines.extend(reason.lines().map(str::to_owned));
+    if durable::exists(&drop_ins::guard_file(&unit.name)) {
+        lines.push(
+            "An unfinished command of aspenctl keeps it from starting. Run that command again."
+                .into(),
+        );
+    } else if unit.exit_code == Exit::NoInput.code() && dir.is_some_and(|dir| has_lost_all(&dir)) {
+        let instance = PackagedService::named(&unit.name).and_then(|service| service.instance);
+        let backups = Path::new(NIGHTLY_BACKUPS).join(instance.unwrap_or_default());
+        lines.push(format!(
+            "No data is left there, so a start could begin empty. If the data is gone for good, see \"Lost \
+             disk\" in operate/disaster-recovery.md; on a single node, run: aspenctl restore --from \
+             {} --replace --unit {}",
+ shell_quote::path(&backups), shell_quote::word(&unit.name)
+        ));
+    } else if unit.has_ended() {
+        lines.extend(how_to_start(unit));
+    } else if unit.name != asked.unit() {
+        lines.push(match PackagedService::named(&unit.name) {
+            Some(service) => format!(
+                "To ask it, run: ASPEN_CONFIG={} aspenctl status",
+                shell_quote::path(&service.config_file())
+            ),
+            None => "To ask it, name its address with --endpoint.".to_owned(),
+        });
+    } else if unit.active_state == "active" {
+        lines.push("If it has another address, name that with --endpoint.".to_owned());
+    }
+    lines.join("\n  ")
+}
+
+/// Only root may look into the directory.
+fn has_lost_all(dir: &Path) -> bool {
+    let files = DataDir::new(dir).data_files();
+    nix::unistd::geteuid().is_root() && !files.iter().any(|file| durable::exists(file))
+}
+
+fn state_of(unit: &UnitFacts) -> &'static str {
+    match unit.active_state.as_str() {
+        "inactive" if unit.is_masked() => "is masked",
+        "inactive" => "is stopped",
+        "failed" => "has failed",
+        _ if unit.has_ended() => "has failed, and systemd keeps restarting it",
+        "activating" => "is starting",
+        "deactivating" => "is stopping",
+        _ => "is running",
+    }
+}
+
+/// `None` if systemd starts the node, or the command in the node's own message does.
+fn how_to_start(unit: &UnitFacts) -> Option<String> {
+    let name = shell_quote::word(&unit.name);
+    let has_exited_with = |exits: &[Exit]| exits.iter().any(|exit| exit.code() == unit.exit_code);
+    if unit.is_up() || has_exited_with(&[Exit::Data]) && unit.status_text.contains("aspenctl ") {
+        return None;
+    }
+    Some(if unit.is_masked() {
+        format!("To allow its start, run: systemctl unmask {name}")
+    } else if unit.active_state == "inactive"
+        || has_exited_with(&[Exit::Data, Exit::NoInput, Exit::Permission, Exit::Config])
+    {
+        format!("To start it, run: systemctl start {name}")
+    } else {
+        // After other failures, systemd has restarted it until it reached its limit of starts.
+        format!(
+            "To start it, run `systemctl reset-failed {name}`, and then: systemctl start {name}"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_to_start_is_given_only_where_it_works() {
+        for (state, exit_code, said, expected) in [
+            ("inactive", 0, "Stopping", Some("run: systemctl start")),
+            ("failed", 78, "Failed: a typo", Some("run: systemctl start")),
+            ("failed", 74, "Failed: no space", Some("reset-failed")),
+            ("failed", 65, "Failed: Run: aspenctl repair", None),
+            ("activating", 74, "Failed: no space", None),
+        ] {
+            let mut unit = UnitFacts::default();
+            unit.active_state = state.to_owned();
+            unit.exit_code = exit_code;
+            unit.status_text = said.to_owned();
+            let advice = how_to_start(&unit);
+            assert_eq!(advice.is_some(), expected.is_some(), "{said}");
+            assert!(
+                advice
+                    .unwrap_or_default()
+                    .contains(expected.unwrap_or_default()),
+                "{said}"
+            );
+        }
+    }
+}
