@@ -19,6 +19,7 @@ use crate::ctl::connection::client::Client;
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
+use crate::ctl::machine::environment;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PackagedService;
 use crate::ctl::output;
@@ -259,7 +260,8 @@ fn of_running_member() -> Result<ClusterFile, CtlError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Refusal::NotRoot.into());
     }
-    let loaded = LoadedConfig::of_local_node(std::env::vars_os(), Path::new(DEFAULT_FILE))?;
+    let loaded =
+        LoadedConfig::of_local_node(environment::of_local_node(), Path::new(DEFAULT_FILE))?;
     let service = PackagedService::with_config(loaded.file.as_deref());
     let mut file = of_member(&service, &loaded.settings)?;
     history::mark_as_current(&mut file);
