@@ -138,7 +138,8 @@ pub(crate) fn backup(
             .last_applied
             .map(|last| format!("; last applied entry: {}", last.index));
         let last = last.unwrap_or_default();
-        output::line(&format!("{path}: {} keys, verified{last}", verified.keys))?;
+        let keys = output::keys(verified.keys);
+        output::line(&format!("{path}: {keys}, verified{last}"))?;
         for old in &removed {
             output::line(&format!("removed {}", old.display()))?;
         }

@@ -306,7 +306,7 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
     match (json, deleted) {
         (true, _) => output::json(&json!({ "prefix": prefix, "deleted": deleted }))?,
         (false, 0) => output::stderr_line(&format!("aspenctl: no key begins with {prefix:?}")),
-        (false, _) => output::line(&format!("{deleted} keys deleted"))?,
+        (false, _) => output::line(&format!("{} deleted", output::keys(deleted)))?,
     }
     Ok(deleted > 0)
 }
@@ -399,7 +399,7 @@ pub(crate) fn export(
     }
     match json {
         true => output::json(&json!({ "exported": count }))?,
-        false => output::stderr_line(&format!("{count} keys exported")),
+        false => output::stderr_line(&format!("{} exported", output::keys(count))),
     }
     Ok(true)
 }

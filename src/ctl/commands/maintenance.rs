@@ -126,10 +126,11 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
         damaged.extend(done.damage.as_ref().map(|_| id));
         let result = match &done.damage {
             Some(cause) => format!("damaged: {cause}"),
-            None if accept => format!("{} keys accepted", done.keys),
+            None if accept => format!("{} accepted", output::keys(done.keys)),
             None => format!(
-                "{} keys checked in {} ms, no damage",
-                done.keys, done.milliseconds
+                "{} checked in {} ms, no damage",
+                output::keys(done.keys),
+                done.milliseconds
             ),
         };
         if !json {

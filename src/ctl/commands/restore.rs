@@ -195,9 +195,10 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     }
     let applied = applied.map_or("none".to_owned(), |id| id.to_string());
     output::line(&format!(
-        "Restored and verified {} keys from {}. Last applied entry: {applied}.\n\
+        "Restored and verified {} from {}. Last applied entry: {applied}.\n\
          What was written after the backup is lost.",
-        record.keys, name
+        output::keys(record.keys),
+        name
     ))?;
     let dir = shell_quote::path(data_dir);
     output::line(&format!(

@@ -71,7 +71,11 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             "exported": saved, "lost": lost, "suspect": salvaged.suspect, "matches_checksum": matches,
         }))?;
     } else {
-        output::line(&format!("{saved} keys saved in {}", path.display()))?;
+        output::line(&format!(
+            "{} saved in {}",
+            output::keys(saved),
+            path.display()
+        ))?;
         for keys in lost {
             output::line(&format!("lost: {keys}"))?;
         }

@@ -165,9 +165,9 @@ impl Candidate {
 
     fn describe(&self) -> String {
         format!(
-            "{}: {} keys, made at {}, cluster {}",
+            "{}: {}, made at {}, cluster {}",
             self.path.display(),
-            self.keys,
+            output::keys(self.keys),
             rfc3339(self.made_at),
             self.cluster.as_deref().unwrap_or("unknown")
         )

@@ -9,6 +9,7 @@ use super::refusal::Refusal;
 use crate::config::sections::Sections;
 use crate::config::settings::MigrationMode;
 use crate::ctl::error::CtlError;
+use crate::ctl::output;
 use crate::format::Kind;
 use crate::fs::names::parent;
 use crate::migration::summary::DataSummary;
@@ -35,9 +36,9 @@ pub(super) fn add_data(sheet: &mut FactSheet, data: &DataSummary) {
     } else {
         "redb"
     };
-    let keys = HumanCount(data.keys);
+    let keys = output::keys(HumanCount(data.keys));
     let text = format!(
-        "{keys} keys on {engine}, {} in {}",
+        "{keys} on {engine}, {} in {}",
         DecimalBytes(data.bytes),
         dir.display()
     );

@@ -45,7 +45,7 @@ async fn watch_majority(raft: &Raft, local: &LocalNode, election_timeout: Durati
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_LOST,
                 ASPEN_TERM = term,
-                "This node, {id}, was elected in term {term} and leads nobody: it has not heard \
+                "This node ({id}) was elected in term {term} and leads nobody: it has not heard \
                  from a majority for {:.1} s",
                 silence.as_secs_f64()
             ),
@@ -54,7 +54,7 @@ async fn watch_majority(raft: &Raft, local: &LocalNode, election_timeout: Durati
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_REGAINED,
                 ASPEN_TERM = term,
-                "This node, {id}, has a majority again and leads in term {term}"
+                "This node ({id}) has a majority again and leads in term {term}"
             ),
             _ => {}
         }
@@ -158,7 +158,7 @@ impl LastLogged {
                 MESSAGE_ID = events::LEADERSHIP_LOST,
                 ASPEN_LEADER = leader,
                 ASPEN_TERM = term,
-                "This node, {id}, is no longer the leader; the term is {term}"
+                "This node ({id}) is no longer the leader; the term is {term}"
             );
         }
         match leader {
@@ -167,7 +167,7 @@ impl LastLogged {
                 MESSAGE_ID = events::LEADERSHIP_GAINED,
                 ASPEN_LEADER = leader,
                 ASPEN_TERM = term,
-                "This node, {id}, leads in term {term}"
+                "This node ({id}) leads in term {term}"
             ),
             Some(leader) => tracing::info!(
                 target: "aspen::raft",
@@ -249,9 +249,9 @@ mod tests {
             [
                 " INFO aspen::raft: Node 2 leads in term 1",
                 " WARN aspen::raft: No leader is known; the term is 2",
-                " INFO aspen::raft: This node, 1, leads in term 2",
-                " INFO aspen::raft: This node, 1, leads in term 3",
-                " INFO aspen::raft: This node, 1, is no longer the leader; the term is 4",
+                " INFO aspen::raft: This node (1) leads in term 2",
+                " INFO aspen::raft: This node (1) leads in term 3",
+                " INFO aspen::raft: This node (1) is no longer the leader; the term is 4",
                 " INFO aspen::raft: Node 3 leads in term 4",
                 " WARN aspen::raft: No leader is known; the term is 5",
             ]

@@ -285,7 +285,7 @@ fn a_restore_chooses_by_the_last_entry_and_never_between_clusters() {
     back_up(&single_node(), "empty.db");
     let refused = restore();
     printed(&refused, 64);
-    for choice in ["complete.db: 1 keys", "empty.db: 0 keys"] {
+    for choice in ["complete.db: 1 key,", "empty.db: 0 keys"] {
         assert!(text(&refused).contains(choice), "{}", text(&refused));
     }
 }

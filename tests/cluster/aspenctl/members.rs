@@ -56,7 +56,7 @@ fn a_removed_node_as_the_first_endpoint_is_not_mistaken_for_the_cluster() {
     let dir = scratch();
     let backup = ["backup", dir.to_str().unwrap(), "--keep", "1"];
     printed(&ctl(&cluster, &[removed], &backup, ""), 75);
-    assert!(printed(&ctl(&cluster, &endpoints, &backup, ""), 0).contains(": 1 keys, verified"));
+    assert!(printed(&ctl(&cluster, &endpoints, &backup, ""), 0).contains(": 1 key, verified"));
 }
 
 #[test(slow)]

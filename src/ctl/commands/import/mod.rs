@@ -135,7 +135,7 @@ pub(crate) fn import(
             "{skipped} rows of {file} are not imported, for the reasons above; the other {imported} keys are"
         ))),
         Ok(()) if json => output::json(&json!({ "imported": imported })).map(|()| true),
-        Ok(()) => output::line(&format!("{imported} keys imported")).map(|()| true),
+        Ok(()) => output::line(&format!("{} imported", output::keys(imported))).map(|()| true),
     }
 }
 
