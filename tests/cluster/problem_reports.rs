@@ -77,7 +77,7 @@ fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
         0,
     );
     wait_for_readiness(address, false);
-    let expected = "This node was elected, but it has no quorum.";
+    let expected = "They wait until a majority of the voters reach each other";
     let none_serves = "Writes and linearizable reads are not served: ";
     assert_page_shows(address, &[expected, none_serves, "not ready"]);
 }
@@ -135,8 +135,8 @@ fn a_hung_disk_is_reported_and_so_is_its_recovery() {
     assert_eq!(health.status, 503, "{health:?}");
     let waits = "are blocked, and another node leads if one can: the disk does not answer";
     wait_for_log(&cluster, 1, waits, 0);
-    let notice = format!("Writes on this node wait: {expected}");
-    assert_page_shows(address, &[&notice, "degraded", "not ready"]);
+    let notice = "Writes on this node wait: the disk does not answer: ";
+    assert_page_shows(address, &[notice, "degraded", "not ready"]);
     drop(frozen);
     let waited = waiting.join().unwrap().status;
     assert!([200, 503, 504].contains(&waited), "{waited}");

@@ -99,6 +99,13 @@ fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     assert!(members.contains("leader, voter"), "{members}");
     assert!(text_of(&mut browser, "checks").contains("Write-ahead log"));
     assert_eq!(browser.value("document.title"), "Aspen node 1: leader");
+    assert!(text_of(&mut browser, "serving").starts_with("Health"));
+    assert!(text_of(&mut browser, "disk").starts_with("Keys\n1,2"));
+    let counts = "performance.getEntries().filter(entry => entry.name.endsWith('?keys')).length";
+    assert_eq!(
+        browser.value(&format!("{counts} <= 1 + performance.now() / COUNT_MS")),
+        true
+    );
     take_screenshots(&mut browser, "alone");
     assert_semantic_markup(&mut browser);
     browser.assert_no_errors();
@@ -233,12 +240,7 @@ fn every_node_shows_the_cluster_and_a_lost_majority() {
     let followers = cluster.others(leader);
     browser.set_viewport("light", 1280);
     browser.navigate(&format!("http://{}/", cluster.address(leader)));
-    browser.wait_for_text(&[
-        "healthy",
-        "ready",
-        "leader",
-        "goes on if 1 more voter fails",
-    ]);
+    browser.wait_for_text(&["healthy", "ready", "leader", "can lose 1 voter"]);
     for id in 1..=3 {
         let address = cluster.peer_address(id);
         browser.wait_for_text(&[&format!("node {id}"), &address]);
@@ -295,9 +297,12 @@ fn a_corrupt_single_node_shows_only_the_advice_for_that() {
     browser.wait_for_text(&["data is corrupt"]);
     assert!(text_of(&mut browser, "notices").contains("aspenctl repair"));
     let text = browser.text();
-    for wrong in ["different data", "Restart nothing", "aspenctl digest"] {
+    assert_eq!(text.matches("aspenctl repair").count(), 1, "{text}");
+    for wrong in ["different data", "are not served", "Migration", "`"] {
         assert!(!text.contains(wrong), "{text}");
     }
+    assert!(text_of(&mut browser, "node").contains("failed, "));
+    take_screenshots(&mut browser, "corrupt");
 }
 
 #[test(slow)]
@@ -361,6 +366,8 @@ fn a_full_disk_is_shown_with_advice_until_there_is_space_again() {
     // Less than the node keeps free of such a disk.
     disk.leave_free(6 << 20);
     browser.wait_for_text(&["degraded", "Writes are refused", "df -h"]);
+    assert_eq!(browser.text().matches("df -h").count(), 1);
+    assert!(node.wait_for_notification("STATUS=Degraded: the disk is nearly full"));
     take_screenshots(&mut browser, "full");
     disk.free_up();
     browser.until("document.getElementById('notices').innerText === ''");

@@ -4,6 +4,8 @@
 
 const POLL_MS = 2000;
 const HISTORY_POINTS = 150; // samples in the charts: five minutes
+const COUNT_MS = 60000; // between two counts of the keys, each of which reads them all
+const DAMAGED = "the state machine is damaged"; // how the node's messages about corruption begin
 const TOKEN = "aspen-token";
 
 const $ = (id) => document.getElementById(id);
@@ -47,14 +49,21 @@ function facts(list, pairs) {
   list.replaceChildren(...pairs.flatMap(([name, value]) => [element("dt", name), value instanceof Node ? value : element("dd", value)]));
 }
 
-// Text with commands between backticks, as the node writes them too.
-function richText(text, className) {
-  const made = element("p", null, className);
-  made.append(...text.split("`").map((part, place) => (place % 2 ? element("code", part) : part)));
+// A command whose line breaks between its words, and not after the dashes of an option.
+function command(text) {
+  const made = element("code");
+  made.append(...text.split(/( )/).map((word) => (word === " " ? word : element("span", word))));
   return made;
 }
 
-const GRADES = { healthy: "good", migrating: "warn", degraded: "warn", unhealthy: "bad" };
+// Text with commands between backticks, as the node writes them too.
+function richText(name, text, className) {
+  const made = element(name, null, className);
+  made.append(...text.split("`").map((part, place) => (place % 2 ? command(part) : part)));
+  return made;
+}
+
+const GRADES = { healthy: "good", migrating: "warn", degraded: "warn", unhealthy: "bad", corrupt: "bad" };
 
 function badges(...all) {
   $("badges").replaceChildren(...all.map(([text, grade]) => element("span", text, "badge " + (grade || ""))));
@@ -68,7 +77,7 @@ function notices(all) {
   const text = JSON.stringify(all);
   if (text === shownNotices) return;
   shownNotices = text;
-  $("notices").replaceChildren(...all.map(([words, grade]) => richText(words, "notice " + (grade || ""))));
+  $("notices").replaceChildren(...all.map(([words, grade]) => richText("p", words, "notice " + (grade || ""))));
 }
 
 function show(what) {
@@ -98,15 +107,20 @@ function lastBackup(status, samples) {
     if (id !== status.node_id && condition && condition.last_backup) kept.push([condition.last_backup, ", of node " + id]);
   }
   const [at, whose] = kept.reduce((newest, one) => (one[0] > newest[0] ? one : newest));
-  return at ? time(Math.max(1, nodeSeconds - at)) + " ago" + whose : "none known";
+  return at ? time(Math.max(1, nodeSeconds - at)) + " ago" + whose : element("dd", "none known", "warn");
+}
+
+function lastScrub(scrub) {
+  if (!scrub) return "none yet";
+  const when = time(Math.max(0, nodeSeconds - scrub.ended_at)) + " ago";
+  return scrub.damage ? element("dd", "failed, " + when, "bad") : when;
 }
 
 function node(status, samples) {
   $("name").textContent = "node " + status.node_id;
   document.title = "Aspen node " + status.node_id + ": " + status.role;
   const { seconds, total, failed } = status.requests;
-  const scrub = status.integrity.last_scrub;
-  const repair = status.integrity.history.last_repair;
+  const repair = !status.integrity.damage && status.integrity.history.last_repair;
   facts($("node"), [
     ["Version", status.version],
     ["Uptime", time(status.uptime_seconds)],
@@ -114,7 +128,7 @@ function node(status, samples) {
     ["Cluster ID", element("dd", status.cluster_id || "none yet", "id")],
     ["Address", location.host],
     ["Last backup", lastBackup(status, samples)],
-    ["Last scrub", scrub ? time(Math.max(0, nodeSeconds - scrub.ended_at)) + " ago" : "none yet"],
+    ["Last scrub", lastScrub(status.integrity.last_scrub)],
     ...(repair ? [["Last repair of corruption", time(Math.max(0, nodeSeconds - repair.ended_at)) + " ago: " + repair.how]] : []),
     ["Connections", count(value(samples, "aspen_http_connections")) + " of " + count(value(samples, "aspen_http_connections_limit"))],
     ["Error rate, last " + time(seconds), total ? share(failed, total) + " of " + count(total) : "no reads or writes"],
@@ -136,17 +150,28 @@ function node(status, samples) {
   ]);
 }
 
+// The last count of the keys, and the entry at which it was made.
+let counted = { at: -Infinity };
+
+async function statusWithRareCount() {
+  const isDue = performance.now() - counted.at >= COUNT_MS;
+  const status = await (await request(isDue ? "/status?keys" : "/status")).json();
+  if (isDue && status.storage) counted = { at: performance.now(), keys: status.storage.keys, applied: status.last_applied };
+  return status;
+}
+
 function disk(status, samples) {
+  const isCountOld = counted.applied !== status.last_applied;
   const free = value(samples, "aspen_disk_free_bytes");
   const size = value(samples, "aspen_disk_size_bytes");
   const sync = mean(samples, "aspen_log_sync_duration_seconds");
   facts($("disk"), [
+    ["Keys", counted.keys === undefined ? "not known" : count(counted.keys) + (isCountOld ? ", " + time((performance.now() - counted.at) / 1000) + " ago" : "")],
+    ["Directory", status.storage.data_dir],
     ["Backend", status.storage.backend],
     ["Database", bytes(status.storage.database_bytes)],
     ["Write-ahead log", bytes(status.storage.wal_bytes)],
     ["Raft log", bytes(status.storage.log_bytes)],
-    ["Purged up to", count(status.last_purged)],
-    ["Snapshot up to", count(status.snapshot)],
     ...(free === null ? [] : [["Free disk space", bytes(free) + " of " + bytes(size)]]),
     ...(sync === null ? [] : [["Raft log fsync, mean", latency(sync)]]),
   ]);
@@ -196,7 +221,7 @@ function tolerance(members) {
   if (voters.length < 2 || voters.some((member) => member.reachable === undefined || member.reachable === null)) return "";
   const spare = voters.filter((member) => member.reachable).length - Math.floor(voters.length / 2) - 1;
   if (spare === 0) return "If one more voter fails, nothing can be written.";
-  return spare > 0 ? "The cluster goes on if " + spare + " more voter" + (spare > 1 ? "s fail." : " fails.") : "";
+  return spare > 0 ? "The cluster can lose " + spare + (spare > 1 ? " voters" : " voter") + " and still serve." : "";
 }
 
 // Whether a member is up: the text of the badge, its grade, and details.
@@ -228,11 +253,16 @@ function members(status, all) {
   $("members-note").textContent = others ? "The lag and the reachability of members are known to the leader, node " + status.leader + "." : tolerance(status.members);
 }
 
-// The latest log messages that matter.
 const LEVELS = { error: "bad", warn: "warn" };
-function events(latest) {
+
+// The latest log messages. One that is about a present problem leaves the details to the notice.
+function events(latest, problems) {
+  const headlines = problems.map((problem) => problem.split(/: | \(/)[0]);
+  $("events").parentElement.hidden = latest.length === 0;
   rows("events", latest.map(({ at, level, message }) => {
-    const [cell, words] = [element("td"), element("span", message)];
+    const repeated = headlines.find((headline) => message.includes(headline));
+    const cell = element("td");
+    const words = richText("span", repeated ? message.split(repeated)[0] + repeated + " (see above)" : message);
     if (LEVELS[level]) words.prepend(element("span", level === "warn" ? "warning" : level, "badge " + LEVELS[level]), " ");
     cell.append(words);
     return [moment(at), cell];
@@ -250,8 +280,7 @@ function record(status) {
   const { migration } = status;
   const title = recordTitle(status);
   $("record-title").textContent = title;
-  $("record-none").hidden = migration !== null;
-  $("record").hidden = migration === null;
+  $("record").parentElement.hidden = migration === null || Boolean(status.live_migration);
   if (migration === null) return;
   rows("sides", [
     ["backend", migration.from, migration.to],
@@ -275,32 +304,32 @@ const MEMBERSHIP_ADVICE = {
   barred: (status) => "This node takes no part: " + status.barred,
 };
 
-const LOG = "`journalctl -t aspen-node -b -p warning`";
-const CHECKS = {
-  storage: ["Storage", "The node exits and is restarted. The journal has the reason: " + LOG],
-  raft: ["Quorum", "Writes and linearizable reads wait until a majority of the voters reach each other. See which nodes run, and what each says at `/readyz?verbose`."],
-  wal: ["Write-ahead log", "`fuser -v state-machine.db` lists the processes that may read an old state."],
-  lock: ["Lock", "Nothing is applied until the other process lets go of the database: end its transaction, or the process."],
-  disk: ["Disk", "Writes are accepted again once the disk has space and answers. Space: `df -h`, and move old backups to another machine. A disk that does not answer: `dmesg` and `iostat -x 1`."],
-  replication: ["Up to date", "Linearizable reads on this node wait until it has caught up. If it does not, its disk, processor or network is too slow for the load."],
-  data: ["Data", "The members hold different data. Restart nothing before you know which member is right: `aspenctl digest` names those that differ."],
-};
+const CHECKS = { data: "Data", storage: "Storage", disk: "Disk", raft: "Quorum", replication: "Up to date", wal: "Write-ahead log", lock: "Lock" };
 
-function checks(found, takesPart, isCorrupt) {
-  const items = Object.entries(CHECKS).filter(([key]) => found[key]).map(([key, [name, advice]]) => {
-    const check = found[key];
-    const item = element("li");
-    item.append(element("b", name), " ", element("span", check.status, "badge " + (GRADES[check.status] || "")));
-    if (check.bytes !== undefined) item.append(" ", bytes(check.bytes));
-    // A node that takes no part has its advice at the top.
-    if (check.status !== "healthy" && (takesPart || key !== "raft")) {
-      if (check.message) item.append(richText(check.message));
-      // The message of a corrupt node ends with its next step.
-      if (!isCorrupt || !["data", "storage"].includes(key)) item.append(richText(advice, "quiet"));
-    }
+// Only the results: the notices explain them.
+function checks(found, isCorrupt) {
+  $("checks").replaceChildren(...Object.entries(CHECKS).filter(([key]) => found[key]).map(([key, name]) => {
+    const result = isCorrupt && key === "data" ? "corrupt" : found[key].status;
+    const item = element("li", name + " ");
+    item.append(element("span", result, "badge " + (GRADES[result] || "")));
     return item;
-  });
-  $("checks").replaceChildren(...items);
+  }));
+}
+
+// What is wrong with this node, each as what it means, the node's own words, and the grade.
+function ownProblems(status, found) {
+  const { damage } = status.integrity;
+  return [
+    ["This node cannot go on: ", status.failed, "bad"],
+    ["This node's data is corrupt", damage && (found.data?.message || DAMAGED + " (" + damage.cause + ")"), "bad"],
+    ["Writes are refused: ", status.disk_full, "bad"],
+    ["Writes on this node wait: ", status.disk_stalled, "bad"],
+    ["Nothing is applied: ", status.storage_locked, "bad"],
+    ["The members hold different data: ", status.members_differ, "bad"],
+    ["Watches are refused: ", status.watchers_exhausted, "bad"],
+    ["Linearizable reads wait: ", status.behind, "warn"],
+    ["Reads may become slow: ", found.wal?.message, "warn"],
+  ].filter(([, words]) => words).map(([meaning, words, grade]) => [meaning, words.replace("on node " + status.node_id + ", ", ""), grade]);
 }
 
 // ---- Metrics
@@ -403,6 +432,7 @@ function chart([title, format, ...lines]) {
   const caption = element("figcaption");
   caption.append(element("b", title));
   const values = lines.flatMap(([, key]) => history.map((point) => point[key]).filter((v) => v !== null));
+  figure.hidden = values.length === 0;
   const end = round(Math.max(0, ...values));
   const svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", preserveAspectRatio: "none" });
   const y = (v) => HEIGHT - BOTTOM - (v / end) * (HEIGHT - TOP - BOTTOM);
@@ -514,7 +544,7 @@ async function refresh() {
     return;
   }
   const [status, ready, metrics] = await Promise.all([
-    request("/status").then((answer) => answer.json()),
+    statusWithRareCount(),
     request("/readyz?verbose").then((answer) => answer.json()),
     request("/metrics").then((answer) => answer.text()),
   ]);
@@ -533,19 +563,14 @@ async function refresh() {
     const { keys, seconds, backup } = status.migration;
     messages.push(["The migration is done: " + count(keys) + " keys copied and verified in " + time(seconds) + "." + (backup ? " The old data is kept as " + backup : ""), "good"]);
   }
-  if (status.failed) messages.push(["This node cannot go on: " + status.failed, "bad"]);
   const advice = MEMBERSHIP_ADVICE[status.membership];
   if (advice) messages.push([advice(status), "warn"]);
-  if (status.disk_full) messages.push(["Writes are refused: " + status.disk_full, "bad"]);
-  if (status.disk_stalled) messages.push(["Writes on this node wait: " + status.disk_stalled, "bad"]);
-  const damage = status.integrity.damage;
+  const isCorrupt = Boolean(status.integrity.damage);
   const found = ready.checks || health.checks || {};
-  if (damage) messages.push(["This node's data is corrupt: " + (found.data?.message || damage.cause), "bad"]);
-  if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
-  if (status.watchers_exhausted) messages.push(["Watches are refused: " + status.watchers_exhausted, "bad"]);
-  if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
+  const problems = ownProblems(status, found);
+  messages.push(...problems.map(([meaning, words, grade]) => [meaning + words.replace(DAMAGED, ""), grade]));
   const { total, failed } = status.requests;
-  if (failed > 4 && failed > total / 20) messages.push(["Many reads and writes fail on this node. `/metrics` counts them by their reason, as `aspen_http_errors_total`.", "bad"]);
+  if (problems.length === 0 && failed > 4 && failed > total / 20) messages.push(["Many reads and writes fail on this node. `/metrics` counts them by their reason, as `aspen_http_errors_total`.", "bad"]);
   const away = status.members.filter((member) => member.migrating).map((member) => member.id);
   if (away.length > 0) messages.push(["Node " + away.join(" and node ") + " migrates its data, and comes back by itself.", "warn"]);
   const silent = status.members.filter((member) => member.reachable === false && !member.migrating).map((member) => member.id);
@@ -553,22 +578,25 @@ async function refresh() {
     const serves = ready.status === "ready";
     messages.push(["Absent: node " + silent.join(", node ") + " (down, cut off or barred; see the recent events)." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);
   }
-  if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected, but it has no quorum.", "bad"]);
-  if (ready.status !== "ready" && !status.failed && !advice) {
-    messages.push(["Writes and linearizable reads are not served: " + ((ready.checks && ready.checks.raft && ready.checks.raft.message) || "the leader has no quorum"), "bad"]);
+  // Corruption and a hanging disk fail this check too, and have their notices already.
+  const unserved = found.raft?.message;
+  const isExplained = status.failed || advice || status.disk_stalled || unserved?.includes(DAMAGED);
+  if (unserved && !isExplained) {
+    messages.push(["Writes and linearizable reads are not served: " + unserved + ". They wait until a majority of the voters reach each other; `aspenctl status` says what to do.", "bad"]);
   }
   // A node that is healthy and serves nothing would seem to contradict itself.
-  const own = ready.status !== "ready" && health.status === "healthy" ? [] : [[health.status, GRADES[health.status]]];
-  badges(...own, [ready.status === "ready" ? "ready" : "not ready", ready.status === "ready" ? "good" : "bad"], [status.role]);
+  const standing = isCorrupt ? "corrupt" : health.status;
+  const own = ready.status !== "ready" && standing === "healthy" ? [] : [[standing, GRADES[standing]]];
+  const service = ready.status !== "ready" ? ["not ready", "bad"] : status.disk_full ? ["disk full", "bad"] : ["ready", "good"];
+  badges(...own, service, [status.role]);
   notices(messages);
   node(status, samples);
   disk(status, samples);
   charts();
   members(status, all);
-  events(status.events);
+  events(status.events, problems.map(([, words]) => words));
   record(status);
-  $("record").parentElement.hidden = Boolean(live);
-  checks(found, !advice, Boolean(damage));
+  checks(found, isCorrupt);
   show("serving");
   $("forget").hidden = !sessionStorage.getItem(TOKEN);
 }
