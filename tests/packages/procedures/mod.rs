@@ -5,6 +5,7 @@ mod changed_cluster;
 mod cluster_interruptions;
 mod clusters;
 mod credentials;
+mod emergencies;
 mod failures;
 mod guide;
 mod interruptions;
