@@ -172,11 +172,9 @@ fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>
     }
     let log = read_log(dir)?;
     if !durable::exists(&log.state) {
-        // A start rebuilds it from a whole log, but not beside its write-ahead log.
-        let has_remains = names::with_companions(&log.state)
-            .iter()
-            .any(|file| durable::exists(file));
-        return Ok((has_remains || !log.is_whole()).then(|| "it is missing".to_owned()));
+        // A repair from the whole log leaves this marker, and the rest to the next start.
+        let is_repaired = log.is_whole() && durable::exists(&dir.start_empty());
+        return Ok((!is_repaired).then(|| "it is missing".to_owned()));
     }
     match verify_backup::read_all(&log.state) {
         Ok(verified) if verified.is_empty() && log.is_whole() => Ok(None),

@@ -18,12 +18,13 @@ use super::lock::take_machine;
 use super::own_service::OwnService;
 use super::plan::FactSheet;
 use super::service::full_unit_name;
-use super::{summary, systemd};
+use super::{figures, systemd};
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::migration::summary::DataSummary;
 use crate::raft::Loss;
 use crate::typed::standard_stream;
 
@@ -99,16 +100,22 @@ fn repair(
             lost_keys = Some(Loss::file_in(aside).display().to_string());
         }
     }
-    let is_damaged = damage.is_some();
+    let aside = damage.as_ref().map(|damage| damage.aside.clone());
     let plan = plan::plan(dir, own, damage)?;
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
             Some(unit) if is_salvaged => format!("Done. {unit} serves the kept keys."),
-            Some(unit) if !is_damaged => format!("Done. {unit} serves."),
+            Some(unit) if aside.is_none() => format!("Done. {unit} serves."),
             Some(unit) => format!("Done. {unit} serves, with every write."),
             None => "Done. Start the node: it applies the rest of its Raft log.".to_owned(),
         });
-        summary::add_result(&mut sheet, dir);
+        if let Ok(Some(data)) = DataSummary::read(dir) {
+            figures::add_data(&mut sheet, &data);
+        }
+        if let Some(aside) = aside.filter(|aside| durable::exists(aside)) {
+            let path = aside.display().to_string();
+            sheet.add("set aside", &path, json!({"set_aside": path}));
+        }
         if let Some(file) = lost_keys {
             sheet.add("lost keys", &file, json!({"lost_keys_file": file}));
         }
