@@ -58,7 +58,7 @@ pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
     if !json && !left.is_empty() {
         let left = output::nodes(&left);
         output::line(&format!(
-            "Not compacted, because no --endpoint names them: {left}"
+            "Not compacted yet; run this command on the machine of each: {left}"
         ))?;
     }
     Ok(true)
