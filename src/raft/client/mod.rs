@@ -225,7 +225,8 @@ impl LeaderClient {
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
             let round_began = Instant::now();
-            let confirmed = timeout(remaining(REQUEST_TIME), async {
+            // Boxed, or the futures of the callers would nest deeper than the compiler allows.
+            let confirming = Box::pin(async {
                 match self.known_leader() {
                     KnownLeader::Unknown => Ok(None),
                     KnownLeader::Me => self.read_index(confirmation).await,
@@ -234,7 +235,8 @@ impl LeaderClient {
                     }
                 }
             });
-            match confirmed.await.unwrap_or(Err(RequestError::Timeout))? {
+            let confirmed = timeout(remaining(REQUEST_TIME), confirming).await;
+            match confirmed.unwrap_or(Err(RequestError::Timeout))? {
                 Some(upto) => {
                     self.wait_until_applied(upto, remaining(REQUEST_TIME))
                         .await?;

@@ -66,9 +66,10 @@ impl Link {
         message: Bytes,
         time_limit: Duration,
     ) -> Result<T, PeerError> {
-        let answer =
-            self.traffic
-                .timeout(time_limit, message.len(), self.http.unary(path, message));
+        let bytes = message.len();
+        // Boxed, or the futures of the callers would nest deeper than the compiler allows.
+        let request = Box::pin(self.http.unary(path, message));
+        let answer = self.traffic.timeout(time_limit, bytes, request);
         let answer = answer.await.ok_or_else(|| self.timeout())?;
         let answer = answer.map_err(|status| self.lost(status))?;
         decode(&answer).map_err(|error| self.invalid_answer(&error))

@@ -122,7 +122,7 @@ impl Node {
         scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
     ) -> Result<QueryResult, RequestError> {
         let wanted = Wanted::Page(range.clone());
-        let read = async {
+        let read = Box::pin(async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
                 self.0
                     .client
@@ -131,7 +131,7 @@ impl Node {
             }
             self.run_on(&SCANS, move |machine| scan(machine, &range))
                 .await
-        };
+        });
         match self.if_servable(consistency, read).await {
             Err(error) => self.read_elsewhere(error, wanted, consistency).await,
             found => found,
