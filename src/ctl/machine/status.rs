@@ -1,7 +1,10 @@
 //! Adds to `aspenctl status` what systemd knows, if this machine's node does not answer. It changes nothing.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use super::cluster::dialled;
+use super::facts::nodes::MachineFacts;
 use super::service::PackagedService;
 use super::systemd::unit_file::UnitSettings;
 use super::systemd::{self, UnitFacts};
@@ -53,8 +56,18 @@ pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, Ct
 /// unit, and the advice to start this one would be wrong.
 fn describe_services(asked: &PackagedService) -> Option<String> {
     let own = UnitFacts::of(&asked.unit()).ok()?;
+    let mut unpackaged = BTreeMap::new();
+    if is_root() {
+        unpackaged = describe_unpackaged(&MachineFacts::read(None).ok()?, asked);
+    }
+    if let Some(text) = unpackaged.remove(&own.name) {
+        return Some(text);
+    }
     let mut units = Vec::new();
     if !is_in_use(&own) && asked.instance.is_none() {
+        if !unpackaged.is_empty() {
+            return Some(Vec::from_iter(unpackaged.into_values()).join("\n"));
+        }
         units = UnitFacts::of_all(&systemd::service_names().ok()?).ok()?;
         units.retain(|unit| is_in_use(unit) && runs_node(unit));
     }
@@ -63,6 +76,56 @@ fn describe_services(asked: &PackagedService) -> Option<String> {
     }
     let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked)));
     (!texts.is_empty()).then(|| texts.join("\n"))
+}
+
+/// The legacy nodes, the unfinished upgrades and the kept units, by the name of the unit that is to serve.
+fn describe_unpackaged(
+    machine: &MachineFacts,
+    asked: &PackagedService,
+) -> BTreeMap<String, String> {
+    let mut texts = BTreeMap::new();
+    for node in machine.legacy_nodes() {
+        let name = &node.unit.name;
+        let mut text = format!("The legacy node {name} {}.", state_of(&node.unit));
+        if durable::exists(&DataDir::new(&node.data_dir).redb()) {
+            text += " Do not start or restart it on redb, which can lose writes.";
+        }
+        text += &format!(
+            "\n  To upgrade it, run: {}",
+            machine.command_for("upgrade", name)
+        );
+        texts.insert(name.clone(), text);
+    }
+    for note in &machine.notes {
+        let name = &note.legacy.unit;
+        if !note.is_complete {
+            let advice = format!(
+                "Run that command again, or: {}",
+                machine.command_for("upgrade", name)
+            );
+            let text = format!(
+                "The upgrade or rollback of {name} is unfinished. No write is lost.\n  {advice}"
+            );
+            texts.insert(note.new_unit(), text);
+        } else if note.keeps_unit()
+            && let Ok(unit) = UnitFacts::of(name)
+        {
+            let text = if unit.active_state == "active" {
+                format!(
+                    "{name} is running.\n  To ask it, run: aspenctl --endpoint {} status",
+                    dialled(note.listen)
+                )
+            } else {
+                describe(&unit, asked)
+            };
+            texts.insert(note.new_unit(), text);
+        }
+    }
+    texts
+}
+
+fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
 }
 
 /// A legacy unit, which reports no readiness, may have failed when it was replaced.
@@ -107,6 +170,9 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
             "An unfinished command of aspenctl keeps it from starting. Run that command again."
                 .into(),
         );
+    } else if unit.has_ended() && !is_root() {
+        // Only root can tell whether a start is safe.
+        lines.push("For the next step, run this command as root.".into());
     } else if unit.exit_code == Exit::NoInput.code() && dir.is_some_and(|dir| has_lost_all(&dir)) {
         let instance = PackagedService::named(&unit.name).and_then(|service| service.instance);
         let backups = Path::new(NIGHTLY_BACKUPS).join(instance.unwrap_or_default());
@@ -114,7 +180,8 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
             "No data is left there, so a start could begin empty. If the data is gone for good, see \"Lost \
              disk\" in operate/disaster-recovery.md; on a single node, run: aspenctl restore --from \
              {} --replace --unit {}",
- shell_quote::path(&backups), shell_quote::word(&unit.name)
+            shell_quote::path(&backups),
+            shell_quote::word(&unit.name)
         ));
     } else if unit.has_ended() {
         lines.extend(how_to_start(unit));
@@ -135,7 +202,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
 /// Only root may look into the directory.
 fn has_lost_all(dir: &Path) -> bool {
     let files = DataDir::new(dir).data_files();
-    nix::unistd::geteuid().is_root() && !files.iter().any(|file| durable::exists(file))
+    is_root() && !files.iter().any(|file| durable::exists(file))
 }
 
 fn state_of(unit: &UnitFacts) -> &'static str {

@@ -46,6 +46,44 @@ fn the_plan_says_how_the_node_is_operated() {
     });
 }
 
+/// Neither a start of the legacy program nor one of the empty packaged service is ever the advice.
+#[test]
+fn status_leads_to_a_node_behind_a_wrapper() {
+    on_host(|host| {
+        host.write(
+            "/opt/run",
+            "aspen-node --node-id 1 --data-dir /srv/kv --http-addr 127.0.0.1:8090",
+        );
+        let mut node = node_in(
+            host,
+            "/srv/kv",
+            "ExecStart=\nExecStart=/bin/sh /opt/run",
+            "",
+        );
+        node.port = 8090;
+        node.start();
+        host.dpkg("-i /root/this");
+        let assert_advice = |command| {
+            let printed = refused(host, "aspenctl status", 69);
+            assert!(printed.trim_end().ends_with(command), "{printed}");
+        };
+        host.ok("systemctl stop kv");
+        assert_advice(": aspenctl upgrade");
+        interrupt(host, KEEP, "step 4", false);
+        assert_advice("again, or: aspenctl upgrade");
+        node.ctl("upgrade");
+        assert_advice("aspenctl --endpoint 127.0.0.1:8090 status");
+        let repair = refused(host, "aspenctl repair --data-dir /srv/kv --yes", 75);
+        assert!(repair.contains("systemctl stop kv.service"), "{repair}");
+        host.ok("systemctl stop kv");
+        assert_advice("systemctl start kv.service");
+        assert!(
+            node.ctl("rollback")
+                .contains("aspenctl upgrade --keep-unit")
+        );
+    });
+}
+
 #[test]
 fn a_node_keeps_its_own_network() {
     on_host(|host| {

@@ -35,6 +35,14 @@ pub(super) fn with_port(address: &str, port: u16) -> String {
     format!("{host}:{port}")
 }
 
+/// Where a program on this machine reaches a node that has this `listen` address.
+pub(super) fn dialled(mut listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() {
+        listen.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    listen
+}
+
 pub(super) fn resolve(address: &str) -> Vec<IpAddr> {
     let found = address.to_socket_addrs().into_iter().flatten();
     found.map(|it| it.ip()).collect()

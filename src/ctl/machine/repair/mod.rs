@@ -74,6 +74,18 @@ pub(super) fn service_on(dir: &Path) -> Result<Option<OwnService>, CtlError> {
         return Ok(None);
     }
     let facts = MachineFacts::read(None)?;
+    for note in facts
+        .kept_units()
+        .filter(|note| durable::is_same_dir(&note.data_dir, dir))
+    {
+        let unit = note.new_unit();
+        if facts.node(&unit).is_some_and(|node| node.process.is_some()) {
+            return Err(CtlError::Transient(format!(
+                "the node runs in its own unit. Run `systemctl stop {}`, repeat this command, and start the unit again",
+                crate::fs::shell_quote::word(&unit)
+            )));
+        }
+    }
     let services = OwnService::in_use(&facts).into_iter();
     let mut services = services.filter_map(|it| OwnService::of(it, &facts).ok());
     Ok(services.find(|own| durable::is_same_dir(own.data_dir().path(), dir)))

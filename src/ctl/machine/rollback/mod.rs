@@ -163,7 +163,10 @@ fn summary(note: &UpgradeNote, machine: &MachineFacts) -> FactSheet {
     if machine.running_legacy_node(unit).is_none() {
         summary::add_result(&mut sheet, &DataDir::new(&note.data_dir));
     }
-    let upgrade = machine.command_for("upgrade", unit);
+    let mut upgrade = machine.command_for("upgrade", unit);
+    if note.keeps_unit() {
+        upgrade += " --keep-unit";
+    }
     sheet.add(
         "forward",
         &upgrade,

@@ -17,6 +17,7 @@ use crate::config::launch::Launch;
 use crate::config::rewrite::{NewSetting, with_settings};
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::cluster::dialled;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::note::{KEPT_UNIT_VERSION, KeptUnit, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
@@ -164,13 +165,6 @@ fn how_to_operate(node: &FoundNode, note: &UpgradeNote, backup_user: FileOwner) 
          {aspenctl} status\n    {aspenctl} backup FILE\n    systemctl stop {unit}; {}; systemctl start {unit}",
         shell_quote::repair(&note.data_dir)
     )
-}
-
-fn dialled(mut listen: SocketAddr) -> SocketAddr {
-    if listen.ip().is_unspecified() {
-        listen.set_ip([127, 0, 0, 1].into());
-    }
-    listen
 }
 
 /// A backup that may not read the packaged configuration asks the default address.
