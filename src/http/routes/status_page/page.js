@@ -166,7 +166,7 @@ function disk(status, samples) {
   const size = value(samples, "aspen_disk_size_bytes");
   const sync = mean(samples, "aspen_log_sync_duration_seconds");
   facts($("disk"), [
-    ["Keys", counted.keys === undefined ? "not known" : count(counted.keys) + (isCountOld ? ", " + time((performance.now() - counted.at) / 1000) + " ago" : "")],
+    ["Keys", counted.keys === undefined ? "not known" : count(counted.keys) + (isCountOld ? " (" + time((performance.now() - counted.at) / 1000) + " ago)" : "")],
     ["Directory", status.storage.data_dir],
     ["Backend", status.storage.backend],
     ["Database", bytes(status.storage.database_bytes)],
