@@ -196,7 +196,7 @@ fn a_very_long_value_is_reported_without_widening_the_other_lines() {
     check
         .args(["--check-config", "--config"])
         .arg(&file)
-        .env_remove("RUST_LOG");
+        .env_clear();
     let run = common::finished(&check.output().unwrap());
     assert_eq!(run.code, 0, "{}", run.err);
     assert!((filter.len()..2 * filter.len()).contains(&run.out.len()));
