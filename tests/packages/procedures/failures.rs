@@ -216,10 +216,16 @@ fn a_join_whose_node_had_no_room_to_start_is_repeated_at_once() {
         long_pause,
     );
     host.ok("aspenctl cluster-file /root/cluster.toml 1=127.0.0.1");
-    // Root may use the reserve of the file system, so only the node runs out of space.
-    host.ok("fallocate -l $(df -B1 --output=avail /var/lib/aspen | tail -1) /var/lib/aspen/filler");
     let join = "aspenctl join /root/cluster.toml --yes";
-    let printed = refused(&host, join, 74);
+    // The disk fills after the command's check. Root may use the reserve of the file system, so only the node
+    // runs out of space.
+    let script = format!(
+        "{{ ASPEN_TEST_PAUSE_AT='step 1' {join} &
+         until grep -q 'State:.T' /proc/$!/status; do sleep 0.05; done
+         fallocate -l $(df -B1 --output=avail /var/lib/aspen | tail -1) /var/lib/aspen/filler
+         kill -CONT $!; wait $!; }}"
+    );
+    let printed = refused(&host, &script, 74);
     assert!(
         printed.contains("the disk is full") && !printed.contains("--replace"),
         "{printed}"
