@@ -112,7 +112,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     }
     let export = ctl_at(address, &format!("export {}", good.join("all").display()));
     assert!(
-        export.code == 65 && export.err.contains("salvage"),
+        export.code == 65 && export.err.contains("If the source is corrupt"),
         "{export:?}"
     );
     let if_absent = json!({"value": "wrong", "expect": null});
