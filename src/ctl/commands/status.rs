@@ -179,8 +179,8 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
 fn problems_of_cluster(survey: &Survey) -> Vec<String> {
     let mut problems = Vec::new();
     for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
-        let (id, why) = (status.node_id, status.barred.as_ref());
-        let why = why.unwrap_or(&status.membership);
+        let id = status.node_id;
+        let why = status.barred.as_ref().unwrap_or(&status.membership);
         problems.push(format!("{endpoint} also runs as node {id}: {why}"));
     }
     if let Some(Members {

@@ -1,17 +1,17 @@
 //! Who the members are and who leads, as the nodes report it.
 //!
-//! The data comes from `/status`, which needs only the ordinary token. `/status` also has the
-//! addresses of the other members, so one endpoint leads to all of them. The survey trusts
+//! The data comes from `/status`, which needs only the ordinary token. The survey trusts
 //! the best informed node that answers: the leader, else one that knows a leader, else any member.
 //! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
 //! node that is not a member, because such a node's list of members is out of date.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
+use super::explore::{Answers, address_of, explore};
 use super::tls;
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::answers::{Member, Members, Status};
+use crate::format::wire::api::answers::{Members, Status};
 
 /// The state of a node.
 pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
@@ -43,12 +43,6 @@ impl ReachableNode {
         self.status.is_member()
     }
 
-    /// The URL of another member's API, if this node knows it.
-    fn url_of(&self, member: &Member) -> Option<String> {
-        let (scheme, _) = self.endpoint.split_once("://")?;
-        Some(format!("{scheme}://{}", member.http.as_ref()?))
-    }
-
     /// The members, as this node reports them. Only the leader knows their lag, so a follower is
     /// asked to forward the question to the leader. If that fails, for example because the token
     /// does not permit it, the follower's own list is used.
@@ -72,21 +66,32 @@ impl Survey {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
     /// node answers, or if the endpoints are of different clusters.
     pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {
+        let named = client.endpoints();
+        let mut answers = Answers::from_iter(named.iter().cloned().zip(client.roll_call()?));
+        // The configuration on this machine counts only if no node answers.
+        let none_answers = answers.values().all(Result::is_err);
+        let configured = client.others().iter().filter(|_| none_answers);
+        explore(&mut answers, configured.cloned(), |urls| {
+            let answers = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
+            urls.iter().cloned().zip(answers).collect()
+        });
+        // The endpoints come first, because they decide which cluster is meant.
         let mut survey = Self::default();
-        let (mut urls, mut answers) = (client.endpoints().to_vec(), client.roll_call()?);
-        let mut asked = BTreeSet::new();
-        // A node that is behind, or of an older release, knows only some of the addresses.
-        while !urls.is_empty() {
-            for (url, answer) in urls.into_iter().zip(answers) {
-                asked.insert(url.clone());
+        for (url, answer) in named.iter().filter_map(|url| answers.remove_entry(url)) {
+            survey.add(url, answer);
+        }
+        for (url, answer) in answers {
+            // A node that does not take part is asked again at the address of its member.
+            let is_repeated =
+                |status: &Status| !status.is_member() && survey.nodes.contains_key(&status.node_id);
+            if !answer.as_ref().is_ok_and(is_repeated) {
                 survey.add(url, answer);
             }
-            urls = Vec::from_iter(&survey.missing_urls(client) - &asked);
-            answers = ask_in_parallel(&urls, |url| client.ask_briefly(url, STATUS));
         }
         if survey.nodes.is_empty() {
-            let named = client.endpoints().iter();
-            let failures = named.filter_map(|endpoint| survey.failures.remove(endpoint));
+            let failures = named
+                .iter()
+                .filter_map(|endpoint| survey.failures.remove(endpoint));
             return Err(CtlError::most_informative(failures.collect()));
         }
         let members = survey.nodes.values().filter(|node| node.is_member());
@@ -121,18 +126,6 @@ impl Survey {
                 .doubles
                 .extend(self.nodes.insert(node.status.node_id, node)),
         }
-    }
-
-    /// The possible URLs of the members that have not answered.
-    fn missing_urls(&self, client: &Client) -> BTreeSet<String> {
-        let reported = self.nodes.values().flat_map(|node| {
-            let members = node.status.members.iter();
-            let missing = members.filter(|member| !self.nodes.contains_key(&member.id));
-            missing.filter_map(|member| node.url_of(member))
-        });
-        // The configuration on this machine counts only if no node answers.
-        let configured = client.others().iter().filter(|_| self.nodes.is_empty());
-        reported.chain(configured.cloned()).collect()
     }
 
     /// The members and their leader. Fails if no member answers.
@@ -208,7 +201,7 @@ impl Survey {
     pub(crate) fn failure_of(&self, id: u64) -> Option<&CtlError> {
         let mut urls = self.nodes.values().filter_map(|node| {
             let member = node.status.members.iter().find(|member| member.id == id)?;
-            node.url_of(member)
+            address_of(member, &node.endpoint)
         });
         urls.find_map(|url| self.failures.get(&url))
     }

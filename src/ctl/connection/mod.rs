@@ -4,6 +4,7 @@
 pub(crate) mod client;
 pub(crate) mod discover_members;
 pub(crate) mod endpoints;
+pub(crate) mod explore;
 pub(crate) mod liveness;
 pub(crate) mod request;
 pub(crate) mod tls;

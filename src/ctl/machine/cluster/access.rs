@@ -3,7 +3,6 @@
 //! They may be starting, or still be legacy nodes, or belong to several clusters. So each request goes to
 //! one member, and is repeated for minutes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -18,15 +17,13 @@ use crate::ctl::commands::compare_members::compare;
 use crate::ctl::connection::client::{Client, HttpRequest, STATUS, ask_in_parallel};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::connection::endpoints::Endpoints;
+use crate::ctl::connection::explore::Answers;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::wait::{patiently, wait_for};
 use crate::format::wire::api::answers::{Members, Status};
 use crate::format::wire::api::requests::{NewMember, Role};
 
 const ELECTION_TIME: Duration = Duration::from_secs(5);
-
-/// What the nodes say of themselves, by the addresses of their APIs.
-pub(in crate::ctl::machine) type Answers = BTreeMap<String, Result<Status, CtlError>>;
 
 /// Some members of a cluster file.
 #[derive(Clone, Debug)]

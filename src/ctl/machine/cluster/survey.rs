@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::access::{Answers, ClusterAccess};
+use super::access::ClusterAccess;
 use super::{HTTP_PORT, http_of, is_same_place, port_of, with_port};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
+use crate::ctl::connection::explore::{Answers, explore, statuses};
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Member, Status};
 
@@ -185,7 +186,11 @@ impl ClusterSurvey {
         }
         let ask = |addresses: &[String]| nodes.statuses_at(addresses);
         let lines = file.members.keys().map(|line| http_of(file, *line));
-        survey.explore(lines.chain(known.into_iter().map(api_of)), ask);
+        explore(
+            &mut survey.answers,
+            lines.chain(known.into_iter().map(api_of)),
+            ask,
+        );
         let Some((_, newest)) = survey
             .serving()
             .max_by_key(|(_, status)| status.last_log_index)
@@ -217,7 +222,8 @@ impl ClusterSurvey {
             .iter()
             .flatten()
             .filter_map(|member| member.http.clone());
-        survey.explore(
+        explore(
+            &mut survey.answers,
             file.members
                 .keys()
                 .map(|line| http_of(file, *line))
@@ -230,31 +236,10 @@ impl ClusterSurvey {
         survey
     }
 
-    /// Asks the nodes at these `addresses`, and the members that they name. Each address is asked once.
-    pub(crate) fn explore(
-        &mut self,
-        addresses: impl Iterator<Item = String>,
-        ask: impl Fn(&[String]) -> Answers,
-    ) {
-        let mut next = BTreeSet::from_iter(addresses);
-        loop {
-            next.retain(|address| !self.answers.contains_key(address));
-            if next.is_empty() {
-                return;
-            }
-            self.answers.extend(ask(&Vec::from_iter(next)));
-            let members = self.serving().flat_map(|(_, status)| &status.members);
-            next = members.filter_map(|member| member.http.clone()).collect();
-        }
-    }
-
     /// The nodes that are members of any cluster.
     fn serving(&self) -> impl Iterator<Item = (&String, &Status)> {
-        let statuses = self
-            .answers
-            .iter()
-            .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
-        statuses.filter(|(_, status)| status.serving_cluster().is_some() && status.is_member())
+        statuses(&self.answers)
+            .filter(|(_, status)| status.serving_cluster().is_some() && status.is_member())
     }
 
     /// The peer addresses of the nodes that serve another cluster than this one, spelt as in `file`.

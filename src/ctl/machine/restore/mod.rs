@@ -31,6 +31,7 @@ use crate::config::settings::Backend;
 use crate::ctl::commands::restore::RestoreOptions;
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, STATUS, ask_in_parallel};
+use crate::ctl::connection::explore::explore;
 use crate::ctl::error::CtlError;
 use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
@@ -171,12 +172,16 @@ fn left_behind(own: &OwnService, facts: &RestoreFacts) -> BTreeSet<String> {
         .values()
         .filter(|line| line.peer != facts.former.own_peer);
     let mut survey = ClusterSurvey::default();
-    survey.explore(others.map(api_of).chain(configured), |addresses| {
-        let answers = ask_in_parallel(addresses, |address| {
-            Client::of_node(settings)?.ask_briefly(&format!("{scheme}://{address}"), STATUS)
-        });
-        addresses.iter().cloned().zip(answers).collect()
-    });
+    explore(
+        &mut survey.answers,
+        others.map(api_of).chain(configured),
+        |addresses| {
+            let answers = ask_in_parallel(addresses, |address| {
+                Client::of_node(settings)?.ask_briefly(&format!("{scheme}://{address}"), STATUS)
+            });
+            addresses.iter().cloned().zip(answers).collect()
+        },
+    );
     let restored = own.status().and_then(|status| status.cluster_id);
     survey.outside_of(&restored.unwrap_or_default(), None)
 }

@@ -1,0 +1,116 @@
+//! Asks nodes for their status, and then the members that they name, until no answer names a new one.
+//!
+//! Every command finds the cluster this way. A node that is behind, or of an older release, knows only some
+//! of the addresses, so a single answer is not enough.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ctl::error::CtlError;
+use crate::format::wire::api::answers::{Member, Status};
+
+/// What the nodes say of themselves, by the addresses or URLs of their APIs.
+pub(crate) type Answers = BTreeMap<String, Result<Status, CtlError>>;
+
+/// Adds the answers from `addresses`, and from all members that have not answered. No address is asked twice.
+pub(crate) fn explore(
+    answers: &mut Answers,
+    addresses: impl IntoIterator<Item = String>,
+    ask: impl Fn(&[String]) -> Answers,
+) {
+    let mut next = BTreeSet::from_iter(addresses);
+    loop {
+        next.extend(missing_members(answers));
+        next.retain(|address| !answers.contains_key(address));
+        if next.is_empty() {
+            return;
+        }
+        answers.extend(ask(&Vec::from_iter(next.iter().cloned())));
+    }
+}
+
+/// The nodes that have answered, with their addresses.
+pub(crate) fn statuses(answers: &Answers) -> impl Iterator<Item = (&String, &Status)> {
+    answers
+        .iter()
+        .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+}
+
+/// Where to ask a `member` that the node at `named_at` has named. If that is a URL, so is the result.
+pub(super) fn address_of(member: &Member, named_at: &str) -> Option<String> {
+    let http = member.http.as_ref()?;
+    Some(match named_at.split_once("://") {
+        Some((scheme, _)) => format!("{scheme}://{http}"),
+        None => http.clone(),
+    })
+}
+
+/// After a restore, two clusters use the same ids.
+fn missing_members(answers: &Answers) -> Vec<String> {
+    let members = statuses(answers).filter(|(_, status)| status.is_member());
+    let found =
+        BTreeSet::from_iter(members.map(|(_, status)| (&status.cluster_id, status.node_id)));
+    let mut missing = Vec::new();
+    for (address, status) in statuses(answers) {
+        for member in &status.members {
+            if member.id != status.node_id && !found.contains(&(&status.cluster_id, member.id)) {
+                missing.extend(address_of(member, address));
+            }
+        }
+    }
+    missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Member 2 of cluster `a` has the address `a2`.
+    fn node(cluster: &str, id: u64, members: &[u64]) -> Status {
+        let member = |id: &u64| Member {
+            id: *id,
+            http: Some(format!("{cluster}{id}")),
+            ..Member::default()
+        };
+        Status {
+            node_id: id,
+            cluster_id: Some(cluster.to_owned()),
+            membership: "voter".into(),
+            members: members.iter().map(member).collect(),
+            ..Status::default()
+        }
+    }
+
+    fn asked_from(first: &[&str]) -> Vec<String> {
+        let answer = |address: &String| match address.trim_start_matches("https://") {
+            "a1" | "localhost" => Ok(node("a", 1, &[1, 2])),
+            "a2" => Ok(node("a", 2, &[1, 2, 3])),
+            "b2" => Ok(node("b", 2, &[2])),
+            _ => Err(CtlError::Transient("down".to_owned())),
+        };
+        let mut answers = Answers::new();
+        explore(
+            &mut answers,
+            first.iter().map(ToString::to_string),
+            |addresses| {
+                addresses
+                    .iter()
+                    .map(|at| (at.clone(), answer(at)))
+                    .collect()
+            },
+        );
+        answers.into_keys().collect()
+    }
+
+    #[test]
+    fn a_node_that_is_behind_leads_to_all_members_and_is_not_asked_again() {
+        assert_eq!(
+            asked_from(&["https://localhost"]),
+            ["https://a2", "https://a3", "https://localhost"]
+        );
+    }
+
+    #[test]
+    fn a_node_of_another_cluster_does_not_hide_the_member_with_its_id() {
+        assert_eq!(asked_from(&["a1", "b2"]), ["a1", "a2", "a3", "b2"]);
+    }
+}
