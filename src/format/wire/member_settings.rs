@@ -44,6 +44,14 @@ impl std::fmt::Debug for TokenDigest {
 /// A member's answer to the question for its tokens: those that it accepts for each role.
 pub(crate) type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
 
+/// The roles of a `new` member for which this node has other tokens, or none.
+pub(crate) fn roles_with_other_tokens<'a>(
+    own: &TokenFingerprints,
+    new: &'a TokenFingerprints,
+) -> Vec<&'a String> {
+    Vec::from_iter(new.keys().filter(|name| own.get(*name) != new.get(*name)))
+}
+
 impl ApiProtection {
     pub(crate) fn token_fingerprints(&self, key: &[u8]) -> TokenFingerprints {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);

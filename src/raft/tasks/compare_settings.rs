@@ -20,7 +20,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use self::differences::{Difference, UnreachedAddresses};
-use crate::format::wire::member_settings::{ApiProtection, MemberSettings, TokenFingerprints};
+use crate::format::wire::member_settings::{
+    ApiProtection, MemberSettings, TokenFingerprints, roles_with_other_tokens,
+};
 use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::network::{CONNECT_TIME, PeerError, Peers, grpc};
 use crate::telemetry::events;
@@ -131,13 +133,16 @@ impl SettingsComparison {
         let both = BTreeMap::from([(own_id, String::new()), (id, peer.to_owned())]);
         let tokens = self.ask(&both).await.tokens;
         let both = tokens.get(&own_id).zip(tokens.get(&id));
-        match both.and_then(|(own, new)| differences::tokens_of_newcomer(own, new)) {
-            None => Ok(()),
-            Some(names) => Err(format!(
-                "node {id} has other tokens than node {own_id} for {names}, so it might accept a \
-                 revoked one. Give it the tokens of the members, restart it, and repeat the request"
-            )),
+        let roles = both.map_or_else(Vec::new, |(own, new)| roles_with_other_tokens(own, new));
+        if roles.is_empty() {
+            return Ok(());
         }
+        Err(format!(
+            "node {id} has other tokens than node {own_id} for {}, so it might accept a revoked one. \
+             On its machine, run `aspenctl join FILE --replace` with a current cluster file. Without \
+             such a file, give it the members' tokens, restart it, and repeat the request",
+            differences::listed(&roles)
+        ))
     }
 
     /// How member `id` differed in the last round. Each text continues "node ID".

@@ -68,15 +68,6 @@ pub(super) fn in_tokens(answers: &BTreeMap<u64, TokenFingerprints>) -> BTreeSet<
     found
 }
 
-/// The roles of a `new` member for which this node has other tokens, or none.
-pub(super) fn tokens_of_newcomer(
-    own: &TokenFingerprints,
-    new: &TokenFingerprints,
-) -> Option<String> {
-    let names = Vec::from_iter(new.keys().filter(|name| own.get(*name) != new.get(*name)));
-    (!names.is_empty()).then(|| listed(&names))
-}
-
 fn weaker_protection(own: &ApiProtection, all: &[&ApiProtection]) -> Option<String> {
     let mut gaps = Vec::new();
     if own.roles.is_empty() && all.iter().any(|other| !other.roles.is_empty()) {
@@ -129,7 +120,7 @@ fn most_common<T: PartialEq>(values: impl Iterator<Item = T> + Clone) -> Option<
     values.clone().min_by_key(|value| Reverse(count(value)))
 }
 
-fn listed(names: &[&String]) -> String {
+pub(super) fn listed(names: &[&String]) -> String {
     let shown = names.iter().take(MAX_NAMES).map(|name| sanitize(name));
     let shown = shown.collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_NAMES) {
@@ -176,6 +167,7 @@ impl UnreachedAddresses {
 mod tests {
     use super::*;
     use crate::format::wire::member_settings::RoleSummary;
+    use crate::format::wire::member_settings::roles_with_other_tokens;
 
     /// The texts for three protected members, of which `change` alters the last.
     fn texts(change: impl Fn(&mut ApiProtection)) -> Vec<String> {
@@ -256,12 +248,12 @@ mod tests {
             ("ab", "a", true),
         ] {
             assert_eq!(
-                tokens_of_newcomer(&tokens(own), &tokens(new)).is_some(),
+                !roles_with_other_tokens(&tokens(own), &tokens(new)).is_empty(),
                 is_refused
             );
         }
-        assert!(tokens_of_newcomer(&BTreeMap::new(), &tokens("a")).is_some());
-        assert!(tokens_of_newcomer(&tokens("a"), &BTreeMap::new()).is_none());
+        assert!(!roles_with_other_tokens(&BTreeMap::new(), &tokens("a")).is_empty());
+        assert!(roles_with_other_tokens(&tokens("a"), &BTreeMap::new()).is_empty());
     }
 
     #[test]

@@ -226,17 +226,26 @@ impl Operator {
     }
 
     /// A removed machine comes back, with whatever credentials it had.
-    fn bring_back(&mut self) {
-        let at = self.rng.random_range(0..self.world.machines.len());
+    fn bring_back(&mut self, at: usize) {
         let mut file = self.current_file();
-        let machine = &self.world.machines[at];
-        if let Some(id) = machine.id
-            && !file.members.contains_key(&id)
-        {
-            file.members.insert(id, line_at(&machine.host));
-            self.join(at, &file, REPLACE).unwrap();
-            self.wanted.insert(at, true);
+        let asked = self.any_member();
+        let machine = &mut self.world.machines[at];
+        let Some(id) = machine.id.filter(|id| !file.members.contains_key(id)) else {
+            return;
+        };
+        file.members.insert(id, line_at(&machine.host));
+        let mut request = REPLACE;
+        if self.rng.random_bool(0.7) {
+            machine.running = Some(machine.stored.clone());
+            if self.world.add_removed_member(at, asked) {
+                let stored = &self.world.machines[at].stored;
+                assert!(*stored == self.valid, "a revoked token works again");
+                // It may have missed changes of names and addresses.
+                (file, request) = (self.current_file(), JoinRequest::default());
+            }
         }
+        self.join(at, &file, request).unwrap();
+        self.wanted.insert(at, true);
     }
 
     /// There are few names, so the operator often goes back to earlier ones.
@@ -280,8 +289,7 @@ impl Operator {
         self.wanted.insert(machine, !request.is_learner);
     }
 
-    fn remove(&mut self) {
-        let machine = self.any_member();
+    fn remove(&mut self, machine: usize) {
         self.world
             .remove_member(self.world.member_on(machine).unwrap());
         self.wanted.remove(&machine);
@@ -512,11 +520,14 @@ impl Operator {
 
     fn act(&mut self) {
         let credential = *Credential::ALL.choose(&mut self.rng).unwrap();
-        let action = self.rng.random_range(0..19);
+        let action = self.rng.random_range(0..20);
         println!("action {action}, {credential:?}");
         match action {
             0 | 1 | 10 if self.wanted.len() < 5 => self.add(),
-            2 if self.wanted.len() > 2 => self.remove(),
+            2 if self.wanted.len() > 2 => {
+                let at = self.any_member();
+                self.remove(at);
+            }
             3 | 4 if self.wanted.len() > 1 => {
                 let earlier = self.any_file();
                 self.replace(&earlier);
@@ -527,7 +538,18 @@ impl Operator {
             9 => self.restore(),
             11 | 12 => self.change_names(),
             13 => self.add_under_used_id(),
-            14 if self.wanted.len() < 5 => self.bring_back(),
+            14 if self.wanted.len() < 5 => {
+                let at = self.rng.random_range(0..self.world.machines.len());
+                self.bring_back(at);
+            }
+            15 if self.wanted.len() > 2 => {
+                let at = self.any_member();
+                self.remove(at);
+                if self.rng.random_bool(0.7) {
+                    self.rotate(credential);
+                }
+                self.bring_back(at);
+            }
             _ => self.join_with_any_file(),
         }
     }

@@ -25,6 +25,9 @@ use crate::ctl::machine::samples;
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
 use crate::format::wire::api::answers::{Member, Status};
 use crate::format::wire::api::requests::Role;
+use crate::format::wire::member_settings::{
+    ApiProtection, TokenDigest, TokenFingerprints, roles_with_other_tokens,
+};
 
 pub(super) type Credentials = BTreeMap<Credential, CredentialPair>;
 
@@ -141,6 +144,23 @@ impl World {
         self.members.remove(&id).unwrap();
         self.former.insert(id);
         self.record_members();
+    }
+
+    /// `aspenctl members add` on the machine `asked`, for the removed member that runs on `machine`. Returns
+    /// whether that is a member again.
+    pub(super) fn add_removed_member(&mut self, machine: usize, asked: usize) -> bool {
+        let (new, own) = (&self.machines[machine], &self.machines[asked]);
+        let id = new.id.unwrap();
+        let secret = &own.stored[&Credential::Secret].current;
+        let is_added = new.data == Some((self.cluster_id.clone(), id))
+            && self.accepts(machine, Credential::Secret, secret)
+            && roles_with_other_tokens(&own.fingerprints(), &new.fingerprints()).is_empty();
+        if is_added {
+            self.add_member(id, &line_at(&new.host).peer, true);
+            self.former.remove(&id);
+            self.record_members();
+        }
+        is_added
     }
 
     pub(super) fn lines(&self) -> BTreeMap<u64, MemberLine> {
@@ -467,6 +487,18 @@ impl World {
 }
 
 impl Machine {
+    fn fingerprints(&self) -> TokenFingerprints {
+        let mut api = ApiProtection::default();
+        for (credential, pair) in self.running.iter().flatten() {
+            if *credential != Credential::Secret {
+                let tokens = pair.values().map(|token| TokenDigest::of(token.reveal()));
+                api.tokens
+                    .insert(credential.key().to_owned(), tokens.collect());
+            }
+        }
+        api.token_fingerprints(b"key")
+    }
+
     fn write(&mut self, what: &str, decision: &JoinDecision) {
         let file = &decision.file;
         if what == "credentials" {
