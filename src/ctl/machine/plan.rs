@@ -102,6 +102,13 @@ impl Plan {
 
     /// Has `undo` run if one of the steps so far fails. `outcome` ends the sentence "If a step fails, ...".
     pub(super) fn undo_steps_so_far(&mut self, undo: Undo, outcome: String) {
+        debug_assert!(
+            !matches!(
+                (self.undo_of_step(1), &undo),
+                (Some(Undo::Opposite(_)), Undo::Reverse)
+            ),
+            "reversing these steps would lose writes"
+        );
         self.on_failure = Some(OnFailure {
             last_step: self.steps.len(),
             undo,
