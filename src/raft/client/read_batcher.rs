@@ -21,6 +21,9 @@ use crate::storage::{Query, QueryResult, StateMachine, StorageError};
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
 
+/// How often a round lets the other tasks run before it asks other nodes, at most.
+const MAX_YIELDS: usize = 8;
+
 type ReadResult = Result<KeyAt, RequestError>;
 
 struct PendingRead {
@@ -92,9 +95,7 @@ async fn serve(
         let Ok(permit) = Arc::clone(&rounds).acquire_owned().await else {
             return;
         };
-        // Yield once, so that tasks that are about to queue a read can do so. All queued reads then
-        // join this round, up to the limit.
-        yield_now().await;
+        let_reads_arrive(&queue, confirmation).await;
         while round.len() < MAX_ROUND
             && let Ok(next) = queue.try_recv()
         {
@@ -113,6 +114,23 @@ async fn serve(
             answer(&store, round).await;
             drop(permit);
         });
+    }
+}
+
+/// Yields, so that tasks that are about to queue a read can do so. A round that asks other nodes costs as
+/// much as many reads, so it yields again while more arrive. Any other round is cheap, and would only keep
+/// the reading thread idle.
+async fn let_reads_arrive(
+    queue: &mpsc::UnboundedReceiver<PendingRead>,
+    confirmation: Option<Confirmation>,
+) {
+    for _ in 0..MAX_YIELDS {
+        let before = queue.len();
+        yield_now().await;
+        let is_growing = (before + 1..MAX_ROUND).contains(&queue.len());
+        if !is_growing || confirmation != Some(Confirmation::Majority) {
+            return;
+        }
     }
 }
 
