@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
-use serde_json::json;
-
 use common::client::{ask, eventually, put};
 use common::cluster::Cluster;
 
+use super::aspenctl::ctl;
 use crate::linearizability::namespaces::in_a_network_of_its_own;
 
 fn run(program: &str, arguments: &str) {
@@ -81,18 +80,31 @@ fn a_follower_at_2_mbit_catches_up_on_many_values() {
 }
 
 #[test(slow)]
-fn a_large_write_is_confirmed_if_both_followers_are_at_2_mbit() {
+fn a_large_write_is_sent_once_and_confirmed_if_both_followers_are_at_2_mbit() {
     on_three_nodes(|cluster| {
         for follower in cluster.followers() {
             limit(cluster, follower, "2mbit");
         }
-        let body = json!({"value": "v".repeat(3_000_000)});
-        let answer = ask(
-            cluster.address(cluster.leader()),
-            "PUT",
-            "/api/kv/large",
-            Some(&body),
+        let followers = cluster.followers();
+        let endpoints = [cluster.leader(), followers[0], followers[1]];
+        let writes = || endpoints.map(|id| writes_asked_of(cluster, id));
+        let mut expected = writes();
+        expected[0] += 1;
+        let put = ctl(
+            cluster,
+            &endpoints,
+            &["put", "large", "-"],
+            &"v".repeat(3_000_000),
         );
-        assert_eq!(answer.status, 200, "{answer:?}");
+        assert!(put.status.success(), "{put:?}");
+        assert_eq!(writes(), expected);
     });
+}
+
+fn writes_asked_of(cluster: &Cluster, id: u64) -> u64 {
+    let metrics = ask(cluster.address(id), "GET", "/metrics", None).body;
+    let line = metrics
+        .lines()
+        .find(|line| line.starts_with("aspen_write_duration_seconds_count"));
+    line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
 }

@@ -36,6 +36,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(250);
+/// A larger write takes more than a second on a link of 2 Mbit/s.
+const LARGE_WRITE_BYTES: usize = 256 << 10;
 
 /// Asks the nodes of one cluster.
 pub(crate) struct Client {
@@ -252,7 +254,14 @@ impl Client {
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
-        let mut written = self.ask_with_retries(request, Some(&key), Wait::Normal, &|| {});
+        // A repetition would only queue behind a large write. The node gives up if that stops flowing.
+        let bytes = request.body.map_or(0, |body| body.to_string().len());
+        let wait = if bytes > LARGE_WRITE_BYTES {
+            Wait::LargeWrite
+        } else {
+            Wait::Normal
+        };
+        let mut written = self.ask_with_retries(request, Some(&key), wait, &|| {});
         if let Err(CtlError::NoAnswer(why)) = &mut written {
             why.push("if the write has reached a node, it may still take effect".to_owned());
         }
@@ -275,7 +284,8 @@ impl Client {
         // A node that is alive may be cut off, or wait for its disk. Only the first attempt is cut
         // short for that: the whole cluster may be slow. A command for the leader never is, because
         // it takes equally long through every node.
-        let is_quick = request.method == "GET" || idempotency_key.is_some();
+        let is_quick =
+            usual == Wait::Normal && (request.method == "GET" || idempotency_key.is_some());
         let mut wait = match is_quick && self.seen.lock().checked.len() > 1 {
             true => Wait::Brief,
             false => usual,

@@ -91,6 +91,8 @@ pub(crate) enum Wait {
     Brief,
     /// As long as the node's own timeouts allow.
     Normal,
+    /// The write may have to cross slow links between the nodes.
+    LargeWrite,
     /// The node may read all its data first.
     Long,
 }
@@ -185,7 +187,7 @@ impl Sender {
         let (silence, answer) = match wait {
             Wait::Brief => (BRIEF_TIMEOUT, BRIEF_TIMEOUT),
             Wait::Normal => (patience, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
-            Wait::Long => (patience, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT)),
+            Wait::LargeWrite | Wait::Long => (patience, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT)),
         };
         let request = self.agent.configure_request(request?);
         let request = request
