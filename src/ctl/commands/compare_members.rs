@@ -160,7 +160,7 @@ pub(crate) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
     }
     output::line(&match same {
         true if !strangers.is_empty() => format!(
-            "All members hold the same data at entry {at}. Not compared, since no member: {}.",
+            "All members hold the same data at entry {at}. Not a member, so not compared: {}.",
             output::nodes(&strangers)
         ),
         true => format!("All nodes hold the same data at entry {at}."),
