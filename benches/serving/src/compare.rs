@@ -53,8 +53,8 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     };
     memory.print([servers[0].memory()?.peak, servers[1].memory()?.peak]);
 
-    // Until it is restarted, etcd 3.4 copies a buffer for each read, and its last burst of writes
-    // sets the size of that buffer.
+    // The puts must not slow the gets: some releases of etcd copy a buffer for each read, whose size the
+    // last burst of writes sets.
     servers.into_iter().try_for_each(Server::stop)?;
     let servers = [start(0)?, start(1)?];
     let what = "linearizable gets a second, 64 connections";

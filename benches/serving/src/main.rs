@@ -198,7 +198,7 @@ fn run() -> Result<()> {
     let (mut peers, etcd) = (arguments.peers, find("etcd"));
     if etcd.is_none() && peers.contains(&Peer::Etcd) {
         eprintln!(
-            "Without the peer: there is no etcd in PATH (Debian: apt-get install etcd-server)."
+            "Without the peer: there is no etcd in PATH (see docs/reference/benchmarks.md)."
         );
         peers.retain(|peer| *peer != Peer::Etcd);
     }
