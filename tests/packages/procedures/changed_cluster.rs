@@ -154,7 +154,7 @@ impl Cluster<'_> {
 
     fn assert_no_write_is_lost(&self) {
         let keys = self.machines[2].ok("aspenctl list --keys-only");
-        let confirmed = self.machines[0].ok("cat /root/confirmed");
+        let confirmed = self.machines[0].ok("cat /root/before-backup");
         assert!(BTreeSet::from_iter(confirmed.lines()).is_subset(&keys.lines().collect()));
     }
 }
@@ -188,7 +188,9 @@ fn a_cluster_grows_moves_shrinks_is_rotated_repaired_and_restored() {
             cluster.run(&format!("aspenctl join {COPY} --replace --yes"));
             cluster.assert_voters(&[5, 2, 4]);
         });
-        cluster.restore();
+        // A restore loses the writes after its backup.
+        cluster.run("mv confirmed before-backup");
+        under_writes(machines, &mut [], "restore", || cluster.restore());
         cluster.assert_voters(&[5, 2, 4]);
         cluster.assert_no_write_is_lost();
         cluster.rebuild();

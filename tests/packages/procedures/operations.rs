@@ -185,7 +185,9 @@ fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
         assert_eq!(members(first), voters([1, 2, 6]));
 
         fail_a_rollback(first);
-        print_outage(machines, &format!("aspenctl rollback {VIA}"));
+        under_writes(machines, &mut nodes, "rollback", || {
+            print_outage(machines, &format!("aspenctl rollback {VIA}"));
+        });
         assert_same_legacy_data(machines, &nodes);
     });
 }
