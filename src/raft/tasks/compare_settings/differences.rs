@@ -166,8 +166,7 @@ impl UnreachedAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::wire::member_settings::RoleSummary;
-    use crate::format::wire::member_settings::roles_with_other_tokens;
+    use crate::format::wire::member_settings::{RoleSummary, roles_with_other_tokens};
 
     /// The texts for three protected members, of which `change` alters the last.
     fn texts(change: impl Fn(&mut ApiProtection)) -> Vec<String> {
