@@ -197,9 +197,7 @@ fn run() -> Result<()> {
 
     let (mut peers, etcd) = (arguments.peers, find("etcd"));
     if etcd.is_none() && peers.contains(&Peer::Etcd) {
-        eprintln!(
-            "Without the peer: there is no etcd in PATH (see docs/reference/benchmarks.md)."
-        );
+        eprintln!("Without the peer: there is no etcd in PATH (see docs/reference/benchmarks.md).");
         peers.retain(|peer| *peer != Peer::Etcd);
     }
     let node = match arguments.node {
