@@ -51,6 +51,23 @@ fn print_outage(machines: &[Machine], command: &str) {
     );
 }
 
+fn refuse_unusable_transports(first: &Machine) {
+    for (via, part) in [
+        ("ssh -tt {host}", "terminal"),
+        ("echo {host}", "without a report"),
+    ] {
+        let printed = refused(
+            first,
+            &format!("aspenctl rollback --via '{via}' --dry-run"),
+            64,
+        );
+        assert!(
+            printed.contains(part) && !printed.contains(&first.ok(&format!("cat {TOKEN}"))),
+            "{printed}"
+        );
+    }
+}
+
 /// A fourth machine comes and goes. Then the third loses its disk, and later its membership.
 fn change_members(machines: &[Machine]) {
     let [first, _, third, fourth] = machines else {
@@ -127,20 +144,7 @@ fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
             machines,
             &format!("aspenctl upgrade --cluster cluster.toml {VIA}"),
         );
-        for (via, part) in [
-            ("ssh -tt {host}", "terminal"),
-            ("echo {host}", "without a report"),
-        ] {
-            let printed = refused(
-                first,
-                &format!("aspenctl rollback --via '{via}' --dry-run"),
-                64,
-            );
-            assert!(
-                printed.contains(part) && !printed.contains(&first.ok(&format!("cat {TOKEN}"))),
-                "{printed}"
-            );
-        }
+        refuse_unusable_transports(first);
 
         under_writes(machines, &mut nodes, "operate", || {
             change_members(all);
