@@ -301,6 +301,16 @@ mod tests {
         assert_eq!(count(&Connection::open(&alone).unwrap()).unwrap(), 1);
     }
 
+    /// After a crash, the line of the history is made from the record in the database.
+    #[test]
+    fn a_record_that_is_read_back_has_the_same_text() {
+        let mut record = sample_record();
+        record.seconds.total = 1.372_003_057_000_000_1;
+        let stored = json(&record).unwrap();
+        let read_back = serde_json::from_str(&stored).unwrap();
+        assert_eq!(json(&read_back).unwrap(), stored);
+    }
+
     #[test]
     fn a_migration_appears_once_in_a_history_of_any_length() {
         let dir = tempfile::tempdir().unwrap();
