@@ -44,7 +44,7 @@ use common::load::times;
 use common::seed::seed;
 use faults::{FAULTS, Fault};
 use machine::ELECTION;
-use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, write_outages};
+use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, simulate, write_outages};
 
 /// Set for a child process, which runs this one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
@@ -193,6 +193,23 @@ fn writes_resume_soon_after_the_leader_is_unplugged() {
 #[test]
 fn writes_resume_soon_after_the_leaders_disk_hangs() {
     assert_writes_resume_soon(LeaderFailure::Hung);
+}
+
+/// The messages are so slow that the followers get the leader's first append, and no second one.
+#[test]
+fn a_new_cluster_replaces_a_first_leader_that_fails_at_once() {
+    let distant = Run {
+        nodes: Some(3),
+        latency: Some(Duration::from_millis(30)),
+        ..Run::default()
+    };
+    simulate(1, distant, |world| {
+        let first = world.leader().unwrap();
+        faults::off(world, first, true);
+        world.until("no other node leads", |world| {
+            world.leader().is_some_and(|id| id != first)
+        });
+    });
 }
 
 /// Regression: every vote came too late, and all nodes reported that they were healthy.

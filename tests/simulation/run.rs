@@ -41,6 +41,8 @@ pub(crate) struct Run {
     pub(crate) coordinated: bool,
     /// The size of the cluster. `None` picks three or five at random.
     pub(crate) nodes: Option<u64>,
+    /// How long every message takes, from the start. `None` varies it up to [`LATENCY`].
+    pub(crate) latency: Option<Duration>,
 }
 
 /// The cluster and what is between its nodes.
@@ -220,8 +222,8 @@ impl World {
         builder
             .rng_seed(seed)
             .tick_duration(TICK)
-            .min_message_latency(TICK)
-            .max_message_latency(LATENCY)
+            .min_message_latency(run.latency.unwrap_or(TICK))
+            .max_message_latency(run.latency.unwrap_or(LATENCY))
             .simulation_duration(Duration::MAX)
             .tcp_capacity(4096)
             .enable_random_order();

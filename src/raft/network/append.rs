@@ -177,12 +177,13 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             self.input = None;
             return Ok(());
         };
-        let append = Append {
+        let mut append = Append {
             vote: to_vote(&request.vote),
             prev: request.prev_log_id.as_ref().map(to_log_id),
             committed: request.leader_commit.as_ref().map(to_log_id),
             entries: request.entries.into_iter().map(to_entry).collect(),
         };
+        include_first_entry(self.peers.local(), &mut append);
         let message = encode_for(self.link.id(), &append)?;
         let last = append.entries.last().map(|entry| entry.log_id);
         let sent = Instant::now();
@@ -242,6 +243,24 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             }
             other => return Err(self.link.invalid_answer(&format!("{other:?}"))),
         }))
+    }
+}
+
+/// While a cluster forms, sends the log's first entry along with an append that would follow it.
+///
+/// Each initial member has written a first entry of its own. An append that only named the leader's
+/// would make it delete that entry, and with it the membership. If the leader failed then, no node
+/// could stand for election. With the entry included, the member replaces its own in one step.
+fn include_first_entry(local: &LocalNode, append: &mut Append) {
+    if append.prev.is_some_and(|prev| prev.index == 0)
+        && local.cluster.is_provisional()
+        && let Some((log, _)) = local.recorder.log_and_path.get()
+        && let Ok(entries) = log.read(0..1, u64::MAX)
+        // A leader that was deposed meanwhile may have its successor's entry.
+        && let Some(first) = entries.into_iter().find(|it| Some(it.log_id) == append.prev)
+    {
+        append.entries.insert(0, first);
+        append.prev = None;
     }
 }
 
