@@ -187,10 +187,11 @@ inside() {
   mount -o loop "$d/disk.img" "$d/disk"
   mkdir -p "$d"/disk/{upper,work,aspen}
   mount -t overlay overlay -o "lowerdir=$base,upperdir=$d/disk/upper,workdir=$d/disk/work" "$d/root"
+  # The network is the machine's own. Debian 13's systemd refuses NetworkNamespacePath= without CAP_NET_ADMIN.
   SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 exec systemd-nspawn -q -b -D "$d/root" \
     -M "aspen-$(unique "$name")" \
     --register=no --keep-unit --network-namespace-path=/proc/self/ns/net --console=read-only \
-    --link-journal=no --resolv-conf=off --timezone=off \
+    --link-journal=no --resolv-conf=off --timezone=off --capability=CAP_NET_ADMIN \
     --bind="$d/disk/aspen:/var/lib/aspen" "$@"
 }
 

@@ -8,7 +8,7 @@ use super::legacy_node::{self, UNITS, refused};
 use super::unit_settings::{node_in, on_host};
 
 const KEEP: &str = "upgrade --keep-unit";
-/// Brings the loopback interface up, which a test machine may do only in a user namespace.
+/// Brings the loopback interface up, and keeps the namespace open. A test machine has no `ip`.
 const NETWORK: &str = r#"socket(S, 2, 2, 0); ioctl(S, 0x8914, $up = pack("a16 s x22", "lo", 1)) or die $!;
     symlink("/proc/$$/ns/net", "/run/network"); sleep"#;
 
@@ -130,7 +130,7 @@ fn a_node_keeps_its_own_network() {
         );
         let health = "nsenter -n -t $(systemctl show -P MainPID kv) curl -sf localhost:8080/health";
         host.write("/root/network", NETWORK);
-        host.ok("systemd-run -u network unshare --map-root-user --net perl /root/network");
+        host.ok("systemd-run -u network unshare --net perl /root/network");
         host.wait_until("test -e /run/network");
         host.ok("systemctl start kv");
         host.wait_until(health);
