@@ -100,9 +100,9 @@ async fn outcomes_of_forwarded_writes_return_to_the_caller() {
 async fn many_forwarded_writes_each_happen_once_and_in_a_block_each() {
     let cluster = Cluster::slow_to_elect(&SQLITE).await;
     let node = cluster.node(cluster.follower().await).clone();
-    // More than the messages in flight hold. A write's time limit includes its wait in the queue, so
-    // all of them at once would be a test of the machine's speed.
-    let at_once = std::sync::Arc::new(tokio::sync::Semaphore::new(200));
+    // More than one message holds. A write's time limit includes its wait for the earlier ones, so
+    // many megabytes at once would be a test of the machine's speed.
+    let at_once = std::sync::Arc::new(tokio::sync::Semaphore::new(40));
     let writes = (0..500).map(|n| {
         let (node, at_once) = (node.clone(), at_once.clone());
         tokio::spawn(async move {
