@@ -88,6 +88,7 @@ struct RunningNode {
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
     stall_monitor: StallMonitor,
+    offered: Offered,
 }
 
 impl Node {
@@ -173,12 +174,13 @@ impl Node {
             vote_lease,
             &votes,
         );
-        let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let lag = OwnLag::default();
         Ok(Self(Arc::new(RunningNode {
+            stall_monitor: disk_stall::watch(&context, vote_lease, votes),
             change_reporter: report_cluster_changes::start(&context),
-            maintenance_tasks: start_maintenance(&service, &options, &lag, offered),
+            maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&offered)),
+            offered,
             reads: Reads::start(&client, options.readers),
             options,
             context,
@@ -189,7 +191,6 @@ impl Node {
             backup_reach,
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
-            stall_monitor,
         })))
     }
 

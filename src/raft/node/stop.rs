@@ -136,6 +136,12 @@ impl Node {
                 "Consensus did not shut down cleanly"
             );
         }
+        // openraft does not wait for the entries that are being applied, and the saved history must
+        // have their effects. A repair holds this lock for long, and discards the history anyway.
+        let _no_more_entries = match node.context.condition.damage.now() {
+            None => Some(node.offered.lock().await),
+            Some(_) => None,
+        };
         let log = node.context.log.clone();
         if node.context.gate.health().exhausted.is_none() {
             node.context.history.save(&log);

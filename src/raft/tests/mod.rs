@@ -12,6 +12,7 @@ mod members;
 mod replication;
 mod slow_network;
 mod stale_data;
+mod stop;
 mod untrusted_peers;
 
 use std::collections::BTreeMap;
