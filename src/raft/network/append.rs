@@ -36,6 +36,7 @@ use crate::format::advice::{NodeState, next_step};
 use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Append, Appended, decode, encode};
+use crate::os::blocking_pool::blocking;
 use crate::raft::disk::write_gate::WriteGate;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::types::{Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote};
@@ -138,7 +139,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 biased;
                 answer = self.answers.next(&self.link) => return self.handle_answer(answer).transpose(),
                 next = next_append(&mut self.input, pause), if window_open && self.input.is_some() => {
-                    if let Err(error) = self.send(next) {
+                    if let Err(error) = self.send(next).await {
                         return Some(Err(error));
                     }
                 }
@@ -169,7 +170,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         is_paced.then(|| newest + (newest - oldest) / UNPACED_APPENDS)
     }
 
-    fn send(
+    async fn send(
         &mut self,
         next: Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)>,
     ) -> Result<(), PeerError> {
@@ -183,7 +184,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             committed: request.leader_commit.as_ref().map(to_log_id),
             entries: request.entries.into_iter().map(to_entry).collect(),
         };
-        include_first_entry(self.peers.local(), &mut append);
+        include_first_entry(self.peers.local(), &mut append).await;
         let message = encode_for(self.link.id(), &append)?;
         let last = append.entries.last().map(|entry| entry.log_id);
         let sent = Instant::now();
@@ -251,11 +252,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
 /// Each initial member has written a first entry of its own. An append that only named the leader's
 /// would make it delete that entry, and with it the membership. If the leader failed then, no node
 /// could stand for election. With the entry included, the member replaces its own in one step.
-fn include_first_entry(local: &LocalNode, append: &mut Append) {
+async fn include_first_entry(local: &LocalNode, append: &mut Append) {
     if append.prev.is_some_and(|prev| prev.index == 0)
         && local.cluster.is_provisional()
-        && let Some((log, _)) = local.recorder.log_and_path.get()
-        && let Ok(entries) = log.read(0..1, u64::MAX)
+        && let Some((log, _)) = local.recorder.log_and_path.get().cloned()
+        && let Ok(Ok(entries)) = blocking(move || log.read(0..1, u64::MAX)).await
         // A leader that was deposed meanwhile may have its successor's entry.
         && let Some(first) = entries.into_iter().find(|it| Some(it.log_id) == append.prev)
     {

@@ -96,6 +96,18 @@ async fn outcomes_of_forwarded_writes_return_to_the_caller() {
     assert_eq!(get(node, "a").await, None);
 }
 
+/// The leader's first entry is then only on its disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_were_restarted_before_they_met_form_a_cluster() {
+    let mut cluster = Cluster::new(&SQLITE);
+    for id in 1..=3 {
+        cluster.start(id).await;
+        cluster.stop(id).await;
+    }
+    let cluster = cluster.started().await;
+    assert_ne!(cluster.id().await, provisional_id(&cluster.addresses));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_forwarded_writes_each_happen_once_and_in_a_block_each() {
     let cluster = Cluster::slow_to_elect(&SQLITE).await;
