@@ -1,4 +1,4 @@
-//! The example application, `examples/python/app.py`, on a cluster whose leader is killed.
+//! The Python library's own tests, and the example application, `examples/python/app.py`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -7,14 +7,11 @@ use common::client::{eventually, put, value, wait_for};
 use common::cluster::Cluster;
 use common::events::Events;
 use common::fixture::scratch;
-use common::paths::repository;
+use common::paths::{node_program, repository};
+use common::previous_release::previous_release;
+use common::python;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-/// A link to the system's Python, which may have been removed.
-fn python() -> PathBuf {
-    repository().join("target/generators/bin/python")
-}
 
 /// One copy of the application. Dropping it kills it.
 struct App {
@@ -25,7 +22,7 @@ struct App {
 impl App {
     /// Its TTL is so long that a busy machine does not make it step down.
     fn start(endpoints: &[String], output: &Path) -> Self {
-        let process = Command::new(python())
+        let process = Command::new(python::program())
             .arg(repository().join("examples/python/app.py"))
             .args(["--ttl", "60"])
             .args(endpoints)
@@ -72,8 +69,8 @@ impl Drop for App {
 
 #[test(slow)]
 fn the_example_reloads_renews_and_releases_after_the_leader_of_the_cluster_dies() {
-    if !python().exists() {
-        return common::skip("tools from PyPI and npm");
+    if !python::is_provided() {
+        return;
     }
     let (mut cluster, dir) = (Cluster::all(&["sqlite"; 3]), scratch());
     put(cluster.address(1), "config/myapp/color", "blue");
@@ -110,4 +107,28 @@ fn the_example_reloads_renews_and_releases_after_the_leader_of_the_cluster_dies(
     assert!(second.fencing_token() > token);
     second.terminate();
     assert_eq!(value(survivor, "leaders/myapp"), None);
+}
+
+fn run_tests_of_library(node: &Path) {
+    if !python::is_provided() {
+        return;
+    }
+    let status = python::with_library()
+        .args(["-m", "unittest", "discover", "-s"])
+        .arg(repository().join("clients/python/tests"))
+        .env("NODE_PROGRAM", node)
+        .status();
+    assert!(status.unwrap().success());
+}
+
+#[test(slow)]
+fn the_library_passes_its_tests() {
+    run_tests_of_library(Path::new(node_program()));
+}
+
+#[test(slow)]
+fn the_library_passes_its_tests_with_the_previous_release() {
+    if let Some(previous) = previous_release() {
+        run_tests_of_library(&previous);
+    }
 }

@@ -7,3 +7,4 @@ pub mod node;
 pub mod operator;
 pub mod paths;
 pub mod previous_release;
+pub mod python;

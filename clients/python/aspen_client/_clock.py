@@ -1,0 +1,22 @@
+"""Time limits."""
+
+import sys
+import time
+
+
+def now() -> float:
+    """Monotonic seconds. On Linux they include a suspend, in which a lock expires."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.monotonic()
+
+
+class Deadline:
+    def __init__(self, seconds: float) -> None:
+        self._at = now() + seconds
+
+    def left(self) -> float:
+        return max(self._at - now(), 0)
+
+    def has_passed(self) -> bool:
+        return now() >= self._at

@@ -1,0 +1,45 @@
+"""The errors of the library."""
+
+
+class AspenError(Exception):
+    """The base of all errors that a request can end with."""
+
+    may_have_happened: bool = False
+    """Whether the write may have been applied, or may still be. False for a read."""
+    status: int | None = None
+    """The HTTP status, if there was a response."""
+    code: str | None = None
+    """The API's error code, such as "disk_full", if the response had one."""
+
+    def __str__(self) -> str:
+        doubt = "; the write may have happened" if self.may_have_happened else ""
+        return super().__str__() + doubt
+
+
+class Unavailable(AspenError):
+    """No node served the request within the time limit."""
+
+
+class Denied(AspenError):
+    """The token is missing or unknown, or it does not permit the request."""
+
+
+class Refused(AspenError):
+    """A retry would not help, as with a key that is too long, or a full disk."""
+
+
+class Conflict(AspenError):
+    """A condition failed, so nothing was written."""
+
+    key: str = ""
+    """The first key that was not as expected."""
+    current: str | None = None
+    """The value of that key, or None if the key does not exist."""
+
+
+class HistoryGone(AspenError):
+    """No node has the changes that a watch needs. Read the keys again."""
+
+
+class LockLost(AspenError):
+    """The lock is no longer held."""

@@ -1,0 +1,80 @@
+"""Reads the endpoints and the token, as people type and save them."""
+
+import codecs
+import ipaddress
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import SplitResult, urlsplit
+
+DEFAULT_PORT = 8080
+VISIBLE_ASCII = re.compile("[!-~]+")
+
+
+def parse_endpoints(
+    endpoints: str | Iterable[str], *, has_ca: bool, has_token: bool
+) -> list[SplitResult]:
+    text = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+    urls = []
+    for endpoint in text.replace(",", " ").split():
+        try:
+            urls.append(_parse_url(endpoint, has_ca, has_token))
+        except ValueError:
+            expected = "the URL of a node, such as http://10.0.0.1:8080"
+            raise ValueError(f"{endpoint!r} is not {expected}") from None
+    if not urls:
+        raise ValueError("the list of endpoints is empty")
+    return urls
+
+
+def _parse_url(endpoint: str, has_ca: bool, has_token: bool) -> SplitResult:
+    if "://" in endpoint:
+        url = urlsplit(endpoint.rstrip("/"))
+    else:
+        url = urlsplit("//" + endpoint.rstrip("/"))
+        if url.port is None:
+            url = url._replace(netloc=f"{url.netloc}:{DEFAULT_PORT}")
+        # A token does not leave the machine unencrypted unless the URL says so.
+        needs_tls = has_ca or (has_token and not _is_loopback(url.hostname or ""))
+        url = url._replace(scheme="https" if needs_tls else "http")
+    if url.scheme not in ("http", "https") or not url.hostname or url.port == 0:
+        raise ValueError
+    if url.username or url.query or not VISIBLE_ASCII.fullmatch(endpoint):
+        raise ValueError
+    return url
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+class Token:
+    """A fixed token, or the one in a file."""
+
+    def __init__(self, source: str | Path) -> None:
+        self._source = source
+        self.value = self._read()
+
+    def reload(self) -> None:
+        """Follows a rotation. A file that is being rewritten leaves the old token."""
+        if isinstance(self._source, Path):
+            with suppress(OSError, ValueError):
+                if self._source.is_file():  # A pipe can be read only once.
+                    self.value = self._read()
+
+    def _read(self) -> str:
+        if isinstance(self._source, Path):
+            data = self._source.read_bytes()
+            is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            text = data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+            name = f"the token in {self._source}"
+        else:
+            text = self._source
+            name = "the token"
+        if not VISIBLE_ASCII.fullmatch(text.strip()):
+            raise ValueError(f"{name} must be one line of visible ASCII characters")
+        return text.strip()

@@ -1,0 +1,133 @@
+"""Settings, keys, and what a call does when a node fails."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest import TestCase, mock
+
+from aspen_client import Batch, Client, Conflict, Denied, Refused, Unavailable
+from servers import LONG, Node, Proxy, reserve_address
+
+TOKEN = "the-token-of-the-tests"
+
+
+class Settings(TestCase):
+    def test_invalid_settings_are_refused_at_once(self):
+        for endpoints in [
+            "",
+            [],
+            "ftp://a",
+            "a:port",
+            "http://",
+            "http://u:p@a",
+            "::1",
+        ]:
+            self.assertRaises(ValueError, Client, endpoints)
+        self.assertRaises(ValueError, Client, "a", token="two\nlines")
+        self.assertRaises(ValueError, Client, "a", timeout=0)
+        self.assertRaisesRegex(OSError, "no-file", Client, "a", cacert="no-file")
+
+    def test_a_token_leaves_the_machine_unencrypted_only_if_the_url_says_so(self):
+        client = Client("db1, [::1]:81 http://db2:82/", token=TOKEN)
+        urls = [endpoint.url for endpoint in client._cluster.endpoints]
+        self.assertEqual(urls, ["https://db1:8080", "http://[::1]:81", "http://db2:82"])
+
+    def test_the_environment_names_a_token_file_that_is_read_again(self):
+        node = Node(self, TOKEN)
+        file = node.dir / "token"
+        file.write_text("an-outdated-token\n")
+        names = {"ASPENCTL_ENDPOINTS": node.address, "ASPENCTL_TOKEN_FILE": str(file)}
+        with mock.patch.dict(os.environ, names):
+            client = Client()
+        self.assertRaises(Denied, client.put, "k", "v" * (8 << 20))
+        file.write_text(f"\ufeff{TOKEN}\r\n", encoding="utf-8")
+        self.assertIsNone(client.get("k"))
+
+
+class Keys(TestCase):
+    def setUp(self):
+        self.node = Node(self)
+        self.client = self.node.client
+
+    def test_any_text_is_a_key_or_a_value(self):
+        for key in ["a/../b", "/a//", "a b+c%2F?#&=", "..", "ä\n世界"]:
+            self.client.put(key, key + "\0")
+            self.assertEqual(self.client.get(key), key + "\0")
+            self.assertEqual(list(self.client.list(key)), [(key, key + "\0")])
+            self.assertEqual(self.client.count(key), 1)
+            self.assertTrue(self.client.delete(key))
+            self.assertFalse(self.client.delete(key))
+            self.assertIsNone(self.client.get(key))
+
+    def test_a_failed_condition_writes_nothing_and_names_the_value(self):
+        self.client.put("k", "", expect=None)
+        for write in [
+            lambda: self.client.put("k", "2", expect=None),
+            lambda: self.client.delete("k", expect="other"),
+            lambda: self.client.commit(Batch().put("new", "1").expect("k", None)),
+        ]:
+            with self.assertRaises(Conflict) as raised:
+                write()
+            self.assertEqual(
+                (raised.exception.key, raised.exception.current), ("k", "")
+            )
+        self.assertEqual(self.client.snapshot(), {"k": ""})
+        self.assertTrue(self.client.delete("k", expect=""))
+
+    def test_updates_from_several_threads_are_all_counted_and_keep_the_ttl(self):
+        def increment(_):
+            return int(self.client.update("n", lambda old: str(int(old) + 1)))
+
+        self.client.put("n", "0", ttl=3600)
+        with ThreadPoolExecutor(4) as threads:
+            self.assertCountEqual(threads.map(increment, range(40)), range(1, 41))
+        read = self.client._cluster.request("GET", "/api/kv/n")
+        self.assertEqual(read.body["ttl"], 3600)
+
+    def test_a_body_over_the_limit_is_refused(self):
+        with self.assertRaises(Refused) as raised:
+            self.client.put("k", "v" * (17 << 20))
+        self.assertEqual(raised.exception.code, "body_too_large")
+
+    def test_a_connection_is_kept(self):
+        proxy = Proxy(self, self.node, lambda *_: (200, {}, b'{"count": 3}'))
+        self.assertEqual([proxy.client.count() for _ in range(3)], [3, 3, 3])
+        self.assertEqual(len(proxy.connections), 1)
+
+    def test_a_write_whose_response_is_lost_cut_or_late_is_applied_once(self):
+        ended = threading.Event()
+        self.addCleanup(ended.set)
+
+        def lose(request, forward):
+            forward()
+
+        def cut(request, forward):
+            return 200, {"Content-Length": 999, "Connection": "close"}, forward()[2]
+
+        def hang(request, forward):
+            ended.wait()
+
+        faulty = [Proxy(self, self.node, rule).address for rule in (lose, cut, hang)]
+        endpoints = [reserve_address(self), *faulty, self.node.address]
+        watch = self.client.watch()
+        index = Client(endpoints, timeout=LONG).put("k", "v", expect=None)
+        self.assertEqual(next(watch).index, index)
+        self.assertIsNone(watch.poll())
+
+    def test_an_error_says_whether_the_write_may_have_happened(self):
+        def doubt(kind, endpoints, timeout):
+            with self.assertRaises(kind) as raised:
+                Client(endpoints, timeout=timeout).put("k", "v")
+            return raised.exception.may_have_happened
+
+        silent = Proxy(self, self.node, lambda *_: None).address
+        denying = Proxy(self, self.node, lambda *_: (403, {}, b"")).address
+        self.assertFalse(doubt(Unavailable, [reserve_address(self)], 0.5))
+        self.assertFalse(doubt(Denied, [denying], LONG))
+        self.assertTrue(doubt(Denied, [silent, denying], LONG))
+
+    def test_the_response_of_another_server_is_not_a_missing_key(self):
+        for response in [(404, {}, b"<html>"), (200, {}, b"{}"), (200, {}, b"[1]")]:
+            proxy = Proxy(self, self.node, lambda *_, response=response: response)
+            self.assertRaises(Refused, proxy.client.get, "k")
+            self.assertRaises(Refused, proxy.client.delete, "k")

@@ -1,0 +1,70 @@
+"""Locks. Their TTLs are long, and a test that needs time to pass moves the clock."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import TestCase, mock
+
+from aspen_client import Batch, Conflict, LockLost
+from servers import LONG, Node, Proxy
+
+TTL = 10_000
+
+
+class Locks(TestCase):
+    def setUp(self):
+        self.node = Node(self)
+        self.client = self.node.client
+        self.skipped = 0
+        clock = mock.patch(
+            "aspen_client._lock.now", lambda: time.monotonic() + self.skipped
+        )
+        clock.start()
+        self.addCleanup(clock.stop)
+
+    def test_a_waiter_gets_the_lock_after_its_release_with_a_larger_token(self):
+        with ThreadPoolExecutor() as threads, self.client.lock("l", ttl=TTL) as first:
+            waiter = threads.submit(self.client.lock, "l", ttl=TTL)
+            self.assertIsNone(self.client.try_lock("l", wait=0.2))
+            self.assertFalse(waiter.done())
+        with waiter.result() as second:
+            self.assertGreater(second.fencing_token, first.fencing_token)
+            self.assertRaises(LockLost, first.commit, Batch().put("k", "first"))
+            self.assertRaises(
+                Conflict, second.commit, Batch().expect("k", "").delete("k")
+            )
+            second.commit(Batch().put("k", "second"))
+        self.assertEqual(self.client.snapshot(), {"k": "second"})
+
+    def test_an_overwritten_lock_is_lost_and_its_release_leaves_the_key(self):
+        with self.assertRaises(LockLost), self.client.lock("l", ttl=TTL) as lock:
+            self.client.put("l", "another holder")
+            self.assertTrue(lock.wait_lost(LONG))
+        self.assertEqual(self.client.get("l"), "another holder")
+
+    def test_a_holder_that_has_not_heard_of_its_loss_cannot_write(self):
+        def hide_changes(request, forward):
+            return (403, {}, b"") if request.command == "GET" else forward()
+
+        lock = Proxy(self, self.node, hide_changes).client.lock("l", ttl=TTL)
+        self.client.delete("l")
+        self.assertTrue(lock.is_held())
+        self.assertRaises(LockLost, lock.commit, Batch().put("k", "v"))
+        self.assertFalse(lock.is_held())
+        self.assertIsNone(self.client.get("k"))
+
+    def test_a_lock_without_a_renewal_is_lost_before_its_key_expires(self):
+        lock = self.client.lock("l", ttl=TTL)
+        self.skipped = 0.8 * TTL
+        self.assertFalse(lock.is_held())
+        self.assertTrue(lock.release())
+
+    def test_a_lock_that_was_acknowledged_late_is_renewed_before_it_is_returned(self):
+        def delay(request, forward):
+            self.skipped = 0.8 * TTL
+            return forward()
+
+        watch = self.client.watch_key("l")
+        with Proxy(self, self.node, delay).client.lock("l", ttl=TTL) as lock:
+            self.assertTrue(lock.is_held())
+            self.assertEqual(next(watch).index, lock.fencing_token)
+            self.assertIsNotNone(watch.poll())
