@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 52] = [
+const COMMON: [&str; 54] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -59,6 +59,8 @@ const COMMON: [&str; 52] = [
     "/usr/share/bash-completion/completions/aspen-node",
     "/usr/share/bash-completion/completions/aspenctl",
     "/usr/share/doc/aspen/README.md",
+    "/usr/share/doc/aspen/clients/python/aspen_client/_client.py",
+    "/usr/share/doc/aspen/clients/python/pyproject.toml",
     "/usr/share/doc/aspen/docs/README.md",
     "/usr/share/doc/aspen/docs/develop/http-api.md",
     "/usr/share/doc/aspen/docs/get-started/install.md",
