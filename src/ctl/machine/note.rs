@@ -342,11 +342,12 @@ mod tests {
         let dir = common::paths::repository().join(format!("tests/fixtures/{release}/machines"));
         let mut names = common::listing(&dir);
         names.retain(|name| name.ends_with(".note.json"));
-        assert_eq!(names.len(), 20);
+        let has_kept_unit = common::fixture::RELEASES_WITH_KEPT_UNITS.contains(&release);
+        assert_eq!(names.len(), 20 + usize::from(has_kept_unit));
         for name in names {
             let bytes = std::fs::read(dir.join(&name)).unwrap();
             let note = UpgradeNote::parse(&bytes).unwrap();
-            assert_eq!(note.version, 1);
+            assert_eq!(note.version, if name.starts_with("kept") { 2 } else { 1 });
             assert_eq!(note.is_complete, name.contains("-upgraded"), "{name}");
             assert_eq!(note.cluster_file().is_some(), name.starts_with("cluster"));
             let written = serde_json::to_value(&note).unwrap();

@@ -99,16 +99,19 @@ pub fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The sets that releases wrote, oldest first.
-pub const RELEASES: [&str; 6] = [
+pub const RELEASES: [&str; 7] = [
     "release-0.1.0",
     "release-0.2.0",
     "release-0.3.0",
     "release-0.4.0",
     "release-0.5.0",
     "release-0.6.0",
+    "release-0.7.0",
 ];
 /// Those whose `aspenctl` changes a machine.
 pub const RELEASES_WITH_MACHINES: &[&str] = RELEASES.split_at(4).1;
+/// Those that have `aspenctl upgrade --keep-unit`.
+pub const RELEASES_WITH_KEPT_UNITS: &[&str] = RELEASES.split_at(6).1;
 
 /// What all releases wrote.
 pub fn of_releases() -> Vec<Fixture> {

@@ -3,7 +3,7 @@
 
 use std::io::Read as _;
 
-use common::fixture::RELEASES_WITH_MACHINES;
+use common::fixture::{RELEASES_WITH_KEPT_UNITS, RELEASES_WITH_MACHINES};
 use common::paths::repository;
 use common::previous_release::previous_release;
 use common::rig::Machine;
@@ -98,6 +98,27 @@ fn a_node_whose_rollback_was_interrupted() {
 #[test]
 fn a_node_that_was_rolled_back() {
     single_node_carries_on("rolled-back");
+}
+
+#[test]
+fn a_node_that_was_upgraded_in_its_own_unit() {
+    for release in seed::choose(1, RELEASES_WITH_KEPT_UNITS) {
+        let Some(host) = Host::installed() else {
+            return;
+        };
+        legacy_node::prepare(&host);
+        let mut node = LegacyNode::new(&host, "kv", USUAL_DIR, "young", "aspen");
+        expect_later_write(&mut node, "upgraded");
+        put_recorded_files(&host, release, "kept-upgraded");
+        host.reboot();
+        host.wait_until("curl -sf localhost:8080/health");
+        node.ctl("upgrade");
+        node.assert_upgraded();
+        assert_eq!(host.property("kv", "ActiveState"), "active");
+        node.ctl("rollback");
+        node.assert_rolled_back();
+        assert_eq!(node.starts_on_redb(), 0);
+    }
 }
 
 /// Runs `commands` on all members. Each must leave them serving every row.
