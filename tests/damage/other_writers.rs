@@ -8,7 +8,7 @@ use common::client::{ask, eventually, put, value};
 use common::damage::{KEY, RIGHT, assert_no_alarm, fill, flip_bit};
 use common::fixture::{self, scratch};
 use common::node::{bare_node_of, get, node_on};
-use common::previous_release::previous_release;
+use common::previous_release::node_of_release;
 use common::{convert, ctl_at, ctl_ok, has, read};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -94,8 +94,8 @@ fn the_shell_checkpoints_and_vacuums_under_load() {
 }
 
 #[test(slow)]
-fn a_file_of_the_previous_release_is_converted_and_survives_downgrades_with_writes() {
-    let Some(previous) = previous_release() else {
+fn a_file_without_page_checksums_is_converted_and_survives_downgrades_with_writes() {
+    let Some(previous) = node_of_release("0.6.0") else {
         return;
     };
     let dir = scratch();

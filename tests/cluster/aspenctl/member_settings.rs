@@ -6,7 +6,7 @@ use common::client::{eventually, put};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{node_on, request};
-use common::previous_release::previous_release;
+use common::previous_release::node_of_release;
 
 use super::retry::until_printed;
 use super::{ctl, offline, printed, text};
@@ -148,8 +148,8 @@ fn a_member_with_a_revoked_token_is_named_and_once_removed_is_not_added_again() 
 }
 
 #[test(slow)]
-fn tokens_are_compared_beside_a_member_of_the_previous_release() {
-    let Some(previous) = previous_release() else {
+fn tokens_are_compared_beside_a_member_that_does_not_compare_them() {
+    let Some(previous) = node_of_release("0.6.0") else {
         return;
     };
     let mut cluster = Cluster::new(&["sqlite"; 3]);

@@ -6,7 +6,7 @@ use common::client::{ask, put};
 use common::ctl_at;
 use common::fixture::scratch;
 use common::node::{bare_node_of, get, node_on};
-use common::previous_release::previous_release;
+use common::previous_release::node_of_release;
 use common::seed::one_of;
 use serde_json::json;
 
@@ -58,8 +58,8 @@ fn keys_are_listed_and_counted_across_pages_without_a_value() {
 }
 
 #[test(slow)]
-fn aspenctl_lists_and_counts_the_keys_of_the_previous_release() {
-    let Some(previous) = previous_release() else {
+fn aspenctl_lists_and_counts_the_keys_of_a_release_that_lists_only_pairs() {
+    let Some(previous) = node_of_release("0.6.0") else {
         return;
     };
     let dir = scratch();
