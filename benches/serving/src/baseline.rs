@@ -1,4 +1,5 @@
-//! This node beside another build of it, such as the previous release: serving, and the start-up migration.
+//! This node beside another build of it, such as the previous release: serving, a start after a kill, and the
+//! start-up migration.
 
 use std::time::Instant;
 
@@ -9,6 +10,7 @@ use crate::legacy::FILES;
 use crate::load::fill;
 use crate::pairs::{self, Row};
 use crate::server::{Peer, Server};
+use crate::start::{kill_under_load, start_once};
 use crate::{Bench, compare, table};
 
 const PEERS: [Peer; 2] = [Peer::Sqlite, Peer::Baseline];
@@ -20,8 +22,34 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         ..bench.within("baseline")?
     };
     compare::run(&bench).await?;
+    compare_start_after_kill(&bench).await?;
     compare_migration(&bench).await?;
     Ok(std::fs::remove_dir_all(&bench.dir)?)
+}
+
+async fn compare_start_after_kill(bench: &Bench) -> Result<()> {
+    let shape = Shape {
+        keys: if bench.quick { 20_000 } else { 200_000 },
+        value_bytes: 100,
+    };
+    let dirs = [
+        bench.empty_dir("killed")?,
+        bench.empty_dir("killed-baseline")?,
+    ];
+    for (peer, dir) in PEERS.into_iter().zip(&dirs) {
+        let server = Server::start(&bench.programs, peer, dir)?;
+        fill(&server, shape).await?;
+        server.stop()?;
+    }
+    let row = Row {
+        what: "start after `kill -9` in the middle of puts",
+        show: table::time,
+    };
+    pairs::compare(bench, [row], async |side| {
+        kill_under_load(bench, PEERS[side], shape, &dirs[side]).await?;
+        Ok([start_once(&bench.programs, PEERS[side], &dirs[side])?])
+    })
+    .await
 }
 
 /// The source is that of a node on redb, and is in the page cache.

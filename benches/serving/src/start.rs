@@ -89,8 +89,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         let mut runs = [Runs::default(), Runs::default()];
         for _ in 0..starts {
             for ((shape, dir), runs) in stores.iter().zip(&mut runs) {
-                end_once(bench, *shape, dir, end).await?;
-                runs.0.push(start_once(&bench.programs, dir)?);
+                // Otherwise the node stopped cleanly when it was loaded or last measured.
+                if end == End::Kill {
+                    kill_under_load(bench, Peer::Sqlite, *shape, dir).await?;
+                }
+                runs.0.push(start_once(&bench.programs, Peer::Sqlite, dir)?);
             }
         }
         print_row(what, &runs);
@@ -129,12 +132,13 @@ async fn fill_log(bench: &Bench, shape: Shape, dir: &Path, bytes: u64) -> Result
     server.stop()
 }
 
-/// Brings the store into the state in which the measured start finds it.
-async fn end_once(bench: &Bench, shape: Shape, dir: &Path, end: End) -> Result<()> {
-    if end == End::Clean {
-        return Ok(()); // It ended so when it was loaded or last measured.
-    }
-    let server = Server::start(&bench.programs, Peer::Sqlite, dir)?;
+pub(crate) async fn kill_under_load(
+    bench: &Bench,
+    peer: Peer,
+    shape: Shape,
+    dir: &Path,
+) -> Result<()> {
+    let server = Server::start(&bench.programs, peer, dir)?;
     let windows = Arc::new(Windows::new(1));
     let shared = Arc::clone(&windows);
     let load = Load::start(&[&server], shape, Request::Put, CONNECTIONS, shared).await?;
@@ -145,7 +149,7 @@ async fn end_once(bench: &Bench, shape: Shape, dir: &Path, end: End) -> Result<(
 }
 
 /// Seconds from exec to `READY=1`.
-pub(crate) fn start_once(programs: &Programs, dir: &Path) -> Result<f64> {
+pub(crate) fn start_once(programs: &Programs, peer: Peer, dir: &Path) -> Result<f64> {
     sync_disks();
     let socket = Socket::bind()?;
     let wrapping = Wrapping {
@@ -153,7 +157,7 @@ pub(crate) fn start_once(programs: &Programs, dir: &Path) -> Result<f64> {
         ..Wrapping::default()
     };
     let began = Instant::now();
-    let server = Server::start_wrapped(programs, Peer::Sqlite, dir, &wrapping)?;
+    let server = Server::start_wrapped(programs, peer, dir, &wrapping)?;
     let ready = socket
         .ready(began)
         .map_err(|error| server.with_output(error))?;
