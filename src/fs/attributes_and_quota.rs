@@ -11,7 +11,8 @@ use nix::libc;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use super::directory_handle::{self, DirectoryEntry};
-use super::durable::{FILE_MODE, parent};
+use super::durable::{FILE_MODE, parent, read_regular_following_links};
+use crate::os::seccomp;
 
 /// Why a file can be neither renamed, removed nor replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,6 +121,9 @@ pub fn quota_left(dir: &Path) -> Option<u64> {
         // Quotas do not apply to root.
         return None;
     }
+    if !may_ask_for_quota() {
+        return None;
+    }
     let group = match metadata.mode() & libc::S_ISGID {
         0 => nix::unistd::getegid().as_raw(),
         _ => metadata.gid(),
@@ -128,6 +132,20 @@ pub fn quota_left(dir: &Path) -> Option<u64> {
     left.into_iter()
         .filter_map(|(kind, id)| quota_left_of(&dir, kind, id))
         .min()
+}
+
+/// `quotactl_fd` is not in `@system-service`. Under a filter, it is tried only if a mount has quotas.
+fn may_ask_for_quota() -> bool {
+    const OPTIONS: [&str; 4] = ["usrquota", "grpquota", "usrjquota", "grpjquota"];
+    const MAX_BYTES: u64 = 16 << 20;
+    if !seccomp::is_active() {
+        return true;
+    }
+    let mounts =
+        read_regular_following_links(Path::new("/proc/self/mounts"), MAX_BYTES).unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
+    OPTIONS.iter().any(|option| mounts.contains(option))
+        && seccomp::survives(libc::SYS_quotactl_fd).unwrap_or(false)
 }
 
 /// See `quotactl_fd(2)`.

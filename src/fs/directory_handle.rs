@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use super::names::parent;
 use crate::os::blocking_pool::assert_may_wait;
+use crate::os::seccomp;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, openat, readlinkat, renameat2};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
@@ -372,14 +373,14 @@ impl<'p> DirectoryEntry<'p> {
         if !nix::unistd::geteuid().is_root() || dir.uid() == made.metadata()?.uid() {
             return Ok(());
         }
-        match nix::unistd::fchown(made, Some(dir.uid().into()), Some(dir.gid().into())) {
-            Err(nix::Error::EPERM) => Ok(()),
-            Err(nix::Error::EINVAL) => Err(refused(
+        match seccomp::fchown(made, dir.uid(), dir.gid()) {
+            Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => Ok(()),
+            Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => Err(refused(
                 "its directory belongs to a user that does not exist in this user namespace \
                  (container); map that user, or change the directory's owner"
                     .into(),
             )),
-            given => Ok(given?),
+            given => given,
         }
     }
 

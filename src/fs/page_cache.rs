@@ -15,6 +15,7 @@ use nix::libc;
 use super::directory_handle::DirectoryEntry;
 use super::durable;
 use crate::os::buffer::ALIGNMENT;
+use crate::os::seccomp;
 
 /// A multiple of the largest page that the kernel caches, which it drops only as a whole.
 const PIECE_BYTES: usize = 2 << 20;
@@ -64,6 +65,10 @@ pub(crate) fn drop_stale(cached: &File, direct: &File, stopped: &dyn Fn() -> boo
 
 /// Whether the cache has a page of the piece at `at`, or the kernel does not tell.
 fn has_cached_page(file: &File, at: u64) -> bool {
+    // `mincore` is not in `@system-service`.
+    if seccomp::is_active() {
+        return true;
+    }
     let mut pages = [0_u8; PIECE_BYTES / ALIGNMENT];
     // SAFETY: the mapping is never accessed, and is removed here. `pages` has a byte for each of its
     // pages.

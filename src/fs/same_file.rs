@@ -14,6 +14,7 @@ use nix::libc::{EINVAL, ENOSYS};
 
 use super::directory_handle::DirectoryEntry;
 use super::durable::{self, DurableError, FILE_MODE, context, crash_point};
+use crate::os::seccomp;
 
 /// Device and inode: as long as the file is open, no other file has the same pair.
 type Inode = (u64, u64);
@@ -242,7 +243,7 @@ impl ExaminedFile {
                 // If root makes the copy, give it to the original's owner: the copy is private, so
                 // that user could not read it otherwise. If this process is not root, the call
                 // fails or changes nothing.
-                let _ = std::os::unix::fs::fchown(file, Some(metadata.uid()), Some(metadata.gid()));
+                let _ = seccomp::fchown(file, metadata.uid(), metadata.gid());
             }
             durable::copy(examined.file(), file, temporary, on_progress).map(|_| ())
         })

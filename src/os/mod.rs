@@ -6,6 +6,7 @@ pub(crate) mod buffer;
 pub mod exit;
 pub mod panics;
 pub(crate) mod process_tree;
+pub(crate) mod seccomp;
 pub mod system_resources;
 pub mod systemd_notify;
 pub mod threads;

@@ -1,6 +1,7 @@
 //! Nodes on machines with a real systemd.
 
 mod configuration;
+mod hardened_unit;
 mod journal;
 mod majority_lost;
 mod power_cuts;

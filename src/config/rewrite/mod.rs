@@ -14,7 +14,6 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{Gid, Uid};
 use xattr::FileExt as _;
 
 pub(crate) use self::set::{NewSetting, with_settings};
@@ -23,6 +22,7 @@ use super::sources::near_toml::repaired;
 use super::values::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
+use crate::os::seccomp;
 use crate::typed::encoding::decode;
 
 mod edit;
@@ -307,14 +307,8 @@ fn check_writable(path: &Path, old: &File) -> Result<(), RewriteFailure> {
 
 /// Gives the new file the owner, the mode and the extended attributes of the old one.
 fn copy_metadata(new: &File, old: &File) -> io::Result<()> {
-    let (new_metadata, metadata) = (new.metadata()?, old.metadata()?);
-    // Change the owner only if it differs. systemd may forbid `chown` to a service
-    // (`SystemCallFilter=~@privileged`), and that service must still rewrite its own file.
-    let uid = (new_metadata.uid() != metadata.uid()).then(|| Uid::from_raw(metadata.uid()));
-    let gid = (new_metadata.gid() != metadata.gid()).then(|| Gid::from_raw(metadata.gid()));
-    if uid.is_some() || gid.is_some() {
-        nix::unistd::fchown(new, uid, gid)?;
-    }
+    let metadata = old.metadata()?;
+    seccomp::fchown(new, metadata.uid(), metadata.gid())?;
     // Set the mode after the owner, since a change of owner clears mode bits.
     new.set_permissions(PermissionsExt::from_mode(metadata.mode() & 0o7777))?;
     copy_attributes(new, old)

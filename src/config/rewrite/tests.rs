@@ -4,6 +4,8 @@ use std::error::Error as _;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::time::{Duration, UNIX_EPOCH};
 
+use nix::unistd::{Gid, Uid};
+
 use super::*;
 use crate::config::tests::unprivileged;
 

@@ -22,6 +22,7 @@ use crate::format::Kind;
 use crate::fs::durable::{self, COPY_CHUNK, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
+use crate::os::seccomp;
 use crate::os::throttle;
 use crate::statefile::reader::{Identity, identify};
 
@@ -272,7 +273,7 @@ fn copy_or_link(
     let metadata = file.metadata().ok();
     if let Some(metadata) = &metadata {
         // If root converts a node's data, the backup must belong to the node's user, too.
-        let _ = std::os::unix::fs::fchown(&target, Some(metadata.uid()), Some(metadata.gid()));
+        let _ = seccomp::fchown(&target, metadata.uid(), metadata.gid());
     }
     let (mut done, total) = (0, metadata.map_or(0, |metadata| metadata.len()));
     let made = durable::copy(file, &target, &temporary, &mut |bytes| {

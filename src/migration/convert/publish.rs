@@ -12,6 +12,7 @@ use crate::migration::MigrationError;
 use crate::migration::backup::Backup;
 use crate::migration::original_file::Original;
 use crate::migration::progress::{Control, MigrationEvent};
+use crate::os::seccomp;
 use crate::statefile::reader::{Source, SourceError};
 
 /// Makes the empty file for a copy of `source`.
@@ -28,7 +29,7 @@ pub(crate) fn file_for_copy(
         && durable::is_same_dir(durable::parent(source.path()), durable::parent(&copy.path))
         && let Ok(owner) = source.file().metadata()
     {
-        let _ = std::os::unix::fs::fchown(&copy.file, Some(owner.uid()), Some(owner.gid()));
+        let _ = seccomp::fchown(&copy.file, owner.uid(), owner.gid());
     }
     Ok(copy)
 }
