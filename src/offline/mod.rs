@@ -40,6 +40,12 @@ use crate::statefile::reader::{SourceError, identify};
 /// How often the tool checks whether a signal asked it to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const PACKAGED_CTL: &str = "/usr/bin/aspenctl";
+/// Standard output is the guide's, and ends with a restart.
+const LEGACY_UNIT_NOTE: &str = "if the node's unit still starts the legacy program, do not restart it. That \
+    program ignores the backend in the configuration file, and can lose writes when it starts on redb. \
+    To start this release on the converted data instead, run: aspenctl upgrade";
+
 /// A flag that SIGTERM, SIGINT and SIGHUP set. The conversion sees it and stops. If it has not
 /// stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe: the
 /// source is only read. An unfinished file has a reserved name, and the next run replaces that
@@ -75,6 +81,9 @@ pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
     match convert_files(arguments, &output, stop) {
         Ok((record, limits)) => {
             output.summary(&record, &limits);
+            if !arguments.dry_run && may_restart_legacy_program(arguments) {
+                output.warn(LEGACY_UNIT_NOTE);
+            }
             output.finish()
         }
         Err(error) => {
@@ -82,6 +91,16 @@ pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
             error.exit()
         }
     }
+}
+
+/// Whether the legacy program was the last to run on the converted data, and the package is installed.
+fn may_restart_legacy_program(arguments: &MigrateArguments) -> bool {
+    let dir = DataDir::new(durable::parent(&arguments.source));
+    !arguments.for_legacy
+        && durable::exists(Path::new(PACKAGED_CTL))
+        && durable::exists(&dir.legacy_metadata())
+        && !retired_later(&arguments.source, &arguments.target).is_empty()
+        && identify(&dir.raft_log()).is_ok_and(|(_, log)| log.is_legacy())
 }
 
 fn convert_files(

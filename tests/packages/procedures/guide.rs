@@ -38,6 +38,21 @@ fn the_guide_verifies_and_rolls_back_an_upgraded_node() {
     });
 }
 
+#[test]
+fn the_offline_tool_names_the_command_that_keeps_the_legacy_program_from_starting_again() {
+    on_host(|host| {
+        let node = legacy_node::usual(host, "aspen-node", "young");
+        let note = host.ok(&format!(
+            "systemctl stop aspen-node; cd {}
+             /usr/bin/aspen-migrate --source state-machine.redb --target state-machine.db --verify 2>&1 >/dev/null",
+            node.dir
+        ));
+        node.ctl(note.rsplit_once("run: aspenctl ").unwrap().1);
+        node.assert_upgraded();
+        assert_eq!(node.starts_on_redb(), 1);
+    });
+}
+
 /// The node's user can write the configuration, but not the unit.
 #[test]
 fn a_start_takes_another_users_directory_only_if_the_unit_names_it() {
