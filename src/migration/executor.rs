@@ -171,6 +171,7 @@ impl<'a> Executor<'a> {
             && let Some(config) = self.options.config_file.as_deref()
             && records_migration(config)
             && !durable::exists(&self.dir.raft_log())
+            && !durable::exists(&self.dir.start_empty())
         {
             observer.event(&MigrationEvent::DataMissing(config));
         }

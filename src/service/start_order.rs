@@ -31,7 +31,7 @@ use super::error::NodeError;
 use super::http_socket::{self, HttpSocket};
 use super::log_replay::{self, ReplayWatcher};
 use super::migration::advice;
-use super::preflight::{check_manual_start, dry_run};
+use super::preflight::{self, check_manual_start, dry_run};
 use super::progress::StartStage;
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
@@ -162,8 +162,10 @@ impl Lifecycle {
         let signals = Signals::listen().map_err(system_error("listen for signals"))?;
         sigbus::end_waits_on_sigterm();
         self.watchdog.step("lock");
-        durable::create_dir(dir.path()).map_err(NodeError::DataDir)?;
-        let locked = Arc::new(LockedDir::take(dir.clone(), "aspen-node")?);
+        let locked = durable::create_dir(dir.path())
+            .map_err(NodeError::DataDir)
+            .and_then(|_| Ok(Arc::new(LockedDir::take(dir.clone(), "aspen-node")?)))
+            .map_err(|error| preflight::with_missing_data(error, &self.configuration.loaded))?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(workers())
             .max_blocking_threads(MAX_THREADS)

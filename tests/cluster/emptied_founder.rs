@@ -101,3 +101,32 @@ fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpo
     });
     assert_eq!(value(address, "key").as_deref(), Some("of the single node"));
 }
+
+/// As when the disks of a whole cluster are not mounted.
+#[test(slow)]
+fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
+    let cluster = Cluster::new(&["sqlite"; 2]);
+    let start = |id| {
+        let config = cluster.configure(id, &cluster.members());
+        let launch = cluster.launch(id, &cluster.members());
+        let text = std::fs::read_to_string(&config).unwrap();
+        std::fs::write(config, text + "\n[cluster.migrated]\nkeys = 1\n").unwrap();
+        let mut node = launch.start();
+        let address = node.ready();
+        (node, address)
+    };
+    // The second start finds the empty files of the first.
+    for starts in 1..=2 {
+        for (node, address) in [1, 2].map(start) {
+            let status = get(address, "/status").json();
+            assert_eq!(status["membership"], "joining", "{status}");
+            node.stop().with(0);
+        }
+        assert_eq!(cluster.logged(1, "forms no new cluster"), starts);
+    }
+    for id in [1, 2] {
+        std::fs::write(cluster.data(id).join("start-empty"), "").unwrap();
+    }
+    let nodes = [1, 2].map(start);
+    common::client::healthy(nodes[0].1);
+}

@@ -105,6 +105,13 @@ pub(super) fn has_record(text: &str) -> bool {
     parse(text).is_ok_and(|document| in_cluster(&document, MIGRATED).is_some())
 }
 
+/// The backup in the record of a migration.
+pub(super) fn recorded_backup(text: &str) -> Option<String> {
+    let document = parse(text).ok()?;
+    let backup = in_cluster(&document, MIGRATED)?.get("backup")?;
+    backup.as_str().map(str::to_owned)
+}
+
 /// Returns `text` with the migration recorded; unchanged if it has the record already.
 ///
 /// # Errors

@@ -185,6 +185,11 @@ pub fn records_migration(path: &Path) -> bool {
     edit::has_record(&text_of(path))
 }
 
+/// The backup of the migration that a configuration file records.
+pub(crate) fn recorded_backup(path: &Path) -> Option<PathBuf> {
+    edit::recorded_backup(&text_of(path)).map(PathBuf::from)
+}
+
 /// Whether a configuration file sets a backend other than `backend`. False if it cannot be read.
 pub(crate) fn names_other_backend(path: &Path, backend: Backend) -> bool {
     edit::backend_in(&text_of(path)).is_some_and(|(named, _)| named != backend)

@@ -9,6 +9,7 @@ use nix::unistd::{AccessFlags, access};
 use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
+use super::machine_signs::MachineSigns;
 use super::obstacle::StartObstacle;
 use super::request::{PlanCaller, StartRequest};
 use super::signs_of_data::{Signs, is_legacy_node};
@@ -40,6 +41,8 @@ pub(super) struct DirectoryFacts {
     pub(super) live_migration: Option<UnfinishedLiveMigration>,
     /// `None` if there is a state machine, or a part of one.
     pub(super) without_state: Option<WithoutState>,
+    /// Empty for a node that has data: its start must not depend on the disk of its backups.
+    pub(super) machine: MachineSigns,
 }
 
 /// The files beside the marker of a live migration.
@@ -70,7 +73,7 @@ pub(super) struct DataFacts {
 impl StartFacts {
     pub(super) fn read(request: &StartRequest<'_>) -> Self {
         let dir = request.dir;
-        let directory = match &request.node {
+        let mut directory = match &request.node {
             Some(node) => DirectoryFacts::read(dir, request.backend, node.config),
             None => DirectoryFacts::default(),
         };
@@ -89,6 +92,13 @@ impl StartFacts {
             unwritable: unwritable(dir, &files),
             files,
         });
+        if let (Some(node), Ok(data)) = (&request.node, &data)
+            && !node.config.settings.cluster.join
+            && (directory.without_state.is_some()
+                || data.contents.as_ref().is_ok_and(FileContents::is_new))
+        {
+            directory.machine = MachineSigns::read(node.config);
+        }
         Self {
             directory,
             data: Some(data),
@@ -105,6 +115,7 @@ impl DirectoryFacts {
             has_start_empty: durable::exists(&dir.start_empty()),
             live_migration: None,
             without_state: None,
+            machine: MachineSigns::default(),
         };
         if durable::exists(&dir.live_migration_unfinished()) {
             let states = [dir.redb(), dir.sqlite()];

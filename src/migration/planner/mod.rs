@@ -2,8 +2,8 @@
 //! in this folder.
 //!
 //! 1. `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
-//!    a few records of each, `damaged_records` checks those, and `signs_of_data` looks around if there
-//!    are no files.
+//!    a few records of each, `damaged_records` checks those, and `signs_of_data` and `machine_signs`
+//!    look around if there are no files.
 //! 2. `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!    obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
 //!    and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
@@ -24,6 +24,7 @@ mod facts;
 pub(crate) mod fit;
 pub(crate) mod last_writes;
 pub(crate) mod lone_file;
+pub(crate) mod machine_signs;
 pub(crate) mod members;
 mod node_checks;
 pub(crate) mod obstacle;

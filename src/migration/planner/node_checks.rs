@@ -12,6 +12,10 @@
 //! A member of a cluster may start empty: the others have its data, and bar it if they knew it. That
 //! does not hold beside the files of a legacy node: all members may have the same wrong directory.
 //! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
+//!
+//! The signs are files near the directory (`signs_of_data`), and what the machine shows (`machine_signs`).
+//! With the latter, an empty member only waits for a leader: a majority of members whose disks are not
+//! mounted would otherwise found an empty cluster.
 
 use super::contents::FileContents;
 use super::data_files::DataFiles;
@@ -63,19 +67,24 @@ impl NodeChecks<'_> {
         if backend == Backend::Memory {
             seen.retain(|path| *path != around.dir.legacy_metadata());
         }
-        let is_beside_legacy = is_legacy || around.signs.has_legacy_node();
+        let machine = &self.directory.machine;
+        let is_beside_legacy =
+            is_legacy || around.signs.has_legacy_node() || machine.former_dir_has_data;
         if self.node.join || self.node.members.len() > 1 && !is_beside_legacy {
             return Ok(Beginning::Empty(seen));
         }
-        if seen.is_empty() || self.directory.has_start_empty {
+        if seen.is_empty() && machine.is_empty() || self.directory.has_start_empty {
             seen.extend(around.namesakes);
             return Ok(Beginning::Empty(seen));
         }
-        if is_legacy && seen.len() == 1 {
+        if is_legacy && seen.len() == 1 && machine.is_empty() {
             return Err(StartObstacle::LegacyFilesMissing { state });
         }
-        let signs = around.signs;
-        Err(StartObstacle::DataElsewhere { state, signs })
+        Err(StartObstacle::DataElsewhere {
+            state,
+            signs: around.signs,
+            machine: machine.clone().into(),
+        })
     }
 
     /// Adds all other obstacles and warnings to `plan`.
@@ -105,6 +114,9 @@ impl NodeChecks<'_> {
         }
         if self.contents.is_new() && !self.node.join && self.node.members.is_empty() {
             self.check_lone_founder(plan);
+        }
+        if self.contents.is_new() && self.node.members.len() > 1 {
+            self.check_founding_member(plan);
         }
         if self.contents.has_damaged_rows {
             plan.warnings.push(StartWarning::DamagedRows);
@@ -150,6 +162,16 @@ impl NodeChecks<'_> {
             plan.warnings.push(StartWarning::NeverReached);
         } else if self.files.has_legacy_log() {
             plan.warnings.push(StartWarning::NeverFormed);
+        }
+    }
+
+    /// The files of a legacy node that never had a cluster are empty, although they were upgraded.
+    fn check_founding_member(&self, plan: &mut StartPlan) {
+        let directory = self.directory;
+        if !directory.machine.is_empty() && !directory.is_legacy && !directory.has_start_empty {
+            plan.waits_for_leader = true;
+            plan.warnings
+                .push(StartWarning::HadData(directory.machine.clone().into()));
         }
     }
 

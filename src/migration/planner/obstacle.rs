@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
 use super::decide::plan::StartRefusal;
+use super::machine_signs::MachineSigns;
 use super::signs_of_data::Signs;
 use super::stored_log::Disorder;
 use crate::config::legacy::NamedFile;
@@ -40,7 +41,11 @@ pub(crate) enum StartObstacle {
     /// A legacy node has run here, and both of its files are missing.
     LegacyFilesMissing { state: PathBuf },
     /// There is no data here, but there are signs of it.
-    DataElsewhere { state: PathBuf, signs: Signs },
+    DataElsewhere {
+        state: PathBuf,
+        signs: Signs,
+        machine: Box<MachineSigns>,
+    },
     /// The state machine is missing, and its log does not begin with the first entry.
     StateMissing { state: PathBuf, purged: LogId },
     /// The log with the writes of an unfinished live migration is missing beside this file.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::decide::plan::Decision;
+use super::machine_signs::MachineSigns;
 use super::obstacle::StartObstacle;
 use super::request::PlanCaller;
 use super::stored_log::Disorder;
@@ -126,6 +127,8 @@ pub(crate) enum StartWarning {
     TtlsEnded(usize),
     /// The legacy node had no cluster, and this node forms one.
     NeverFormed,
+    /// An empty member founds no cluster, because its machine shows that it had data.
+    HadData(Box<MachineSigns>),
     /// The legacy node had no cluster, and this node waits for one.
     NeverReached,
     /// These stored members are not in `cluster.initial_members`, and have no usable address.

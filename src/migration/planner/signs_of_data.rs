@@ -46,6 +46,7 @@ pub(super) struct StateFile {
     /// The index of its last applied entry.
     pub(super) applied: Option<u64>,
     pub(super) cluster: Option<String>,
+    pub(super) has_other_members: bool,
     /// Whether it is a backup of a running node, which only a restore accepts.
     pub(super) is_backup: bool,
     /// Its place in the search: the lower, the more likely it is this node's.
@@ -189,7 +190,7 @@ fn is_shared(dir: &Path) -> bool {
     durable::metadata(dir).is_ok_and(|metadata| metadata.mode() & STICKY != 0)
 }
 
-fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
+pub(super) fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
     // Merely opening a device can have side effects.
     durable::require_file(&path).ok()?;
     let source = Source::open(&path, Arc::default()).ok()?;
@@ -205,6 +206,10 @@ fn state_file(path: PathBuf, rank: usize) -> Option<StateFile> {
         kind,
         applied,
         cluster: metadata.cluster_id().map(str::to_owned),
+        has_other_members: metadata
+            .membership
+            .as_ref()
+            .is_some_and(|stored| stored.membership.nodes.len() > 1),
         is_backup,
         rank,
     })

@@ -34,6 +34,7 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
         StartWarning::TtlsEnded(keys) => (events::TTLS_ENDED, None, Some(*keys)),
         StartWarning::NeverFormed => (events::LEGACY_NEVER_FORMED, None, None),
         StartWarning::NeverReached => (events::LEGACY_NEVER_REACHED, None, None),
+        StartWarning::HadData(_) => (events::EMPTY_START, None, None),
         StartWarning::UnlistedMembers(_) => (events::MEMBERS_UNLISTED, None, None),
         StartWarning::CompanionsLeft(paths) => (events::COMPANIONS_LEFT, None, Some(paths.len())),
         StartWarning::WritesLost(_)

@@ -4,14 +4,12 @@
 //! starts the node in a shell, perhaps to see why the service fails, would get an empty node that
 //! listens on the service's address and looks healthy.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::config::{self, LoadedConfig, Origin};
+use crate::config::{LoadedConfig, Origin};
 use crate::fs::durable::{self, has_node_data};
+use crate::migration::planner::machine_signs::service_that_uses;
 use crate::service::error::NodeError;
-
-/// Where the units keep their data.
-const STATE: &str = "/var/lib";
 
 /// Fails if this node would start empty although the service with the same configuration has data.
 /// Never fails if `node.data_dir` is set explicitly.
@@ -54,40 +52,4 @@ pub(in crate::service) fn file_that_names_own_data(loaded: &LoadedConfig) -> Opt
     let mut all = beside_file.chain(named);
     all.all(|dir| is_own(&dir) || !has_node_data(&dir))
         .then_some(file)
-}
-
-fn service_that_uses(file: &Path) -> Option<(String, PathBuf)> {
-    let dir = durable::resolved_dir(durable::parent(file)).ok()?;
-    service_of(&dir.join(file.file_name()?))
-}
-
-/// The unit that uses `file` as its configuration, and that unit's data directory. `None` if `file`
-/// is not in the directory of the default configuration file.
-fn service_of(file: &Path) -> Option<(String, PathBuf)> {
-    let (default, state) = (Path::new(config::DEFAULT_FILE), Path::new(STATE));
-    if file == default {
-        return Some(("aspen-node".to_owned(), state.join("aspen")));
-    }
-    let name = file.file_stem()?.to_str()?;
-    let is_instance = file.parent() == default.parent();
-    is_instance.then(|| {
-        let data = state.join(format!("aspen-{name}"));
-        (format!("aspen-node@{name}"), data)
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_configuration_belongs_to_a_service_only_in_the_directory_of_the_packages() {
-        let of = |file: &str| service_of(Path::new(file));
-        let service = |unit: &str, data: &str| Some((unit.to_owned(), data.into()));
-        let plain = service("aspen-node", "/var/lib/aspen");
-        assert_eq!(of("/etc/aspen/config.toml"), plain);
-        let instance = service("aspen-node@a", "/var/lib/aspen-a");
-        assert_eq!(of("/etc/aspen/a.toml"), instance);
-        assert_eq!(of("/srv/node/config.toml"), None);
-    }
 }

@@ -19,6 +19,7 @@ use super::migration_options;
 use crate::config::LoadedConfig;
 use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
+use crate::fs::{durable, sqlite_vfs};
 use crate::migration::planner;
 use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
@@ -84,6 +85,25 @@ pub(super) fn run(
         _ => 2,
     });
     (plan, obstacles)
+}
+
+/// Adds the refusal of an empty start to the `error` of a data directory that cannot be made or locked.
+/// A bare mount point usually belongs to root, and the error alone would only advise changing that.
+pub(super) fn with_missing_data(error: NodeError, loaded: &LoadedConfig) -> NodeError {
+    if error.exit() == Exit::TemporaryFailure
+        || durable::has_node_data(&loaded.settings.node.data_dir)
+    {
+        return error;
+    }
+    sqlite_vfs::install();
+    let (_, obstacles) = run(loaded, PlanCaller::DryRun, Arc::default());
+    match obstacles
+        .into_iter()
+        .find(|obstacle| obstacle.exit() == Exit::Data)
+    {
+        Some(refusal) => NodeError::Obstacles(vec![error, refusal]),
+        None => error,
+    }
 }
 
 fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartObstacle> {

@@ -264,6 +264,34 @@ fn a_node_starts_empty_once_if_it_is_told_to() {
 }
 
 #[test(slow)]
+fn a_recorded_migration_refuses_an_empty_start_of_its_own_node_and_of_no_other() {
+    let (root, dir) = legacy();
+    let config = root.join("config.toml");
+    std::fs::write(&config, "http.listen = \"127.0.0.1:0\"\n").unwrap();
+    let launch = |dir: &Path| node_on(dir).config(&config);
+    launch(&dir).start().ready_then_stop();
+    launch(&root.join("second")).start().ready_then_stop();
+    let elsewhere = scratch();
+    let message = refusal(bare_node().config(&config).cwd(&elsewhere));
+    assert!(
+        message.contains(&format!("data is in {}", dir.display())),
+        "{message}"
+    );
+
+    for backend in ["sqlite", "redb", "memory"] {
+        let launch = || launch(&dir).env("ASPEN_STORAGE_BACKEND", backend);
+        std::fs::remove_dir_all(&dir).unwrap();
+        launch().arguments(["--dry-run"]).start().end().with(65);
+        assert!(refusal(launch()).contains("is mounted"), "{backend}");
+        std::fs::write(dir.join("start-empty"), "").unwrap();
+        for _ in 0..2 {
+            let log = launch().start().ready_then_stop().log;
+            assert!(!log.contains("mounted"), "{log}");
+        }
+    }
+}
+
+#[test(slow)]
 fn a_joining_member_and_a_node_beside_another_start_empty_and_say_what_they_saw() {
     let (_root, dir) = migrated();
     let beside = node_on(&dir.with_file_name("node-2"));

@@ -6,6 +6,7 @@ mod cluster_interruptions;
 mod clusters;
 mod credentials;
 mod emergencies;
+mod empty_start;
 mod failures;
 mod guide;
 mod interruptions;

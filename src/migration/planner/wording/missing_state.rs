@@ -10,8 +10,9 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
+use crate::migration::planner::machine_signs::{MachineSigns, NodeUnit};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile};
+use crate::migration::planner::signs_of_data::{Signs, StateFile, state_file};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -45,17 +46,132 @@ pub(super) fn data_elsewhere(
     dir: &DataDir,
     state: &Path,
     signs: &Signs,
+    machine: &MachineSigns,
     node: &ConfiguredNode,
 ) -> String {
     let dir = dir.absolute();
+    let mut found = described(machine);
+    let mut advice = String::new();
+    if !signs.paths().is_empty() {
+        found.push(listed(&signs.paths()));
+    }
+    if !machine.is_empty() {
+        advice = where_to_look(&dir, machine);
+    }
+    if machine.former_dir_has_data
+        && machine.upgrade.is_some()
+        && matches!(machine.unit, Some(NodeUnit::Packaged(_)))
+    {
+        advice += ". If the legacy node's file was put back, run: aspenctl upgrade";
+    }
+    if !machine.former_dir_has_data {
+        let step = nightly_restore(&dir, signs, machine, node)
+            .unwrap_or_else(|| NodeState::Missing(data_without_log(&dir, signs, node)));
+        if !advice.is_empty() {
+            advice += ". ";
+        }
+        advice += &next_step(&step);
+    }
     format!(
         "{} is missing, but there are signs of data: {}. The node does not start empty \
-         unless you create the file {}. {}",
+         unless you create the file {}. {advice}",
         state.display(),
-        listed(&signs.paths()),
+        found.join(", "),
         dir.start_empty().display(),
-        next_step(&NodeState::Missing(data_without_log(&dir, signs, node)))
     )
+}
+
+/// The warning of an empty member that only waits for a leader.
+pub(super) fn founds_nothing(dir: &DataDir, machine: &MachineSigns) -> String {
+    let dir = dir.absolute();
+    format!(
+        "This member is empty, but there are signs of data: {}. So it waits for a leader, and forms no \
+         new cluster unless you create the file {} and restart it. {}. If no member has its data, \
+         restore a backup (`aspenctl restore`)",
+        described(machine).join(", "),
+        dir.start_empty().display(),
+        where_to_look(&dir, machine)
+    )
+}
+
+fn described(machine: &MachineSigns) -> Vec<String> {
+    let mut found = Vec::new();
+    if let Some(file) = &machine.upgrade {
+        found.push(format!("the upgrade that wrote {}", file.display()));
+    }
+    if let Some(file) = &machine.migration {
+        found.push(format!("the migration that {} records", file.display()));
+    }
+    if let Some(file) = machine.backups.first() {
+        found.push(format!("the nightly backup {}", file.display()));
+    }
+    found
+}
+
+/// The operator may have moved the data on purpose and left a copy, so the mount is always named.
+fn where_to_look(dir: &DataDir, machine: &MachineSigns) -> String {
+    let mount = format!(
+        "If {} belongs on another disk, check that the disk is mounted",
+        dir.path().display()
+    );
+    match (&machine.former_dir, &machine.unit) {
+        (Some(former), _) => format!(
+            "{mount}. The migrated data {} in {}. Unless you have moved it, the configuration has \
+             lost that path: set node.data_dir to it, also in the tool that manages the file",
+            if machine.former_dir_has_data {
+                "is"
+            } else {
+                "was"
+            },
+            former.display()
+        ),
+        (None, Some(NodeUnit::Kept(unit))) => format!(
+            "{mount}. The upgrade has noted the data directory as data_dir in \
+             /etc/aspen-upgrade/{unit}.service.json"
+        ),
+        (None, _) => mount,
+    }
+}
+
+/// What to do with the newest nightly backup that can be opened. `None` if a file nearby is as recent.
+fn nightly_restore(
+    dir: &DataDir,
+    signs: &Signs,
+    machine: &MachineSigns,
+    node: &ConfiguredNode,
+) -> Option<NodeState> {
+    let mut files = signs.state_files();
+    let nearby = files.len();
+    files.extend(
+        machine
+            .backups
+            .iter()
+            .filter_map(|path| state_file(path.clone(), 0)),
+    );
+    let backup = files.get(nearby)?;
+    let command = |file: &StateFile| match &machine.unit {
+        _ if !file.is_backup => put_back(file, dir),
+        // This form also makes a missing directory for the service's user.
+        Some(NodeUnit::Packaged(unit)) => format!(
+            "aspenctl restore --from {} --replace --unit {}",
+            shell_quote::path(&file.path),
+            shell_quote::word(unit)
+        ),
+        _ => restore_of(file, dir, node).restore,
+    };
+    let is_as_recent =
+        |file: &StateFile| file.cluster == backup.cluster && file.applied >= backup.applied;
+    if files[..nearby].iter().any(is_as_recent) {
+        return None;
+    }
+    // A restore would begin a second cluster.
+    if backup.has_other_members {
+        return Some(NodeState::LostMember);
+    }
+    Some(NodeState::Missing(MissingData::BackupLeft(NewCluster {
+        data: backup.with_loss(),
+        restore: command(backup),
+    })))
 }
 
 /// The state machine is missing or empty, as `problem` says, and its log was purged.

@@ -78,9 +78,11 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         StartObstacle::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
         StartObstacle::LegacyFileMissing(path) => missing_state::legacy_file(&path),
         StartObstacle::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
-        StartObstacle::DataElsewhere { state, signs } => {
-            missing_state::data_elsewhere(dir, &state, &signs, node)
-        }
+        StartObstacle::DataElsewhere {
+            state,
+            signs,
+            machine,
+        } => missing_state::data_elsewhere(dir, &state, &signs, &machine, node),
         StartObstacle::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{WAYS_TO_A_CLUSTER, damage, ids, listed};
+use super::{WAYS_TO_A_CLUSTER, damage, ids, listed, missing_state};
 use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
@@ -116,6 +116,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
              the data from them. To run it alone, list only this node in cluster.initial_members",
             dir.path().display()
         ),
+        StartWarning::HadData(machine) => missing_state::founds_nothing(dir, machine),
         StartWarning::UnlistedMembers(members) => format!(
             "The stored members include {}, which cluster.initial_members does not list. That is \
              right if the cluster removed them while this node was down. Otherwise add them: this \
