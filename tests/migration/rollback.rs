@@ -245,17 +245,18 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
     assert_eq!(read::sha256(&copy.data().join(&name)), scenario.source);
 }
 
-/// The mount point is empty, as it is when a disk was not mounted at boot.
 #[test(slow)]
-fn a_start_warns_of_an_empty_directory_if_the_configuration_records_a_migration() {
-    let scenario = Scenario::alone("sqlite");
-    let copy = scenario.copy();
-    let question = "is its disk mounted?";
-    copy.complete();
-    assert!(!start(&copy).1.contains(question));
-    std::fs::rename(copy.data(), copy.root.join("unmounted")).unwrap();
-    std::fs::create_dir(copy.data()).unwrap();
-    assert!(start(&copy).1.contains(question));
+fn the_log_of_a_migration_names_sqlite_and_says_why_a_backup_copies_nothing() {
+    let dir = fixture::one("legacy", "plain").unpack();
+    let launch = node_on(&dir).env("ASPEN_MIGRATION__BACKUP", "link");
+    let log = launch.start().ready_then_stop().log;
+    let first = log.lines().find(|line| line.contains("aspen::migration"));
+    assert!(first.unwrap().contains("B) from redb to SQLite"), "{log}");
+    assert!(
+        log.contains("backup finished: a hard link to state-machine.redb"),
+        "{log}"
+    );
+    assert!(!log.contains(" bytes"), "{log}");
 }
 
 #[test]

@@ -78,8 +78,9 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             ASPEN_SOURCE = %source.display(),
             ASPEN_BACKUP = %backup.display(),
             ASPEN_BYTES = crate::fs::durable::metadata(backup).map_or(0, |metadata| metadata.len()),
-            "The backup is {}",
-            backup.display()
+            "The original {} is kept as {}",
+            source.file_name().unwrap_or_default().display(),
+            backup.file_name().unwrap_or_default().display()
         ),
         MigrationEvent::StaysShared { database, error } => warn_stays_shared(database, *error),
         MigrationEvent::Renamed { from, to } => log_renamed(from, to),

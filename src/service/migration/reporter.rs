@@ -1,8 +1,10 @@
 //! Turns the reports of a migration into its [`StartProgress`], and into messages of the journal.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use indicatif::DecimalBytes;
 use parking_lot::Mutex;
 
 use super::messages::log;
@@ -10,9 +12,9 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::http::KeptFile;
-use crate::migration::Prepared;
 use crate::migration::planner::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
+use crate::migration::{Prepared, backup};
 use crate::service::progress::{PhaseWork, StartAudience, StartProgress, StartStage};
 use crate::telemetry::{events, milliseconds};
 
@@ -102,7 +104,7 @@ impl Reporter {
                 self.dir.redb(),
                 " to the current format of redb",
             ),
-            _ => ("Migrating", self.dir.sqlite(), ""),
+            _ => ("Migrating", self.dir.sqlite(), " from redb to SQLite"),
         };
         tracing::info!(
             target: "aspen::migration",
@@ -110,8 +112,7 @@ impl Reporter {
             ASPEN_SOURCE = %redb.display(),
             ASPEN_TARGET = %target.display(),
             ASPEN_BYTES = bytes,
-            "{verb} {} ({bytes} bytes){goal}",
-            redb.display()
+            "{verb} {} ({}){goal}", redb.display(), DecimalBytes(bytes)
         );
         let mut progress = self.progress.lock();
         progress.stays_in_redb = to == Kind::Redb;
@@ -124,8 +125,7 @@ impl Reporter {
         let log = self.dir.raft_log();
         tracing::info!(
             target: "aspen::migration",
-            "Taking over the Raft log {} ({bytes} bytes)",
-            log.display()
+            "Taking over the Raft log {} ({})", log.display(), DecimalBytes(bytes)
         );
         let mut progress = self.progress.lock();
         progress.log_bytes = bytes;
@@ -149,12 +149,31 @@ impl Reporter {
             .is_none_or(|at| at.elapsed() >= INTERVAL)
     }
 
-    fn log_finished(phase: Phase, work: &PhaseWork) {
+    /// A backup that shares the blocks of its source copies no byte.
+    fn bytes_done(&self, phase: Phase, work: &PhaseWork) -> String {
+        let source = match phase {
+            Phase::Backup if work.done == 0 => self.dir.redb(),
+            Phase::LogBackup if work.done == 0 => self.dir.raft_log(),
+            _ => return DecimalBytes(work.done).to_string(),
+        };
+        let kind = if has_linked_backup(&source) {
+            "hard link"
+        } else {
+            "reflink"
+        };
+        format!(
+            "a {kind} to {} ({})",
+            file_name(&source),
+            DecimalBytes(work.total)
+        )
+    }
+
+    fn log_finished(&self, phase: Phase, work: &PhaseWork) {
         let milliseconds = milliseconds(work.since.elapsed());
         let (keys, bytes, amount) = match phase.unit() {
             Unit::Keys => (Some(work.total), None, format!("{} keys", work.total)),
             Unit::Entries => (None, None, format!("{} entries", work.total)),
-            Unit::Bytes => (None, Some(work.done), format!("{} bytes", work.done)),
+            Unit::Bytes => (None, Some(work.done), self.bytes_done(phase, work)),
         };
         tracing::info!(
             target: "aspen::migration",
@@ -179,7 +198,7 @@ impl Observer for Reporter {
                 let mut progress = self.progress.lock();
                 let work = progress.work(*phase);
                 work.ended = Some(Instant::now());
-                Self::log_finished(*phase, work);
+                self.log_finished(*phase, work);
                 // The Raft log is usually small, so its phases end too quickly to report each one.
                 if !phase.is_log_phase() || self.is_report_due() {
                     self.report(&mut progress);
@@ -219,6 +238,12 @@ impl Observer for Reporter {
             self.report(&mut progress);
         }
     }
+}
+
+fn has_linked_backup(source: &Path) -> bool {
+    let inode = |path: &Path| durable::metadata(path).ok().map(|metadata| metadata.ino());
+    let backups = backup::list(source).unwrap_or_default();
+    backups.iter().any(|(_, path)| inode(path) == inode(source))
 }
 
 fn kept_file(file: &Path, bytes: u64) -> KeptFile {
