@@ -102,19 +102,22 @@ fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpo
     assert_eq!(value(address, "key").as_deref(), Some("of the single node"));
 }
 
+/// Starts the initial member `id` on a configuration that records a migration.
+fn start_as_migrated(cluster: &Cluster, id: u64) -> (Node, SocketAddr) {
+    let config = cluster.configure(id, &cluster.members());
+    let launch = cluster.launch(id, &cluster.members());
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(config, text + "\n[cluster.migrated]\nkeys = 1\n").unwrap();
+    let mut node = launch.start();
+    let address = node.ready();
+    (node, address)
+}
+
 /// As when the disks of a whole cluster are not mounted.
 #[test(slow)]
 fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
     let cluster = Cluster::new(&["sqlite"; 2]);
-    let start = |id| {
-        let config = cluster.configure(id, &cluster.members());
-        let launch = cluster.launch(id, &cluster.members());
-        let text = std::fs::read_to_string(&config).unwrap();
-        std::fs::write(config, text + "\n[cluster.migrated]\nkeys = 1\n").unwrap();
-        let mut node = launch.start();
-        let address = node.ready();
-        (node, address)
-    };
+    let start = |id| start_as_migrated(&cluster, id);
     // The second start finds the empty files of the first.
     for starts in 1..=2 {
         for (node, address) in [1, 2].map(start) {
@@ -127,6 +130,20 @@ fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
     for id in [1, 2] {
         std::fs::write(cluster.data(id).join("start-empty"), "").unwrap();
     }
-    let nodes = [1, 2].map(start);
-    common::client::healthy(nodes[0].1);
+    let [(_first, address), (second, _)] = [1, 2].map(start);
+    common::client::healthy(address);
+    put(address, "key", "of the cluster");
+
+    // Beside a cluster that knew it, an empty member says how it is replaced.
+    second.stop().with(0);
+    std::fs::remove_dir_all(cluster.data(2)).unwrap();
+    for _ in 0..2 {
+        let (emptied, address) = start(2);
+        until(
+            || get(address, "/status"),
+            |status| status.json()["membership"] == "barred",
+        );
+        assert_barred(address);
+        emptied.stop().with(0);
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::checks;
 use crate::format::entry::{Entry, Payload};
@@ -17,6 +18,9 @@ use crate::raft::start_error::StartError;
 use crate::raft::store::log_storage::LogStore;
 use crate::raft::store::state_machine::Raft;
 use crate::telemetry::events;
+
+/// Only a report waits for the call, so it need not be frequent.
+const CALL_BACK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes the first entry, the membership, and returns the members. Each initial member writes its
 /// own entry; the first leader's entry replaces the others. openraft's `initialize` is not used:
@@ -75,6 +79,22 @@ pub(crate) struct Formation {
 }
 
 impl Formation {
+    /// For an empty initial member that forms no cluster: once a cluster has called it, it calls back. A
+    /// node learns that it is barred only from a handshake that it has begun.
+    pub(super) fn spawn_call_back(&self, members: BTreeMap<u64, String>) {
+        let (raft, peers) = (self.raft.clone(), self.peers.clone());
+        tokio::spawn(async move {
+            let cluster = &peers.local().cluster;
+            // An error means that this node is stopping.
+            while matches!(raft.is_initialized().await, Ok(false)) && cluster.barred().is_none() {
+                if cluster.agreed_id().is_some() {
+                    peers.handshake_with_initial_members(&members).await;
+                }
+                tokio::time::sleep(CALL_BACK_INTERVAL).await;
+            }
+        });
+    }
+
     /// Spawns a task that contacts the initial members and then starts the first election. If one
     /// of them belongs to another cluster, the task bars this node instead.
     pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {

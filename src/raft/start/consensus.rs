@@ -385,6 +385,9 @@ async fn establish_identity(
 ) -> Result<bool, StartError> {
     let (raft, peers) = (&forming.raft, &forming.peers);
     let (log, local) = (&opened.log, peers.local());
+    if formed.is_none() && has_no_history(log) && !options.join && options.names_peers() {
+        forming.spawn_call_back(options.members.clone());
+    }
     if opened.recorded.is_some() {
         // After a power cut, the log may have a vote but no entry, and so no membership. The peers
         // send the entries only after a handshake. If the peers have agreed on the cluster's id
