@@ -60,7 +60,12 @@ impl Rebuild {
             let why = "the Raft log no longer has every entry";
             return Err(RebuildError::Misfit(why.to_owned()));
         }
-        let target = stored.state;
+        // The copy ends a live migration, which would only copy the rows once more.
+        let target = if stored.is_migrating {
+            self.dir.sqlite()
+        } else {
+            stored.state.clone()
+        };
         let mut log = Log::open(&self.dir.raft_log(), None)?;
         require_entries(&log, after(base))?;
 
@@ -76,12 +81,12 @@ impl Rebuild {
                     log = Log::open(&self.dir.raft_log(), None)?;
                     source = "its readable keys".to_owned();
                 }
-                set_aside(&target, &unfinished)?;
+                set_aside(&stored.state, &unfinished)?;
                 converted.publish(&target, false, control)?;
                 format!("aspenctl repair has rebuilt it from {source} and the Raft log")
             }
             None => {
-                set_aside(&target, &unfinished)?;
+                set_aside(&stored.state, &unfinished)?;
                 // So the start knows that the state machine is missing on purpose.
                 if !durable::exists(&self.dir.start_empty()) {
                     durable::create_new(&self.dir.start_empty())?;

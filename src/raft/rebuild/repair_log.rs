@@ -71,6 +71,8 @@ pub(crate) struct RepairLog {
     in_wal: Vec<Entry>,
     /// It may not exist.
     pub(crate) state: PathBuf,
+    /// Whether a live migration is unfinished, so that only the log has the writes since it began.
+    pub(super) is_migrating: bool,
 }
 
 impl RepairLog {
@@ -95,9 +97,6 @@ impl RepairLog {
             (false, is_redb) if is_redb || was_redb => dir.redb(),
             _ => dir.sqlite(),
         };
-        if durable::exists(&dir.live_migration_unfinished()) {
-            return unsupported("see \"If the source is corrupt\" in migrate/live-migration.md");
-        }
         if durable::exists(&dir.memory_snapshot()) && !durable::exists(&state) {
             return unsupported("its state machine is in memory");
         }
@@ -114,6 +113,7 @@ impl RepairLog {
             in_wal: log::entries_in_wal(stored.path(), &stored.records, stored.last)?,
             stored,
             state,
+            is_migrating: durable::exists(&dir.live_migration_unfinished()),
         })
     }
 
@@ -160,13 +160,17 @@ impl RepairLog {
     }
 
     /// `applied` if the log continues from there. Otherwise the position from which it applies no entry a
-    /// second time.
+    /// second time. In a live migration, that would skip all new writes, so the whole log is applied.
     pub(super) fn position_for(
         &self,
         applied: Option<LogId>,
     ) -> Result<Option<LogId>, MigrationError> {
         let Some(applied) = applied else {
-            return Ok(self.last());
+            return Ok(self
+                .stored
+                .purged
+                .filter(|_| self.is_migrating)
+                .or(self.last()));
         };
         if Some(applied.index) <= self.purged() {
             return Ok(self.stored.purged);

@@ -26,7 +26,8 @@ pub(super) fn for_failed_attempt(error: &NodeError) -> String {
         ),
         _ if error.message_id() == events::SOURCE_DAMAGED => {
             format!(
-                "read \"If the source is corrupt\" in migrate/live-migration.md before you act; {text}"
+                "read \"If the source is corrupt\" in migrate/live-migration.md before you act; {text}. \
+                 To keep the new writes and every readable key, run `aspenctl repair --salvage`"
             )
         }
         _ => text.to_string(),

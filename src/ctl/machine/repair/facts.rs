@@ -161,6 +161,8 @@ fn read_log(dir: &DataDir) -> Result<RepairLog, CtlError> {
 fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>, CtlError> {
     if let Some((own, status)) = own.and_then(|own| Some((own, own.status()?)))
         && let Some(loaded) = &own.loaded
+        // A node cannot scrub the source of its live migration.
+        && !durable::exists(&dir.live_migration_unfinished())
     {
         if let Some(damage) = status.integrity.damage {
             return Ok(Some(damage.cause));
