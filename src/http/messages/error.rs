@@ -239,24 +239,33 @@ impl From<RequestError> for ApiError {
             RequestError::Storage(ref why) if error.waits_for_switch() => {
                 return Self::unavailable(why.to_string());
             }
-            RequestError::Storage(ref why) => match why.damage() {
-                Some(cause) => {
-                    let message = format!("{DAMAGED} ({cause}); `aspenctl status` says what to do");
-                    return Self::new(Code::DataCorrupt, message);
-                }
-                // Only the source of a live migration is read through a `Source`.
-                None if matches!(&**why, StorageError::Source(it) if it.exit() == Exit::Data) => {
-                    let message = format!(
-                        "{DAMAGED} (the source of its live migration); see \"If the source is \
-                         corrupt\" in migrate/live-migration.md"
-                    );
-                    return Self::new(Code::DataCorrupt, message);
-                }
+            RequestError::Storage(ref why) => match corruption_message(why) {
+                Some(message) => return Self::new(Code::DataCorrupt, message),
                 None => Code::Storage,
             },
             RequestError::UpgradeNeeded(_) => Code::UpgradeNeeded,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+fn corruption_message(error: &StorageError) -> Option<String> {
+    match (error.damage(), error) {
+        (Some(cause), _) => Some(format!(
+            "{DAMAGED} ({cause}); `aspenctl status` says what to do"
+        )),
+        // Only the source of a live migration is read through a `Source`.
+        (None, StorageError::Source(error)) if error.exit() == Exit::Data => {
+            let range = error
+                .corrupt_range()
+                .map_or_else(String::new, |range| format!(": {range}"));
+            Some(format!(
+                "{DAMAGED} (the source of its live migration){range}; see \"If the source is \
+                 corrupt\" in migrate/live-migration.md. To keep the new writes and every readable \
+                 key, run `aspenctl repair --salvage` on the node's machine"
+            ))
+        }
+        _ => None,
     }
 }
 

@@ -75,6 +75,45 @@ impl CheckedPairs {
             Err(error) => Err(error.in_file(&self.path)),
         }
     }
+
+    /// Adds the corrupt range to the `error` of a scan from `first`. It names no key without `prefix`,
+    /// because the client may have no right to see that.
+    pub(crate) fn locate(&self, error: SourceError, first: &str, prefix: &str) -> SourceError {
+        let SourceError::Damaged { path, mut source } = error else {
+            return error;
+        };
+        if let Some(gap) = self.tables.first_gap(tables::KV, first) {
+            let name = |key: Option<Vec<u8>>, end: &str| match key.map(String::from_utf8) {
+                Some(Ok(key)) if key.starts_with(prefix) => format!("{key:?}"),
+                _ => format!("the {end} of the listing"),
+            };
+            source = EngineError::Redb(Box::new(CorruptRange {
+                after: name(gap.after, "start"),
+                before: name(gap.before, "end"),
+            }));
+        }
+        SourceError::Damaged { path, source }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the keys after {after} and before {before} cannot be read")]
+struct CorruptRange {
+    after: String,
+    before: String,
+}
+
+impl SourceError {
+    /// What [`CheckedPairs::locate`] has added.
+    pub(crate) fn corrupt_range(&self) -> Option<String> {
+        match self {
+            Self::Damaged {
+                source: EngineError::Redb(why),
+                ..
+            } if why.is::<CorruptRange>() => Some(why.to_string()),
+            _ => None,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use crate::format::expiry::{Expiries, Expiry};
 use crate::format::raft_metadata::MetadataSize;
 use crate::format::redb::cursor::salvage::Loss;
 use crate::format::redb::cursor::{self, CheckedTable, Direction, ReadPage};
+use crate::format::redb::orphans::Gap;
 use crate::os::panics;
 
 const ALL: Direction<'static> = Direction::From(b"");
@@ -102,6 +103,10 @@ impl RedbReader {
         self.for_each_row(table, ["&str", "&str"], from, |key, value| {
             sink(text(key)?, text(value)?).map_err(stopped)
         })
+    }
+
+    pub(super) fn first_gap(&self, table: &str, first: &str) -> Option<Gap> {
+        self.0.get(table)?.first_gap(first.as_bytes())
     }
 
     /// Reads around damaged pages.

@@ -218,10 +218,11 @@ fn scan(
         Ok(old.is_some_and(|(key, value)| page.offer(key, value)))
     };
     let mut takes_more = Ok(true);
-    source.scan(&first, &mut |key, value| {
+    let scanned = source.scan(&first, &mut |key, value| {
         takes_more = offer(Some((key, value)));
         StopScan::when(!matches!(takes_more, Ok(true)))
-    })?;
+    });
+    scanned.map_err(|error| source.locate(error, &first, &range.prefix))?;
     if takes_more? {
         offer(None)?;
     }

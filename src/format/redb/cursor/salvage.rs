@@ -35,6 +35,47 @@ impl CheckedTable {
         let gaps = walk.lost.into_iter().map(|lost| lost.gap).collect();
         Loss { gaps, has_orphans }
     }
+
+    /// The first damage that a scan from the key `first` meets, between the keys around it.
+    pub(crate) fn first_gap(&self, first: &[u8]) -> Option<Gap> {
+        let mut search = GapSearch::default();
+        let _ = search.visit(self, self.read_root().ok().flatten(), first);
+        search.has_met_damage.then_some(search.gap)
+    }
+}
+
+#[derive(Default)]
+struct GapSearch {
+    gap: Gap,
+    has_met_damage: bool,
+}
+
+impl GapSearch {
+    /// `page` is `None` if it is damaged.
+    fn visit(
+        &mut self,
+        table: &CheckedTable,
+        page: Option<CheckedPage>,
+        first: &[u8],
+    ) -> ControlFlow<()> {
+        let Some(page) = page else {
+            self.has_met_damage = true;
+            return ControlFlow::Continue(());
+        };
+        let key = |n| page.key(n).ok().map(<[u8]>::to_vec);
+        if page.is_branch() {
+            for n in page.first_from(first).unwrap_or(0)..page.slots() {
+                if n > 0 && !self.has_met_damage {
+                    self.gap.after = key(n - 1);
+                }
+                self.visit(table, table.read_child(&page, n).ok(), first)?;
+            }
+        } else if self.has_met_damage {
+            self.gap.before = key(0);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
 }
 
 /// A walk through all pages of a table, in the order of their keys.
