@@ -109,13 +109,43 @@ fn a_wrong_value_is_listed_and_not_served() {
 }
 
 #[test(slow)]
-fn the_roots_of_the_keys_and_the_metadata_may_be_lost() {
-    let (mut cluster, file, rows) = without_backup("sqlite");
-    let mut bytes = std::fs::read(&file).unwrap();
-    bytes[4096..4 * 4096].fill(0);
-    std::fs::write(&file, bytes).unwrap();
+fn the_header_the_roots_and_the_metadata_may_be_lost() {
+    for pages in [1..4, 0..3] {
+        let (mut cluster, file, rows) = without_backup("sqlite");
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes[pages.start * 4096..pages.end * 4096].fill(0);
+        std::fs::write(&file, bytes).unwrap();
+        let export = ctl(&["salvage", file.to_str().unwrap(), "-"]);
+        assert!(rows_in(&export.out) == rows, "{}", export.err);
+        let report = salvage(&cluster);
+        assert_eq!(report["found"]["kept_keys"], rows.len());
+        // Page 4 has the checksum of all rows, and their position in the Raft log.
+        let verified = if pages.end < 4 { rows.len() } else { 0 };
+        assert_eq!(report["found"]["verified_keys"], verified);
+        assert_served_or_listed(&mut cluster, &rows, &report);
+    }
+}
+
+#[test(slow)]
+fn after_a_vacuum_has_moved_a_corrupt_value_all_keys_are_kept_as_unverified() {
+    let (mut cluster, file, mut rows) = without_backup("sqlite");
+    flip_bit(&file);
+    let address = cluster.start(1);
+    common::read::query(&file, "VACUUM");
+    // The node may notice the corruption, and refuse it.
+    ctl_at(address, &["put", "z299", &"v".repeat(100), "--timeout=2"]);
+    cluster.stop(1);
+    let export = ctl(&["salvage", file.to_str().unwrap(), "-"]);
+    let unverified = format!("unverified: {} keys", rows.len());
+    assert!(
+        export.code == 1 && export.err.contains(&unverified),
+        "{}",
+        export.err
+    );
     let report = salvage(&cluster);
-    assert_eq!(report["found"]["kept_keys"], rows.len());
+    assert_eq!(report["found"]["unverified_keys"], rows.len());
+    assert_eq!(report["found"]["lost"], serde_json::json!([]));
+    rows.remove(KEY);
     assert_served_or_listed(&mut cluster, &rows, &report);
 }
 
@@ -126,6 +156,12 @@ fn writes_that_only_the_raft_log_has_are_kept() {
     put(cluster.start(1), KEY, "later");
     cluster.stop(1);
     std::fs::write(&file, earlier).unwrap();
+    let export = ctl(&["salvage", file.to_str().unwrap(), "-"]);
+    assert!(
+        export.code == 1 && export.err.contains("\nverified: 0 keys"),
+        "{}",
+        export.err
+    );
     zero_page(&file);
     salvage(&cluster);
     assert_eq!(value(cluster.start(1), KEY).as_deref(), Some("later"));

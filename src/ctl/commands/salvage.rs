@@ -14,6 +14,7 @@ use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::KeyValue;
 use crate::migration::planner::wording::damage;
+use crate::raft::Salvage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};
 use crate::typed::standard_stream;
@@ -54,7 +55,7 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
         flushed.map_err(CtlError::file("write to", name))?;
         Ok::<_, CtlError>(salvaged?)
     };
-    let salvaged = if standard_stream::is_output(path) {
+    let mut salvaged = if standard_stream::is_output(path) {
         path = Path::new("standard output");
         write(&mut io::stdout().lock(), path)?
     } else {
@@ -64,11 +65,14 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
     };
     let saved = bar.position();
     bar.finish_and_clear();
+    salvaged.lacks_writes |= Salvage::is_behind_log(&source, &salvaged);
+    let verified = salvaged.verified_of(saved);
     let lost = &salvaged.lost;
     if json {
         let matches = salvaged.matches_checksum;
         output::json(&json!({
             "exported": saved, "lost": lost, "suspect": salvaged.suspect, "matches_checksum": matches,
+            "verified_keys": verified, "unverified_keys": saved - verified,
         }))?;
     } else {
         output::line(&format!(
@@ -76,6 +80,10 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             output::keys(saved),
             path.display()
         ))?;
+        output::line(&format!("verified: {}", output::keys(verified)))?;
+        if verified < saved {
+            output::line(&format!("unverified: {}", output::keys(saved - verified)))?;
+        }
         for keys in lost {
             output::line(&format!("lost: {keys}"))?;
         }
@@ -83,24 +91,25 @@ pub(crate) fn salvage(options: &SalvageOptions, json: bool) -> Result<bool, CtlE
             output::line(&format!("suspect: the key {key:?}"))?;
         }
     }
-    Ok(print_doubts(&salvaged, &source))
+    Ok(print_doubts(&salvaged, verified, &source))
 }
 
 /// Says how far to trust the saved rows, and what to do next. Returns whether they are complete and intact.
-fn print_doubts(salvaged: &Salvaged, source: &Path) -> bool {
+fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
     if salvaged.has_orphans {
         output::stderr_line(
-            "aspenctl: not all keys of a lost range are missing. One that is saved there may have \
-             been deleted, or have a former value",
+            "aspenctl: some keys are saved from pages that may be outdated. Such a key may have been \
+             deleted, or have a former value",
         );
     }
     if !salvaged.has_all_ttls {
         output::stderr_line("aspenctl: not all ttls can be read, so keys may be saved without one");
     }
     let doubt = doubt_about(salvaged, source);
-    if salvaged.pages_confirm_rest && salvaged.suspect.is_empty() {
+    let pages_confirm_rest = salvaged.pages_confirm_rest && verified > 0;
+    if pages_confirm_rest && salvaged.suspect.is_empty() {
         output::stderr_line("aspenctl: the checksums of their pages confirm all saved values");
-    } else if salvaged.pages_confirm_rest {
+    } else if pages_confirm_rest {
         output::stderr_line(
             "aspenctl: the suspect keys are saved, but may be wrong. The checksums of their pages \
              confirm all other saved values",
@@ -124,6 +133,7 @@ fn print_doubts(salvaged: &Salvaged, source: &Path) -> bool {
 /// Why the saved rows may not be those that were written.
 fn doubt_about(salvaged: &Salvaged, source: &Path) -> Option<&'static str> {
     match salvaged.matches_checksum {
+        _ if salvaged.lacks_writes => Some("the file lacks its node's last writes"),
         Some(true) => None,
         Some(false) if salvaged.lost.is_empty() => Some("the rows do not match their checksum"),
         Some(false) => Some("without the lost keys, the checksum cannot confirm the rows"),

@@ -2,7 +2,7 @@
 //!
 //! Source of the layout: <https://sqlite.org/fileformat2.html>.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
@@ -21,8 +21,12 @@ pub(super) const INDEX_LEAF: u8 = 0x0a;
 
 /// Where the header says how many bytes at the end of each page SQLite leaves alone.
 const RESERVED_BYTES_AT: usize = 20;
-/// So many pages show the layout of a file, even if its first ones are lost.
-const SAMPLE_PAGES: PageNumber = 64;
+/// Where it has the number of pages, the first trunk page of the free list, and the number of free pages.
+const PAGE_COUNT_AT: usize = 28;
+const FIRST_TRUNK_AT: usize = 32;
+const FREE_COUNT_AT: usize = 36;
+/// So many pages with rows show the layout of a file.
+const SAMPLE_PAGES: usize = 64;
 
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
@@ -41,16 +45,15 @@ pub(crate) struct PageFile<'a> {
     pub(crate) last_page: PageNumber,
     /// Whether any page has a right checksum. Other programs reserve bytes too.
     pub(crate) has_checksums: bool,
+    /// Whether the write-ahead log goes on after its last complete commit, so that any page may be outdated.
+    pub(crate) has_unread_frames: bool,
 }
 
 /// The pages that hold nothing. They keep their former content.
-#[derive(Default)]
 pub(crate) struct FreePages {
     pub(crate) pages: BTreeSet<PageNumber>,
-    /// Whether the list is undamaged.
-    pub(crate) is_whole: bool,
-    /// Whether a page of the list fails its checksum.
-    pub(crate) is_suspect: bool,
+    /// Whether the list is undamaged. Otherwise other pages may be free, too.
+    pub(crate) is_intact: bool,
 }
 
 pub(super) fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -60,45 +63,97 @@ pub(super) fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
 impl<'a> PageFile<'a> {
     /// `None` if `database` does not look like a state machine in SQLite, even apart from its header.
     pub(crate) fn new(database: &'a File, wal: Option<&'a File>) -> Option<Self> {
-        let page_bytes = page_size(database)?;
-        let in_wal = wal.and_then(|wal| committed_frames(wal, page_bytes));
-        let in_wal = in_wal.unwrap_or_default();
+        let mut header = [0; HEADER_BYTES];
+        let _ = database.read_at(&mut header, 0);
+        if header.starts_with(b"redb") {
+            return None;
+        }
+        let stated = usize::from(u16::from_be_bytes([header[16], header[17]]));
+        let usual = usize::try_from(PAGE_BYTES).ok()?;
+        // The header may be damaged, so its page size is only the first one to try.
+        let mut sizes = Vec::from_iter((9..=16).map(|power| 1_usize << power));
+        sizes.sort_by_key(|bytes| (*bytes != stated, *bytes != usual));
+        let with_size = |bytes| Self::with_page_size(database, wal, bytes);
+        let found = sizes
+            .into_iter()
+            .filter_map(with_size)
+            .find(Self::has_right_page_size);
+        found.or_else(|| with_size(usual).filter(|_| header.starts_with(b"SQLite")))
+    }
+
+    fn with_page_size(
+        database: &'a File,
+        wal: Option<&'a File>,
+        page_bytes: usize,
+    ) -> Option<Self> {
+        let frames = wal
+            .and_then(|wal| WalFrames::read(wal, page_bytes))
+            .unwrap_or_default();
         let in_file = database.metadata().ok()?.len().div_ceil(page_bytes as u64);
-        let last_in_wal = in_wal.keys().max().copied().unwrap_or(0);
+        let last_in_wal = frames.committed.keys().max().copied().unwrap_or(0);
+        let last_page = last_in_wal.max(in_file.try_into().ok()?);
         let mut file = Self {
             database,
             wal,
-            in_wal,
+            in_wal: frames.committed,
             page_bytes,
             usable_bytes: page_bytes,
             has_checksums: false,
-            last_page: last_in_wal.max(in_file.try_into().ok()?),
+            has_unread_frames: frames.has_unread,
+            // After a `VACUUM`, the file has outdated pages beyond its new end until a checkpoint.
+            last_page: last_page.min(frames.page_count.unwrap_or(last_page)),
         };
-        file.has_checksums = file.finds_checksum();
+        file.has_checksums = page_bytes == page_checksum::PAGE_BYTES
+            && (1..=file.last_page).any(|number| file.is_intact(number));
         file.usable_bytes -= file.reserved_bytes();
         Some(file)
     }
 
-    fn finds_checksum(&self) -> bool {
-        let is_expected = self
-            .read(1)
-            .is_some_and(|header| page_checksum::is_kept(&header));
-        let last = if is_expected {
-            self.last_page
-        } else {
-            SAMPLE_PAGES
-        };
-        (1..=last).any(|number| {
-            self.read(number)
-                .is_some_and(|page| page_checksum::is_intact(number, &page))
-        })
+    /// With too small a size, cells lie outside their page. With too large a size, none is in its second half.
+    fn has_right_page_size(&self) -> bool {
+        self.has_checksums
+            || self
+                .sample_of_row_ends()
+                .any(|end| end > self.page_bytes / 2)
     }
 
-    /// Whether `page` fails its checksum. In the write-ahead log, the checksum of its frame has passed.
+    fn sample_of_row_ends(&self) -> impl Iterator<Item = usize> {
+        let ends = (1..=self.last_page).filter_map(|number| self.end_of_rows(number));
+        ends.take(SAMPLE_PAGES)
+    }
+
+    fn is_intact(&self, number: PageNumber) -> bool {
+        self.read(number)
+            .is_some_and(|page| page_checksum::is_intact(number, &page))
+    }
+
+    /// Whether `page` fails its checksum. That of a frame in the write-ahead log is not enough, because
+    /// another program may have copied a corrupt value there.
     pub(super) fn is_suspect(&self, number: PageNumber, page: &[u8]) -> bool {
-        self.has_checksums
-            && !self.in_wal.contains_key(&number)
-            && !page_checksum::is_intact(number, page)
+        self.has_checksums && !page_checksum::is_intact(number, page)
+    }
+
+    fn intact_header(&self) -> Option<Vec<u8>> {
+        self.read(1)
+            .filter(|page| page.starts_with(b"SQLite") && !self.is_suspect(1, page))
+    }
+
+    fn stated_page_count(&self) -> Option<PageNumber> {
+        number_at(&self.intact_header()?, PAGE_COUNT_AT)
+    }
+
+    /// Whether the file has grown since its header was written, as by a checkpoint that was not completed.
+    pub(crate) fn has_outdated_header(&self) -> bool {
+        self.stated_page_count()
+            .is_some_and(|count| count < self.last_page)
+            && self.is_intact(self.last_page)
+    }
+
+    /// The pages in use that lack a right checksum. A lost end of the file counts as one.
+    pub(crate) fn count_failed_pages(&self, free: &FreePages) -> usize {
+        let has_failed = |page: &PageNumber| !free.pages.contains(page) && !self.is_intact(*page);
+        let is_cut = self.stated_page_count() > Some(self.last_page);
+        (1..=self.last_page).filter(has_failed).count() + usize::from(is_cut)
     }
 
     /// The header may be damaged, so bytes that a row takes do not count as reserved.
@@ -106,12 +161,13 @@ impl<'a> PageFile<'a> {
         if self.has_checksums {
             return page_checksum::RESERVED_BYTES;
         }
-        let header = self.read(1).filter(|page| page.starts_with(b"SQLite"));
-        let stated = header.map_or(page_checksum::RESERVED_BYTES, |page| {
-            page[RESERVED_BYTES_AT].into()
-        });
-        let ends = (1..=SAMPLE_PAGES).filter_map(|number| self.end_of_rows(number));
-        stated.min(self.page_bytes - ends.max().unwrap_or(0))
+        let unused = self.page_bytes - self.sample_of_row_ends().max().unwrap_or(0);
+        match self.intact_header() {
+            Some(header) => unused.min(header[RESERVED_BYTES_AT].into()),
+            // SQLite's own checksum extension reserves 8 bytes.
+            None if [8, page_checksum::RESERVED_BYTES].contains(&unused) => unused,
+            None => 0,
+        }
     }
 
     /// `None` if there is no such page, or the disk cannot read it. A page that the end of the file cuts
@@ -129,79 +185,100 @@ impl<'a> PageFile<'a> {
     }
 
     pub(crate) fn free_pages(&self) -> FreePages {
-        let mut free = FreePages::default();
-        let expected = self.read_free_list(&mut free);
-        free.is_whole = expected == u32::try_from(free.pages.len()).ok();
-        free
+        let listed = self.read_free_list();
+        FreePages {
+            is_intact: listed.is_some(),
+            pages: listed.unwrap_or_else(|| self.search_free_list()),
+        }
     }
 
-    /// Returns how many free pages the header counts; `None` if the list breaks off.
-    fn read_free_list(&self, free: &mut FreePages) -> Option<u32> {
-        let header = self.read(1).filter(|it| it.starts_with(b"SQLite"))?;
-        let mut trunk = number_at(&header, 32)?;
-        while trunk != 0 && free.pages.insert(trunk) {
-            let page = self.read(trunk)?;
-            let count = usize::try_from(number_at(&page, 4)?).ok()?;
-            let leaves = page.get(8..)?.as_chunks().0.get(..count)?;
-            free.is_suspect |= self.is_suspect(trunk, &page);
-            free.pages
-                .extend(leaves.iter().copied().map(u32::from_be_bytes));
+    /// `None` if it is damaged.
+    fn read_free_list(&self) -> Option<BTreeSet<PageNumber>> {
+        let header = self.intact_header()?;
+        let mut free = BTreeSet::new();
+        let mut trunk = number_at(&header, FIRST_TRUNK_AT)?;
+        while trunk != 0 && free.insert(trunk) {
+            let page = self
+                .read(trunk)
+                .filter(|page| !self.is_suspect(trunk, page))?;
+            free.extend(leaves_of_trunk(&page)?);
             trunk = number_at(&page, 0)?;
         }
-        number_at(&header, 36)
+        (number_at(&header, FREE_COUNT_AT)? == u32::try_from(free.len()).ok()?).then_some(free)
+    }
+
+    /// What the intact pages that look like trunks of the free list have.
+    fn search_free_list(&self) -> BTreeSet<PageNumber> {
+        let last = self.stated_page_count().unwrap_or(0).max(self.last_page);
+        let trunk_at = |number| {
+            let page = self.read(number)?;
+            let leaves = leaves_of_trunk(&page)?;
+            let fits =
+                number_at(&page, 0)? <= last && *leaves.first()? > 1 && *leaves.last()? <= last;
+            (fits && !self.is_suspect(number, &page)).then_some((number, leaves))
+        };
+        let mut trunks = BTreeMap::from_iter((2..=self.last_page).filter_map(trunk_at));
+        // A trunk that is itself listed is a former one, whose pages may be in use again.
+        let listed = BTreeSet::from_iter(trunks.values().flatten().copied());
+        trunks.retain(|number, _| !listed.contains(number));
+        trunks.into_values().flatten().collect()
     }
 }
 
-/// The header may be damaged, so a size counts if page 2 or 3 begins like the page of a tree.
-fn page_size(database: &File) -> Option<usize> {
-    let mut header = [0; HEADER_BYTES];
-    let _ = database.read_at(&mut header, 0);
-    let stated = match u16::from_be_bytes([header[16], header[17]]) {
-        1 => 1 << 16,
-        bytes => u32::from(bytes),
-    };
-    let has_tree_at = |at: u32| {
-        let mut kind = [0];
-        let is_read = database.read_exact_at(&mut kind, at.into()).is_ok();
-        is_read && [TABLE_BRANCH, TABLE_LEAF, INDEX_BRANCH, INDEX_LEAF].contains(&kind[0])
-    };
-    let fits = |bytes: &u32| *bytes >= 512 && (has_tree_at(*bytes) || has_tree_at(2 * bytes));
-    let found = [PAGE_BYTES, stated].into_iter().filter(fits);
-    let found = found.max_by_key(|bytes| *bytes == stated && has_tree_at(*bytes));
-    let fallback = header.starts_with(b"SQLite").then_some(PAGE_BYTES);
-    found.or(fallback)?.try_into().ok()
+fn leaves_of_trunk(page: &[u8]) -> Option<BTreeSet<PageNumber>> {
+    let count = usize::try_from(number_at(page, 4)?).ok()?;
+    let leaves = page.get(8..)?.as_chunks().0.get(..count)?;
+    Some(leaves.iter().copied().map(u32::from_be_bytes).collect())
 }
 
-/// The offset of each page's latest content in the commits whose checksums are right.
-fn committed_frames(wal: &File, page_bytes: usize) -> Option<HashMap<PageNumber, u64>> {
-    let mut header = [0; WAL_HEADER_BYTES];
-    wal.read_exact_at(&mut header, 0).ok()?;
-    let magic = number_at(&header, 0).filter(|magic| magic & !1 == WAL_MAGIC)?;
-    let mut sum = WalChecksum {
-        is_big_endian: magic & 1 == 1,
-        sums: [0; 2],
-    };
-    sum.add(&header[..24]);
+/// A write-ahead log up to its first wrong checksum, as SQLite would read it.
+#[derive(Default)]
+struct WalFrames {
+    /// The offset of each page's latest content.
+    committed: HashMap<PageNumber, u64>,
+    /// The size of the database after the last commit.
+    page_count: Option<PageNumber>,
+    /// Whether frames follow that commit which are not left over from an earlier log.
+    has_unread: bool,
+}
 
-    let mut committed = HashMap::new();
-    let mut pending = Vec::new();
-    let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
-    let mut at = WAL_HEADER_BYTES as u64;
-    while wal.read_exact_at(&mut frame, at).is_ok() {
-        sum.add(&frame[..8]);
-        sum.add(&frame[FRAME_HEADER_BYTES..]);
-        let has_same_salts = frame[8..16] == header[16..24];
-        if !has_same_salts || sum.sums != [number_at(&frame, 16)?, number_at(&frame, 20)?] {
-            break;
+impl WalFrames {
+    fn read(wal: &File, page_bytes: usize) -> Option<Self> {
+        let mut header = [0; WAL_HEADER_BYTES];
+        wal.read_exact_at(&mut header, 0).ok()?;
+        let magic = number_at(&header, 0)?;
+        let mut sum = WalChecksum {
+            is_big_endian: magic & 1 == 1,
+            sums: [0; 2],
+        };
+        sum.add(&header[..24]);
+        let has_header = magic & !1 == WAL_MAGIC
+            && sum.sums == [number_at(&header, 24)?, number_at(&header, 28)?];
+
+        let mut frames = Self::default();
+        let mut is_unbroken = true;
+        let mut pending = Vec::new();
+        let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
+        let mut at = WAL_HEADER_BYTES as u64;
+        while wal.read_exact_at(&mut frame, at).is_ok() {
+            sum.add(&frame[..8]);
+            sum.add(&frame[FRAME_HEADER_BYTES..]);
+            let (number, page_count) = (number_at(&frame, 0)?, number_at(&frame, 4)?);
+            let has_same_salts = frame[8..16] == header[16..24];
+            frames.has_unread |= number != 0 && (has_same_salts || !has_header);
+            is_unbroken &=
+                has_same_salts && sum.sums == [number_at(&frame, 16)?, number_at(&frame, 20)?];
+            pending.push((number, at + FRAME_HEADER_BYTES as u64));
+            // Only the last frame of a commit has the size.
+            if is_unbroken && page_count != 0 {
+                frames.committed.extend(pending.drain(..));
+                frames.page_count = Some(page_count);
+                frames.has_unread = false;
+            }
+            at += frame.len() as u64;
         }
-        pending.push((number_at(&frame, 0)?, at + FRAME_HEADER_BYTES as u64));
-        let ends_commit = number_at(&frame, 4)? != 0;
-        if ends_commit {
-            committed.extend(pending.drain(..));
-        }
-        at += frame.len() as u64;
+        Some(frames)
     }
-    Some(committed)
 }
 
 /// It runs through the whole write-ahead log.

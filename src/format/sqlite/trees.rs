@@ -33,13 +33,22 @@ pub(crate) struct TreeRow {
     pub(crate) is_suspect: bool,
 }
 
-/// The leaves of a table that its root leads to.
+/// The pages of a table or an index that its root leads to, without overflow pages.
 #[derive(Default)]
-pub(crate) struct TableLeaves {
+pub(crate) struct TreePages {
+    pub(crate) root: PageNumber,
     pub(crate) pages: BTreeSet<PageNumber>,
     /// Those that fail their checksum, or lie below a branch that does.
     pub(crate) suspect: BTreeSet<PageNumber>,
     pub(crate) has_gap: bool,
+    /// Whether a damaged page may have had children.
+    pub(crate) has_lost_branch: bool,
+}
+
+impl TreePages {
+    pub(crate) fn is_intact(&self) -> bool {
+        !self.has_gap && self.suspect.is_empty()
+    }
 }
 
 /// Receives the entries of an index in their order; `None` is a gap.
@@ -65,6 +74,12 @@ impl TreePage {
             _ => return None,
         };
         let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
+        // Garbage may begin like a page, but its number of cells and their start are both impossible.
+        if count > bytes.len() / 2
+            && usize::from(u16::from_be_bytes([header[5], header[6]])) > bytes.len()
+        {
+            return None;
+        }
         let offsets = header[header_bytes..].as_chunks().0.iter().take(count);
         Some(Self {
             cells: offsets.map(|it| u16::from_be_bytes(*it).into()).collect(),
@@ -73,6 +88,19 @@ impl TreePage {
             kind,
             bytes,
         })
+    }
+
+    /// 0 stands for a child whose number cannot be read.
+    fn children(&self) -> Vec<PageNumber> {
+        if [TABLE_LEAF, INDEX_LEAF].contains(&self.kind) {
+            return Vec::new();
+        }
+        let child = |at: &usize| number_at(&self.bytes, *at).unwrap_or(0);
+        self.cells
+            .iter()
+            .map(child)
+            .chain([self.last_child])
+            .collect()
     }
 
     /// The row of each cell; `None` for one that is damaged.
@@ -108,7 +136,8 @@ impl TreePage {
         let mut record = rest.split_off(..local)?.to_vec();
         let mut is_suspect = self.is_suspect;
         if local < length {
-            is_suspect |= read_overflow(file, number_at(rest, 0)?, length, &mut record)?;
+            let first = number_at(rest.split_off(..4)?, 0)?;
+            is_suspect |= read_overflow(file, first, length, &mut record)?;
         }
         let columns = decode(&record)?;
         Some((
@@ -213,44 +242,63 @@ impl PageFile<'_> {
     /// Where the last readable row in a page ends. SQLite fills a page from its end.
     pub(super) fn end_of_rows(&self, number: PageNumber) -> Option<usize> {
         let page = TreePage::read(self, number).filter(|page| page.kind != TABLE_BRANCH)?;
-        let (_, place) = page.cell(self, *page.cells.iter().max()?)?;
-        Some(place.end)
-    }
-
-    pub(crate) fn leaves_of_table(&self, root: PageNumber) -> TableLeaves {
-        let mut leaves = TableLeaves::default();
-        let mut visited = BTreeSet::new();
-        let mut pending = vec![(root, false)];
-        while let Some((number, is_below_suspect)) = pending.pop() {
-            match TreePage::read(self, number).filter(|_| visited.insert(number)) {
-                Some(page) if page.kind == TABLE_LEAF => {
-                    leaves.pages.insert(number);
-                    if is_below_suspect || page.is_suspect {
-                        leaves.suspect.insert(number);
-                    }
-                }
-                Some(page) if page.kind == TABLE_BRANCH => {
-                    let child = |at: &usize| number_at(&page.bytes, *at).unwrap_or(0);
-                    let children = page.cells.iter().map(child).chain([page.last_child]);
-                    pending
-                        .extend(children.map(|child| (child, is_below_suspect || page.is_suspect)));
-                }
-                _ => leaves.has_gap = true,
-            }
+        if *page.cells.iter().max()? >= self.page_bytes {
+            return None;
         }
-        leaves
+        let rows = page.cells.iter().filter_map(|at| page.cell(self, *at));
+        let with_key = rows.filter(|(row, _)| matches!(row.columns[..], [Column::Text(_), _, ..]));
+        with_key.map(|(_, place)| place.end).max()
     }
 
-    /// The rows of a table's leaf; `None` for one that is damaged. Any other page has no rows.
-    pub(crate) fn rows_of_leaf(&self, number: PageNumber) -> Vec<Option<TreeRow>> {
-        let page = TreePage::read(self, number).filter(|page| page.kind == TABLE_LEAF);
+    pub(crate) fn pages_of_tree(&self, root: PageNumber) -> TreePages {
+        let mut tree = TreePages {
+            root,
+            ..TreePages::default()
+        };
+        // All leaves have the same depth, so damage above it has hit a branch.
+        let (mut leaf_depth, mut damage_depth) = (usize::MAX, usize::MAX);
+        let mut pending = vec![(root, 1, false)];
+        while let Some((number, depth, is_below_suspect)) = pending.pop() {
+            let Some(page) = TreePage::read(self, number).filter(|_| tree.pages.insert(number))
+            else {
+                tree.has_gap = true;
+                damage_depth = damage_depth.min(depth - usize::from(number == 0));
+                continue;
+            };
+            let is_suspect = is_below_suspect || page.is_suspect;
+            let children = page.children();
+            if is_suspect {
+                tree.suspect.insert(number);
+                damage_depth = damage_depth.min(depth);
+            } else if children.is_empty() {
+                leaf_depth = depth;
+            }
+            pending.extend(
+                children
+                    .into_iter()
+                    .map(|child| (child, depth + 1, is_suspect)),
+            );
+        }
+        tree.has_lost_branch = damage_depth < leaf_depth;
+        tree
+    }
+
+    pub(crate) fn children_of(&self, number: PageNumber) -> Vec<PageNumber> {
+        TreePage::read(self, number).map_or_else(Vec::new, |page| page.children())
+    }
+
+    /// The rows or index entries in a page, if it has any; `None` for one that is damaged.
+    pub(crate) fn rows_of_page(&self, number: PageNumber) -> Vec<Option<TreeRow>> {
+        let page = TreePage::read(self, number).filter(|page| page.kind != TABLE_BRANCH);
         page.map(|page| page.rows(self)).unwrap_or_default()
     }
 
-    /// The readable rows of a small table.
-    pub(crate) fn rows_of_table(&self, root: PageNumber) -> impl Iterator<Item = TreeRow> {
-        let leaves = self.leaves_of_table(root).pages.into_iter();
-        leaves.flat_map(|leaf| self.rows_of_leaf(leaf)).flatten()
+    /// Whether another program has made this page, and left its reserved bytes empty.
+    pub(crate) fn lacks_checksum(&self, number: PageNumber) -> bool {
+        self.read(number).is_some_and(|page| {
+            is_zeroed(&page[self.usable_bytes..])
+                && !is_zeroed(&page[self.page_bytes - SECTOR_BYTES..])
+        })
     }
 
     /// Reads an index, or a table without row ids.

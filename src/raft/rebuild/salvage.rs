@@ -1,4 +1,4 @@
-//! Makes a stand-in for a backup from the intact rows of a damaged state machine, so that `rebuild` can go on
+//! Makes a stand-in for a backup from the readable rows of a damaged state machine, so that `rebuild` can go on
 //! as usual. The Raft log continues that file, and supplies the writes that were not applied yet.
 //!
 //! Keys vanish without an entry, so the node founds a new cluster, as after a restore: watchers must read
@@ -40,6 +40,12 @@ const LEVEL_OF_TTLS: u32 = 1;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Loss {
     pub(crate) kept_keys: u64,
+    /// How many of the kept keys are verified.
+    #[serde(default)]
+    pub(crate) verified_keys: u64,
+    /// The other kept keys. They are not listed if no key is verified.
+    #[serde(default)]
+    pub(crate) unverified: BTreeSet<String>,
     pub(crate) lost: BTreeSet<LostKeys>,
     /// What else may be wrong afterwards, in whole sentences.
     pub(crate) warnings: Vec<String>,
@@ -89,7 +95,7 @@ impl Survey {
         salvaged
             .other
             .expiries
-            .retain(|key, _| expiring.contains(key) && !salvaged.suspect.contains(key));
+            .retain(|key, _| expiring.contains(key) && !salvaged.corrupt.contains(key));
         // Intact rows that do not fit the log are a misplaced file, and the right one may still exist.
         if salvaged.matches_checksum == Some(true)
             && let Err(RebuildError::Misfit(why)) = log.continues(&log.state)
@@ -106,12 +112,19 @@ impl Survey {
             return Err(RebuildError::Misfit("the Raft log is empty".to_owned()));
         };
         let mut lost = BTreeSet::from_iter(std::mem::take(&mut salvaged.lost_one_by_one));
-        lost.extend(salvaged.suspect.iter().map(|key| LostKeys::one(key)));
-        let loss = Loss {
-            kept_keys: keys - salvaged.suspect.len() as u64,
+        lost.extend(salvaged.corrupt.iter().map(|key| LostKeys::one(key)));
+        let is_position_known = applied == Some(position);
+        salvaged.lacks_writes |= !is_position_known;
+        let mut loss = Loss {
+            kept_keys: keys - salvaged.corrupt.len() as u64,
+            verified_keys: salvaged.verified_of(keys),
             lost,
-            warnings: warnings(&salvaged, applied == Some(position)),
+            ..Loss::default()
         };
+        if loss.verified_keys > 0 {
+            loss.unverified = &salvaged.suspect - &salvaged.corrupt;
+        }
+        loss.warnings = warnings(&salvaged, &loss, is_position_known);
         Ok(Self {
             salvaged,
             position,
@@ -132,13 +145,14 @@ fn last_applied(records: &BTreeMap<String, Vec<u8>>) -> Option<LogId> {
     protected.or_else(|| raft_metadata::last_applied(records.get(LAST_APPLIED)?).ok()?)
 }
 
-fn warnings(salvaged: &Salvaged, is_position_known: bool) -> Vec<String> {
+fn warnings(salvaged: &Salvaged, loss: &Loss, is_position_known: bool) -> Vec<String> {
     let mut warnings = Vec::new();
-    if salvaged.matches_checksum != Some(true) && !salvaged.pages_confirm_rest {
-        warnings.push("No checksum confirms the kept values, so some may be wrong.");
+    if loss.verified_keys < loss.kept_keys {
+        warnings.push("No checksum confirms the unverified keys, so some may be wrong. The node will serve them like any other.");
     }
     if salvaged.has_orphans {
-        warnings.push("Within a lost range, a deleted key or a former value may come back.");
+        warnings
+            .push("Some pages may be outdated, so a deleted key or a former value may come back.");
     }
     if !salvaged.has_all_ttls {
         warnings.push("Not all TTLs can be read, so keys may become permanent. Check your locks.");
@@ -166,6 +180,19 @@ impl Salvage {
         dir.path().join(UNFINISHED).join(ROWS)
     }
 
+    /// Whether `state` belongs to a node whose Raft log has later entries than the rows of `salvaged`, as
+    /// after the loss of a write-ahead log.
+    pub(crate) fn is_behind_log(state: &Path, salvaged: &Salvaged) -> bool {
+        let Ok(log) = RepairLog::read(&DataDir::new(durable::parent(state))) else {
+            return false;
+        };
+        let applied = last_applied(&salvaged.other.records);
+        log.state.file_name() == state.file_name()
+            && applied.map_or(log.is_migrating, |applied| {
+                Some(applied.index) < log.last().map(|last| last.index)
+            })
+    }
+
     /// Makes [`Self::rows_file`], unless an earlier run has. It changes none of the node's files.
     pub(super) fn save_rows(&self, dir: &DataDir, log: &RepairLog) -> Result<(), RebuildError> {
         if Loss::of_unfinished(dir, log).is_some() {
@@ -188,7 +215,7 @@ impl Salvage {
         storage::write_snapshot(&temporary.path, &metadata, &Arc::default(), |sender| {
             let mut sent = Ok(());
             let read = read_rows(state, &mut |key, value, _| {
-                if !salvaged.suspect.contains(key) {
+                if !salvaged.corrupt.contains(key) {
                     sent = sender.row(key, value);
                 }
                 StopScan::when(sent.is_err())

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::redb::RedbReader;
-use super::{Engine, FileRole, Metadata, Source, SourceError, StopScan};
+use super::{CommitChoice, Engine, FileRole, Metadata, Source, SourceError, StopScan};
 use crate::format::checksum::{Coverage, RowSum};
 use crate::format::expiry::Expiries;
 use crate::format::redb::cursor::salvage::Loss;
@@ -31,16 +31,32 @@ pub(crate) struct Salvaged {
     pub(crate) lost: Vec<LostKeys>,
     /// The same, with a range only where the file no longer names the keys.
     pub(crate) lost_one_by_one: Vec<LostKeys>,
-    /// The saved keys that may be wrong, according to the checksums of the pages.
+    /// The saved keys whose value or TTL is on a page that fails its checksum, or may be outdated.
     pub(crate) suspect: BTreeSet<String>,
-    /// Whether those checksums vouch for all other saved keys.
+    /// Those of them on a page that is known to have wrong data: the rows do not match their checksum, and
+    /// no other page fails.
+    pub(crate) corrupt: BTreeSet<String>,
+    /// Whether the checksums of the pages vouch for all saved keys that are not suspect.
     pub(crate) pages_confirm_rest: bool,
     pub(crate) other: OtherTables,
-    /// Whether keys within the lost ranges were saved, from leaves of redb that may be outdated.
+    /// Whether keys were saved from leaves that have lost their parent, and may be outdated.
     pub(crate) has_orphans: bool,
     pub(crate) has_all_ttls: bool,
     /// Whether the saved rows match the file's running checksum; `None` if it has none that can be read.
     pub(crate) matches_checksum: Option<bool>,
+    /// Whether there may be later writes than those that were read, so that any row may be outdated.
+    pub(crate) lacks_writes: bool,
+}
+
+impl Salvaged {
+    /// How many of the `saved` keys are verified: none, or all that are not suspect.
+    pub(crate) fn verified_of(&self, saved: u64) -> u64 {
+        let is_confirmed = self.matches_checksum == Some(true) || self.pages_confirm_rest;
+        if self.lacks_writes || !is_confirmed {
+            return 0;
+        }
+        saved - self.suspect.len() as u64
+    }
 }
 
 /// What is left of the tables beside the pairs.
@@ -48,9 +64,8 @@ pub(crate) struct Salvaged {
 pub(crate) struct OtherTables {
     /// The metadata. Any byte of it may be wrong.
     pub(crate) records: BTreeMap<String, Vec<u8>>,
-    /// Without the suspect ones.
     pub(crate) expiries: Expiries,
-    /// Key and record by log index, as far as the checksums of their pages vouch for them.
+    /// Key and record by log index, as far as checksums vouch for them.
     pub(crate) idempotent_writes: BTreeMap<u64, (String, Vec<u8>)>,
 }
 
@@ -111,7 +126,17 @@ pub(crate) fn salvage(
         let no_tree = || SourceError::wrong_rows(path, "it has no tree");
         return salvage_redb_leaves(&database, sink).ok_or_else(|| failure.unwrap_or_else(no_tree));
     };
-    sqlite::salvage(&file, sink).map_err(|StopScan| SourceError::Stopped)
+    let mut has_rows = false;
+    let salvaged = sqlite::salvage(&file, &mut |key, value, ttl| {
+        has_rows = true;
+        sink(key, value, ttl)
+    });
+    let salvaged = salvaged.map_err(|StopScan| SourceError::Stopped)?;
+    let is_all_lost = !has_rows && !salvaged.lost.is_empty();
+    match failure {
+        Some(error @ SourceError::NotADatabase { .. }) if is_all_lost => Err(error),
+        _ => Ok(salvaged),
+    }
 }
 
 /// Salvages a SQLite file by its pages alone.
@@ -206,9 +231,13 @@ impl Source {
         });
         let lost: Vec<_> = lost.collect();
         Ok(Salvaged {
+            // redb gives a corrupt value a new checksum when it writes to its page.
+            pages_confirm_rest: matches_checksum.is_none_or(|matches| !matches && !lost.is_empty()),
+            lacks_writes: self.commit == CommitChoice::BeforeTorn,
             lost_one_by_one: lost.clone(),
             lost,
-            has_orphans: loss.has_orphans,
+            has_orphans: !loss.orphans.is_empty(),
+            suspect: loss.orphans.into_iter().map(text).collect(),
             has_all_ttls: expiries.is_some(),
             matches_checksum,
             other: OtherTables {

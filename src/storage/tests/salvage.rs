@@ -1,5 +1,7 @@
 //! A salvage saves or names every key, whichever page is damaged, and admits a wrong value.
 
+mod verified;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 

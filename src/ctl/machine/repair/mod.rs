@@ -108,7 +108,7 @@ fn repair(
     }) = &damage
     {
         is_salvaged = true;
-        if !salvage.loss.lost.is_empty() {
+        if !salvage.loss.lost.is_empty() || !salvage.loss.unverified.is_empty() {
             lost_keys = Some(Loss::file_in(aside).display().to_string());
         }
     }

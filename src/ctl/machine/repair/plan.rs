@@ -14,7 +14,7 @@ use crate::format::checksum::WRONG_ROWS;
 use crate::fs::names::DataDir;
 use crate::raft::{Loss, Rebuild, Salvage};
 
-/// The text of a plan lists at most so many lost keys.
+/// The text of a plan lists at most so many lost keys, and as many unverified ones.
 const MAX_LISTED: usize = 500;
 
 const KEYS_LOST: &str = "The lost keys will no longer exist. To go back to an older backup instead, which \
@@ -122,13 +122,28 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
 }
 
 fn add_loss(found: &mut FactSheet, loss: &Loss) {
-    let kept = output::keys(HumanCount(loss.kept_keys));
-    found.add("kept", &kept, json!({"kept_keys": loss.kept_keys}));
+    let (all, verified) = (loss.kept_keys, loss.verified_keys);
+    let kept = output::keys(HumanCount(all));
+    let unverified = all.saturating_sub(verified);
+    let kept = match unverified {
+        0 => format!("{kept}, all verified"),
+        _ if verified == 0 => format!("{kept}, all unverified"),
+        _ => format!("{kept}, {} of them unverified:", HumanCount(unverified)),
+    };
+    let counts =
+        json!({"kept_keys": all, "verified_keys": verified, "unverified_keys": unverified});
+    found.add("kept", &kept, counts);
+    found.add_fields(json!({"unverified": loss.unverified}));
+    add_list(found, loss.unverified.iter().map(|key| format!("{key:?}")));
     found.add("lost", &count_of_lost(loss), json!({"lost": loss.lost}));
-    for keys in loss.lost.iter().take(MAX_LISTED) {
-        found.add("", &keys.to_string(), json!({}));
+    add_list(found, loss.lost.iter().map(ToString::to_string));
+}
+
+fn add_list(found: &mut FactSheet, mut lines: impl Iterator<Item = String>) {
+    for line in lines.by_ref().take(MAX_LISTED) {
+        found.add("", &line, json!({}));
     }
-    if loss.lost.len() > MAX_LISTED {
+    if lines.next().is_some() {
         found.add("", "and more; --dry-run --json lists all", json!({}));
     }
 }

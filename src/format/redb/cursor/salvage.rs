@@ -10,8 +10,8 @@ use crate::format::redb::page::{self, Tree, read_checksum, read_u64};
 #[derive(Default)]
 pub(crate) struct Loss {
     pub(crate) gaps: Vec<Gap>,
-    /// Whether [`orphans`] has found rows in the gaps.
-    pub(crate) has_orphans: bool,
+    /// The keys that [`orphans`] has found in the gaps.
+    pub(crate) orphans: Vec<Vec<u8>>,
 }
 
 impl CheckedTable {
@@ -31,9 +31,13 @@ impl CheckedTable {
             lost: Vec::new(),
         };
         let walked = walk.visit(reference.unwrap_or_default(), 1, true);
-        let has_orphans = walked.is_continue() && walk.save_orphans();
+        let orphans = if walked.is_continue() {
+            walk.save_orphans()
+        } else {
+            Vec::new()
+        };
         let gaps = walk.lost.into_iter().map(|lost| lost.gap).collect();
-        Loss { gaps, has_orphans }
+        Loss { gaps, orphans }
     }
 
     /// The first damage that a scan from the key `first` meets, between the keys around it.
@@ -166,9 +170,9 @@ impl Walk<'_, '_> {
         self.lost.push(LostPages { gap, depth });
     }
 
-    /// Returns whether there were any. Where a leaf itself is damaged, only its former versions could
+    /// Returns their keys. Where a leaf itself is damaged, only its former versions could
     /// be found.
-    fn save_orphans(&mut self) -> bool {
+    fn save_orphans(&mut self) -> Vec<Vec<u8>> {
         let is_of_branch = |lost: &&LostPages| self.leaf_depth.is_none_or(|it| lost.depth < it);
         let below_branches = self.lost.iter().filter(is_of_branch);
         let gaps = Vec::from_iter(below_branches.map(|lost| &lost.gap));
@@ -176,6 +180,13 @@ impl Walk<'_, '_> {
             read: &*self.table.read_page,
             file_bytes: self.table.layout.file_bytes,
         };
-        !gaps.is_empty() && file.save_undisputed_rows(&gaps, self.sink)
+        let mut keys = Vec::new();
+        if !gaps.is_empty() {
+            file.save_undisputed_rows(&gaps, &mut |key, value| {
+                keys.push(key.to_vec());
+                (self.sink)(key, value)
+            });
+        }
+        keys
     }
 }
