@@ -74,12 +74,6 @@ impl TreePage {
             _ => return None,
         };
         let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
-        // Garbage may begin like a page, but its number of cells and their start are both impossible.
-        if count > bytes.len() / 2
-            && usize::from(u16::from_be_bytes([header[5], header[6]])) > bytes.len()
-        {
-            return None;
-        }
         let offsets = header[header_bytes..].as_chunks().0.iter().take(count);
         Some(Self {
             cells: offsets.map(|it| u16::from_be_bytes(*it).into()).collect(),
@@ -88,6 +82,11 @@ impl TreePage {
             kind,
             bytes,
         })
+    }
+
+    /// Garbage may begin like a page, but its cells lie anywhere.
+    fn is_malformed(&self) -> bool {
+        self.cells.iter().any(|at| *at >= self.bytes.len())
     }
 
     /// 0 stands for a child whose number cannot be read.
@@ -242,7 +241,7 @@ impl PageFile<'_> {
     /// Where the last readable row in a page ends. SQLite fills a page from its end.
     pub(super) fn end_of_rows(&self, number: PageNumber) -> Option<usize> {
         let page = TreePage::read(self, number).filter(|page| page.kind != TABLE_BRANCH)?;
-        if *page.cells.iter().max()? >= self.page_bytes {
+        if page.is_malformed() {
             return None;
         }
         let rows = page.cells.iter().filter_map(|at| page.cell(self, *at));
@@ -267,8 +266,9 @@ impl PageFile<'_> {
             };
             let is_suspect = is_below_suspect || page.is_suspect;
             let children = page.children();
-            if is_suspect {
-                tree.suspect.insert(number);
+            tree.suspect.extend(is_suspect.then_some(number));
+            tree.has_gap |= page.is_malformed();
+            if is_suspect || page.is_malformed() {
                 damage_depth = damage_depth.min(depth);
             } else if children.is_empty() {
                 leaf_depth = depth;

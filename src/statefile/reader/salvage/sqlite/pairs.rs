@@ -54,10 +54,10 @@ impl SavedPairs {
             .pages
             .iter()
             .partition(|page| layout.free.pages.contains(*page));
-        // Without checksums, a branch may have lost a child unnoticed.
         if layout.free.is_intact {
             leaves.extend(&layout.strays);
         } else if table.has_lost_branch || !file.has_checksums {
+            // Without checksums, a branch may have lost a child unnoticed.
             leaves.extend(likeliest_first(layout));
         }
         leaves.extend(free);
