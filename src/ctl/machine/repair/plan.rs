@@ -46,7 +46,8 @@ pub(super) fn plan(
         plan.add(UnitStep::Stop(own.service.unit()));
     }
     if let Some(damage) = damage {
-        if damage.cause.contains(WRONG_ROWS) {
+        let keeps_all = matches!(&damage.base, Base::Salvage(it, _) if it.loss.lost.is_empty());
+        if damage.cause.contains(WRONG_ROWS) && !keeps_all {
             plan.warnings.push(EDIT_UNDONE.to_owned());
         }
         let (backup, salvage) = match damage.base {
