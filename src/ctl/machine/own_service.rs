@@ -40,10 +40,14 @@ impl OwnService {
         if facts.legacy_nodes().any(|node| node.unit.name == unit) {
             return Err(Refusal::StillLegacy(unit));
         }
+        // A corrupt source keeps a live upgrade from completing. An unfinished rollback has a guard.
+        let is_guarded = durable::exists(&drop_ins::guard_file(&unit));
         if let Some(unfinished) = facts
             .notes
             .iter()
             .find(|it| !it.is_complete && it.concerns(&unit))
+            && let marker = DataDir::new(&unfinished.data_dir).live_migration_unfinished()
+            && (is_guarded || !durable::exists(&marker))
         {
             return Err(Refusal::StillLegacy(unfinished.legacy.unit.clone()));
         }
@@ -68,7 +72,7 @@ impl OwnService {
             bound_units: node
                 .map(|node| node.bound_units.clone())
                 .unwrap_or_default(),
-            is_guarded: durable::exists(&drop_ins::guard_file(&unit)),
+            is_guarded,
             is_up: node.is_some_and(|it| !it.unit.has_ended()),
             service,
             launch,

@@ -153,6 +153,82 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     assert_eq!(value(address, key).as_deref(), Some(old));
 }
 
+#[test(slow)]
+fn an_export_names_the_corrupt_range_and_its_advice_keeps_all_other_keys() {
+    let dir = scratch_with_purged_log();
+    let hold = Hold::at("convert state-machine.redb");
+    let mut node = launch(&dir, &hold).start();
+    let address = node.ready();
+    change(address);
+    let before = ctl_at(address, "export -").out;
+    common::damage::flip_bit(&dir.join(R));
+    hold.release();
+    assert_fails(address, "aspenctl repair --salvage");
+    let export = ctl_at(address, "export -");
+    assert_eq!(export.code, 65, "{export:?}");
+    let quoted = Vec::from_iter(export.err.split('"'));
+    let is_lost = |line: &&str| {
+        let key = line.split('"').nth(3).unwrap();
+        quoted[1] < key && key < quoted[3]
+    };
+    let (lost, kept): (Vec<_>, Vec<_>) = before.lines().partition(is_lost);
+    assert!((1..60).contains(&lost.len()), "{export:?}");
+    let narrow = ctl_at(address, "export - --prefix bal").err;
+    assert!(
+        narrow.contains("start of the listing and before the end"),
+        "{narrow}"
+    );
+    node.stop().with(0);
+
+    // The source alone has outdated rows.
+    let alone = ctl(&format!("salvage {} -", dir.join(R).display()));
+    assert!(alone.err.contains("verified: 0 keys"), "{}", alone.err);
+    let command = export.err.split('`').nth(1).unwrap();
+    let command = command.strip_prefix("aspenctl ").unwrap();
+    let repaired = ctl(&format!("{command} --yes --data-dir {}", dir.display()));
+    assert_eq!(repaired.code, 0, "{repaired:?}");
+    let mut node = launch(&dir, &hold).start();
+    let address = node.ready();
+    until_switched(address);
+    assert_changed(address);
+    let after = ctl_at(address, "export -").out;
+    // The Raft log has the new writes, even those within the range.
+    assert!(after.lines().filter(|line| !is_lost(line)).eq(kept));
+    assert_eq!(value(address, common::damage::KEY), None);
+    assert!(!dir.join(MARKER).exists());
+}
+
+/// A stopped node on redb, which its Raft log cannot rebuild.
+fn scratch_with_purged_log() -> Scratch {
+    let dir = fixture::scratch();
+    let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb");
+    let mut node = launch.env("ASPEN_RAFT__LOG_KEEP", "1MiB").start();
+    let address = node.ready();
+    common::damage::fill(address);
+    eventually("a purge", || {
+        put(address, "zz", &"v".repeat(200_000));
+        status(address)["last_purged"].is_u64()
+    });
+    node.stop().with(0);
+    dir
+}
+
+#[test(slow)]
+fn a_repair_from_a_copy_of_the_source_or_from_the_whole_log_loses_nothing() {
+    let good = legacy().unpack();
+    for from in [format!(" --from {}", good.join(R).display()), String::new()] {
+        let dir = stopped_midway();
+        damage(&dir.join(R), OLD_KEY.as_bytes());
+        let repaired = ctl(&format!("repair --yes --data-dir {}{from}", dir.display()));
+        assert_eq!(repaired.code, 0, "{repaired:?}");
+        let mut node = node_on(&dir).start();
+        let address = node.ready();
+        assert_changed(address);
+        assert_eq!(ctl_at(address, "list --count").out.trim(), "1235");
+        assert!(!dir.join(MARKER).exists());
+    }
+}
+
 /// Regression: after the switch, the node served the flipped value and was healthy.
 #[test(slow)]
 fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {

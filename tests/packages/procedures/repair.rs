@@ -48,3 +48,33 @@ fn a_migrated_service_is_repaired_from_its_nightly_backup_whether_it_runs_or_can
     );
     node.assert_upgraded();
 }
+
+#[test]
+fn a_live_migration_with_a_corrupt_source_is_repaired_as_an_export_advises() {
+    let Some(host) = legacy_node::machine(Kind::Deb) else {
+        return;
+    };
+    let node = legacy_node::usual(&host, "kv", "snapshotted");
+    host.write(
+        "/etc/systemd/system/aspen-node.service.d/test.conf",
+        "[Service]\nEnvironment=ASPEN_TEST_HOLD_FILE=/var/lib/aspen/hold\n",
+    );
+    host.write("/var/lib/aspen/hold", "convert state-machine.redb");
+    host.ok("systemd-run -q --unit upgrading aspenctl upgrade --live --yes");
+    host.wait_until("journalctl -u upgrading | grep 'serves while it migrates. If'");
+    let source = format!("{}/state-machine.redb", node.dir);
+    host.ok(&format!(
+        "aspenctl put new kept
+         key=$(aspenctl list --keys-only | sed -n 100p)
+         grep -Foba \"$key\" {source} | cut -d: -f1 | while read -r at; do
+           printf X | dd of={source} bs=1 seek=$at conv=notrunc; done
+         rm /var/lib/aspen/hold"
+    ));
+    host.wait_until("systemctl is-failed upgrading");
+    let advice = host.ok("aspenctl export - 2>&1 >/dev/null || true");
+    let command = advice.split('`').nth(1).expect(&advice);
+    let printed = host.ok(&format!("{command} --yes"));
+    assert!(printed.contains("serves, with every write"), "{printed}");
+    host.ok("aspenctl export - && aspenctl upgrade --yes && aspenctl status");
+    assert_eq!(host.ok("aspenctl get new"), "kept");
+}
