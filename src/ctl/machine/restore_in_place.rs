@@ -17,9 +17,11 @@ use crate::ctl::commands::restore::RestoreOptions;
 use crate::ctl::commands::verify_backup;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
+use crate::migration::planner::wording::damage;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is taken out of service. The node begins a new \
     cluster, so do not go on while other members serve.";
@@ -71,9 +73,11 @@ pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bo
         from: restored.path().to_owned(),
     });
     plan.add_all(unit.clone().map(UnitStep::Start));
+    let was_legacy = damage::has_legacy_data(&dir);
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
             Some(unit) => format!("Done. {unit} serves the restored data."),
+            None if was_legacy => format!("Done. {AFTER_LEGACY_STEP}"),
             None => format!(
                 "Done. Start the node, with node.id = {node_id} and storage_backend = \"sqlite\"."
             ),

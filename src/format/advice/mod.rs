@@ -50,8 +50,10 @@ pub(crate) enum NodeState {
     },
     /// The same for a legacy node whose log has every entry. `aspenctl repair` does not take it.
     CorruptLegacyState { set_aside: String },
+    /// The same for a legacy node that seems to have no other members, and whose log lacks entries.
+    LegacyKeysLost { repair: String, restore: String },
     /// The source of an unfinished live migration is corrupt.
-    CorruptLiveSource,
+    CorruptLiveSource { repair: String },
     /// The Raft log of a single node is corrupt, and its state machine is readable.
     CorruptLogOfSingleNode { id: u64, command: String },
     /// A Raft log is corrupt, and nothing tells whether its node has other members.
@@ -77,6 +79,13 @@ pub(crate) enum NodeState {
 /// It is short, because a barred node sends it to its peers, which cut off long texts.
 const REPLACE_MEMBER: &str = "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` \
     on its machine (without that file, make one on a working member: `aspenctl cluster-file FILE`)";
+
+/// Comes before a step on legacy data. Its unit may still have the legacy program, which can lose writes at a start.
+pub(crate) const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do not start the legacy program \
+    again: after the following step, run `aspenctl upgrade`, or start this release if you migrate manually";
+/// What a command says once it has done such a step.
+pub(crate) const AFTER_LEGACY_STEP: &str = "Do not start the legacy program. If you migrate manually, start \
+    this release. Otherwise, run: aspenctl upgrade";
 
 const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every confirmed write";
 const LOSSLESS: &str = "A repair loses no write";
@@ -107,11 +116,17 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         } => recover_stopped_node(repair, *has_other_members),
         CorruptLegacyState { set_aside } => format!(
             "The Raft log has every write, so a start can rebuild the state machine, and loses \
-             nothing. Stop the node, run this, and start it: {set_aside}"
+             nothing. Run: {set_aside}"
         ),
-        CorruptLiveSource => "Only the Raft log has the writes since the live migration began, so \
-            keep that, and follow \"If the source is corrupt\" in migrate/live-migration.md"
-            .to_owned(),
+        LegacyKeysLost { repair, restore } => format!(
+            "If you have a recent backup, restore it with `{restore}`. Otherwise a single node has lost the \
+             corrupt keys. {SALVAGE}: {repair} --salvage"
+        ),
+        CorruptLiveSource { repair } => format!(
+            "Only the Raft log has the writes since the live migration began, so do not restore a backup \
+             (\"If the source is corrupt\" in migrate/live-migration.md). To keep these writes and every \
+             readable key, run: {repair} --salvage"
+        ),
         CorruptLogOfSingleNode { id, command } => format!(
             "The state machine has every confirmed write, except perhaps the last ones before a crash. \
              To go on without the log, as node {id}, run: {command}"
@@ -158,7 +173,7 @@ fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {
     format!(
         "The other members of its cluster have every confirmed write, so do not restore a backup \
          while they serve. Run `aspenctl members remove {id}` on one of them, move this node's files \
-         away with the command below, start it with an ID that was never used and cluster.join = \
+         away with the command below, start this release with an ID that was never used and cluster.join = \
          true, and add it with `aspenctl members add`. To move the files away: {set_aside}"
     )
 }

@@ -75,8 +75,6 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
             "join cluster-file",
             "every confirmed write",
         ),
-        (CorruptLegacyState { set_aside: shell() }, "", ": mv a b"),
-        (CorruptLiveSource, "", "If the source is corrupt"),
         (single, "", "node 1, run: mv a b"),
         (CorruptLog, "join cluster-file", "If this is the only node"),
         (CorruptFile, "", "restore it from a backup"),
@@ -97,6 +95,26 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
         (legacy_member, "members members", "members remove 3"),
     ];
 
+    table.into_iter().for_each(assert_advice);
+}
+
+#[test]
+fn so_does_each_state_of_a_corrupt_source() {
+    let repair = || "aspenctl repair".to_owned();
+    let set_aside = "mv a b".to_owned();
+    let keys_lost = LegacyKeysLost {
+        repair: repair(),
+        restore: "aspenctl restore".to_owned(),
+    };
+    let table = [
+        (CorruptLegacyState { set_aside }, "", ": mv a b"),
+        (keys_lost, "restore repair", "--salvage"),
+        (
+            CorruptLiveSource { repair: repair() },
+            "repair",
+            "--salvage",
+        ),
+    ];
     table.into_iter().for_each(assert_advice);
 }
 

@@ -1,7 +1,7 @@
 //! A file is damaged, edited or unwritable. The dry run, the start and `aspenctl verify` agree, and the
 //! command that they print loses nothing.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use common::client::{eventually, put, value};
@@ -12,7 +12,7 @@ use common::recorded::Installation;
 use common::{finished, read};
 use nix::sys::signal::Signal;
 
-use super::{assert_serves, refusal};
+use super::{assert_serves, edit, refusal};
 use crate::node::start::permissions::{as_user, give_to_user};
 
 const ZERO_HEADER: &str = "dd if=/dev/zero bs=100 count=1 conv=notrunc of";
@@ -181,5 +181,71 @@ fn whatever_the_node_must_write_it_finds_unwritable_before_it_is_ready() {
             installation.shell(command);
             launch().start().ready_then_stop();
         }
+    }
+}
+
+/// Zeroes each page of the state machine that has a row with this value. The legacy snapshot has it in quotes.
+fn corrupt(dir: &Path, value: &str) -> PathBuf {
+    let mut file = dir.join("state-machine.redb");
+    if !file.exists() {
+        file.set_extension("db");
+        let database = rusqlite::Connection::open(&file).unwrap();
+        database
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
+            .unwrap();
+    }
+    let mut bytes = std::fs::read(&file).unwrap();
+    for page in bytes.chunks_mut(4096) {
+        let mut parts = page.windows(value.len() + 1);
+        if parts.any(|part| part[0] != b'"' && part.ends_with(value.as_bytes())) {
+            page.fill(0);
+        }
+    }
+    std::fs::write(&file, bytes).unwrap();
+    file
+}
+
+#[test(slow)]
+fn a_legacy_node_with_a_purged_log_serves_its_readable_keys_after_the_printed_command() {
+    for name in ["restarted", "sqlite"] {
+        let installation = Installation::unpack(name);
+        let expected = installation.expected();
+        let message = verify(&corrupt(&installation.data(1), &expected["app/137/größe"]));
+        assert!(
+            message.contains("do not start the legacy program"),
+            "{message}"
+        );
+        installation.shell(&command(&message));
+        let mut node = installation.node(1).start();
+        let kept = super::rows(node.ready());
+        node.stop().with(0);
+        assert!(
+            (expected.len() / 2..expected.len()).contains(&kept.len()),
+            "{name}"
+        );
+        assert!(
+            kept.iter().all(|(key, value)| expected[key] == *value),
+            "{name}"
+        );
+        assert_serves(|| installation.node(1), kept);
+    }
+}
+
+#[test(slow)]
+fn no_member_of_a_legacy_cluster_is_salvaged() {
+    let installation = Installation::unpack("cluster");
+    for id in 1..=3 {
+        let log = installation.data(id).join("raft-log.redb");
+        edit::put_record(
+            &log,
+            "raft_meta",
+            "last_purged_log_id",
+            &edit::numbers(&[1, 1, 100]),
+        );
+        let message = verify(&corrupt(&installation.data(id), "app/137/"));
+        assert!(message.contains("aspenctl members remove"), "{message}");
+        installation.shell(&format!(
+            "! aspenctl repair --data-dir data/node-{id} --salvage --yes"
+        ));
     }
 }

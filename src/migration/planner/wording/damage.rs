@@ -6,7 +6,9 @@
 use std::path::Path;
 
 use super::commands::{restore_in, set_files_aside, set_node_aside};
-use crate::format::advice::{MissingData, NewCluster, NodeState, RepairCommand, next_step};
+use crate::format::advice::{
+    BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
+};
 use crate::format::log_records::{LAST_BACKUP_INDEX, PEER_INCARNATIONS, stored_index};
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{OpenError, SCHEMA_DAMAGED};
@@ -56,8 +58,35 @@ fn explain_with(error: &MigrationError, advise: fn(&str, &Path) -> String) -> St
 
 /// `finding` says that `path` is corrupt.
 pub(crate) fn with_next_step(finding: &str, path: &Path) -> String {
-    let advice = next_step(&state_without(path));
+    let advice = advice_for(&state_without(path), path);
     format!("{finding}. Check its disk (journalctl -k). {advice}")
+}
+
+fn advice_for(state: &NodeState, path: &Path) -> String {
+    let step = next_step(state);
+    let is_member = matches!(state, NodeState::LostLegacyMember { .. });
+    if !is_member && has_legacy_data(&DataDir::new(durable::parent(path))) {
+        return format!("{BEFORE_LEGACY_STEP}. {step}");
+    }
+    step
+}
+
+/// Whether a legacy node has run in `dir`, and this release has not converted its files.
+pub(crate) fn has_legacy_data(dir: &DataDir) -> bool {
+    match StoredLog::peek(&dir.raft_log()) {
+        Ok(log) => log.is_legacy(),
+        Err(_) if durable::exists(&dir.legacy_sqlite_log()) => true,
+        Err(_) => is_legacy_node(dir.path()) && durable::exists(&dir.redb()),
+    }
+}
+
+/// The Raft log of the legacy node in `dir`, if only a salvage could replace its state machine `state`.
+pub(crate) fn legacy_log_for_salvage(dir: &DataDir, state: &Path) -> Option<StoredLog> {
+    let log = StoredLog::peek(&log_of(dir, state))
+        .ok()
+        .filter(StoredLog::is_legacy)?;
+    let node = without_legacy_state(dir, state, &log)?;
+    matches!(node, NodeState::LegacyKeysLost { .. }).then_some(log)
 }
 
 /// The next step for the corrupt state machine `path`, if that may bring all of its data back.
@@ -74,7 +103,7 @@ pub(crate) fn lossless_recovery(path: &Path) -> Option<String> {
         } | NodeState::CorruptLegacyState { .. }
             | NodeState::LostLegacyMember { .. }
     );
-    loses_nothing.then(|| next_step(&state))
+    loses_nothing.then(|| advice_for(&state, path))
 }
 
 /// The next step if `aspenctl repair` can rebuild the state machine `path`.
@@ -93,7 +122,11 @@ pub(super) fn repair_of(path: &Path) -> Option<String> {
 /// The next step if there is no [`lossless_recovery`], and `path` belongs to a node.
 pub(crate) fn lossy_recovery(path: &Path) -> Option<String> {
     let state = state_without(path);
-    matches!(state, NodeState::CorruptState { .. }).then(|| next_step(&state))
+    matches!(
+        state,
+        NodeState::CorruptState { .. } | NodeState::LegacyKeysLost { .. }
+    )
+    .then(|| advice_for(&state, path))
 }
 
 /// The state of a node that cannot use the file `path`.
@@ -103,7 +136,8 @@ pub(super) fn state_without(path: &Path) -> NodeState {
     let is_live = durable::exists(&dir.live_migration_unfinished());
     let is_log = [dir.raft_log(), dir.legacy_sqlite_log()].contains(&file);
     let known = if is_live {
-        (file == dir.redb()).then_some(NodeState::CorruptLiveSource)
+        let repair = shell_quote::repair(dir.path());
+        (file == dir.redb()).then_some(NodeState::CorruptLiveSource { repair })
     } else if is_log {
         without_log(&dir, &file)
     } else if [dir.redb(), dir.sqlite()].contains(&file) {
@@ -250,7 +284,7 @@ fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<
     let stands_alone = log.commit() == CommitChoice::Last;
     let has_usual_name = log.path() == dir.raft_log();
     if !begins_at_zero || !stands_alone || !has_usual_name && durable::exists(&dir.raft_log()) {
-        return has_other_members(log, legacy_id(dir)).then(|| lost_legacy_member(dir));
+        return without_whole_legacy_log(dir, state, log);
     }
     let mut commands = vec![set_files_aside(dir.path(), &names::with_companions(state))];
     if !has_usual_name {
@@ -262,6 +296,27 @@ fn without_legacy_state(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<
     }
     let set_aside = commands.join(" && ");
     Some(NodeState::CorruptLegacyState { set_aside })
+}
+
+fn without_whole_legacy_log(dir: &DataDir, state: &Path, log: &StoredLog) -> Option<NodeState> {
+    let in_state = || {
+        let state = Source::peek(state, FileRole::StateMachine).ok()?;
+        Some(state.metadata_without_ttls().ok()?.membership?.membership)
+    };
+    // A leader has voted for itself, so its vote does not show the others.
+    let members = log.latest_members().ok().flatten().or_else(in_state);
+    if members.is_some_and(|members| members.nodes.len() > 1)
+        || has_other_members(log, legacy_id(dir))
+    {
+        return Some(lost_legacy_member(dir));
+    }
+    if durable::metadata(state).is_ok_and(|file| file.len() == 0) {
+        return None;
+    }
+    Some(NodeState::LegacyKeysLost {
+        repair: shell_quote::repair(dir.path()),
+        restore: restore_in(dir.path(), Path::new("BACKUP"), log.vote?.node_id, None),
+    })
 }
 
 fn has_other_members(log: &StoredLog, id: Option<u64>) -> bool {
