@@ -56,6 +56,11 @@ impl Rebuild {
         }
         let base = self.backup.as_ref().map(|it| stored.continues(it));
         let base = base.transpose()?;
+        if let Some(backup) = &self.backup
+            && stored.stored().is_legacy()
+        {
+            return self.replace_legacy_state(backup, &stored.state, control);
+        }
         if base.is_none() && !stored.is_whole() {
             let why = "the Raft log no longer has every entry";
             return Err(RebuildError::Misfit(why.to_owned()));
@@ -96,8 +101,26 @@ impl Rebuild {
         };
         state::record_repair(&log, &self.cause, &how)?;
         log.close()?;
-        if durable::exists(&unfinished) {
-            durable::rename_new(&unfinished, &self.aside)?;
+        self.finish(&unfinished)
+    }
+
+    /// A legacy log stays as it is, and the next start converts it. It has no cluster ID to replace.
+    fn replace_legacy_state(
+        &self,
+        backup: &Path,
+        state: &Path,
+        control: &Control<'_>,
+    ) -> Result<(), RebuildError> {
+        let unfinished = self.dir.path().join(UNFINISHED);
+        let converted = copy_of(backup, state, control)?;
+        set_aside(state, &unfinished)?;
+        converted.publish(state, false, control)?;
+        self.finish(&unfinished)
+    }
+
+    fn finish(&self, unfinished: &Path) -> Result<(), RebuildError> {
+        if durable::exists(unfinished) {
+            durable::rename_new(unfinished, &self.aside)?;
         }
         durable::fsync_parent(&self.aside)?;
         Ok(Salvage::remove_work_files(&self.aside)?)

@@ -100,15 +100,20 @@ impl RepairLog {
         if durable::exists(&dir.memory_snapshot()) && !durable::exists(&state) {
             return unsupported("its state machine is in memory");
         }
-        if !durable::exists(&dir.raft_log()) {
+        let stored = if damage::has_legacy_data(dir) {
+            let Some(log) = damage::legacy_log_for_salvage(dir, &state) else {
+                return unsupported(
+                    "it is a legacy node's; aspenctl upgrade or aspen-node --dry-run says what to do",
+                );
+            };
+            log
+        } else if durable::exists(&dir.raft_log()) {
+            StoredLog::peek(&dir.raft_log())?
+        } else {
             return unsupported(
                 "it has none. Check the path; if the log is lost, a start of the node says what to do",
             );
-        }
-        let stored = StoredLog::peek(&dir.raft_log())?;
-        if stored.is_legacy() {
-            return unsupported("it is a legacy node's; aspen-node --dry-run says what to do");
-        }
+        };
         Ok(Self {
             in_wal: log::entries_in_wal(stored.path(), &stored.records, stored.last)?,
             stored,
@@ -129,7 +134,7 @@ impl RepairLog {
 
     /// Whether its entries alone lead to the node's rows.
     pub(crate) fn is_whole(&self) -> bool {
-        self.stored.purged.is_none() && self.accepted().is_none()
+        self.stored.purged.is_none() && self.accepted().is_none() && !self.stored.is_legacy()
     }
 
     pub(crate) fn stored(&self) -> &StoredLog {

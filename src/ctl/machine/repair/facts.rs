@@ -87,12 +87,17 @@ impl DamageFacts {
 /// Fails for a member of a cluster: other members may have every key.
 fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
     let members = log.members()?.map(|members| members.nodes);
-    let Some(identity) = log.identity() else {
-        return Err(CtlError::Data(
-            "the Raft log does not say which node it belongs to".to_owned(),
-        ));
+    let (node_id, origin) = match (log.identity(), log.stored().vote) {
+        (Some(identity), _) => (identity.node_id, format!("cluster {}", identity.cluster_id)),
+        // A single node has voted for itself.
+        (None, Some(vote)) if log.stored().is_legacy() => {
+            (vote.node_id, "a legacy node".to_owned())
+        }
+        _ => {
+            let why = "the Raft log does not say which node it belongs to";
+            return Err(CtlError::Data(why.to_owned()));
+        }
     };
-    let node_id = identity.node_id;
     let own = members.as_ref().and_then(|members| members.get(&node_id));
     let peer = own
         .map_or(restore::DEFAULT_PEER_LISTEN, |own| &own.addr)
@@ -131,7 +136,7 @@ fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
     let recovery = restore::new_recovery_record(
         "repair --salvage",
         &RunInfo::now(restore::PROGRAM),
-        format!("cluster {}", identity.cluster_id),
+        origin,
         "the keys that were corrupt",
     );
     let salvage = Salvage {

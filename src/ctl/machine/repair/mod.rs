@@ -22,8 +22,10 @@ use super::{figures, systemd};
 use crate::config::visible_path;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
+use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::migration::planner::wording::damage::has_legacy_data;
 use crate::migration::summary::DataSummary;
 use crate::raft::Loss;
 use crate::typed::standard_stream;
@@ -119,6 +121,7 @@ fn repair(
             Some(unit) if is_salvaged => format!("Done. {unit} serves the kept keys."),
             Some(unit) if aside.is_none() => format!("Done. {unit} serves."),
             Some(unit) => format!("Done. {unit} serves, with every write."),
+            None if has_legacy_data(dir) => format!("Done. {AFTER_LEGACY_STEP}"),
             None => "Done. Start the node: it applies the rest of its Raft log.".to_owned(),
         });
         if let Ok(Some(data)) = DataSummary::read(dir) {
