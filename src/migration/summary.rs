@@ -10,6 +10,7 @@ use crate::format::Kind;
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, Source};
 use crate::statefile::writer::legacy_snapshot;
 
@@ -91,6 +92,24 @@ impl DataSummary {
             .open()
             .and_then(|source| legacy_snapshot::measure(&source).ok());
         measured.unwrap_or_else(|| self.state_length())
+    }
+
+    /// Verifies all checksums of a redb state machine. A write meanwhile can look like corruption, so a
+    /// failure counts only if the file has not changed.
+    pub(crate) fn corruption(&self) -> Option<MigrationError> {
+        if self.engine != Kind::Redb {
+            return None;
+        }
+        let modified = || {
+            durable::metadata(&self.state)
+                .and_then(|file| file.modified())
+                .ok()
+        };
+        let check = || self.open()?.check_integrity(FileRole::StateMachine).err();
+        let before = modified();
+        // Times of files are coarse, so a short check can miss a write. It is repeated.
+        let error = check().and_then(|_| check())?;
+        (error.exit() == Exit::Data && modified() == before).then(|| error.into())
     }
 
     fn open(&self) -> Option<Source> {

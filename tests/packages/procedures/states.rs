@@ -164,3 +164,44 @@ fn the_plan_names_what_clients_and_other_units_need_and_an_upgrade_keeps_earlier
     host.ok("grep -x 'max_connections = 77' /etc/aspen/config.toml");
     node.assert_exports_rows("");
 }
+
+#[test]
+fn the_commands_that_are_printed_for_corrupt_legacy_data_end_with_a_serving_node() {
+    // Only the log of the first recording has every write.
+    for (recording, is_found_late, kept) in [("snapshotted", false, 700), ("restarted", true, 643)]
+    {
+        let Some(host) = legacy_node::machine(Kind::Deb) else {
+            return;
+        };
+        let node = legacy_node::usual(&host, "kv", recording);
+        let file = format!("{}/state-machine.redb", node.dir);
+        let corrupt = format!(
+            "for at in $(grep -oba '{}' {file} | cut -d: -f1); do
+               printf X | dd of={file} bs=1 seek=$at conv=notrunc status=none; done",
+            node.rows["app/137/größe"]
+        );
+        let printed = if is_found_late {
+            let script = format!(
+                "{{ ASPEN_TEST_PAUSE_AT='step 1' aspenctl upgrade --yes &
+                 until grep -q 'State:.T' /proc/$!/status; do sleep 0.05; done
+                 {corrupt}; kill -CONT $!; wait $!; }}"
+            );
+            refused(&host, &script, 65)
+        } else {
+            host.ok(&corrupt);
+            let printed = legacy_node::refused_beforehand(&host, "upgrade", 65);
+            assert!(printed.contains("run: systemctl stop kv.service\n"));
+            host.ok("systemctl stop kv.service");
+            printed
+        };
+        let advice = printed
+            .lines()
+            .find(|line| line.contains("run `aspenctl upgrade`"));
+        let (_, step) = advice.expect(&printed).rsplit_once(": ").unwrap();
+        host.ok(&common::operator::confirmed(step));
+        node.ctl("upgrade");
+        assert_eq!(host.ok("aspenctl export -").lines().count(), kept);
+        node.ctl("rollback");
+        assert_eq!(node.starts_on_redb(), 1);
+    }
+}

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use super::config::ServiceConfig;
 use super::kept_unit;
 use super::legacy_node::NodeToUpgrade;
+use super::running_node;
 use super::sandbox::{self, SandboxNeeds, ServiceUnit};
 use super::stage::UpgradeStage;
 use crate::config::launch::Launch;
@@ -149,6 +150,11 @@ impl UpgradeFacts {
         let is_unmounted = self.note.keeps_unit() && !self.is_new() && self.data.is_none();
         if self.is_service_up || is_unmounted {
             return Ok(());
+        }
+        if let Some(data) = &self.data
+            && is_legacy_up(&self.note, machine)
+        {
+            running_node::require_intact(&self.note.legacy.unit, data)?;
         }
         let nodes = self
             .note

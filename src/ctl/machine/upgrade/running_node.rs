@@ -1,4 +1,4 @@
-//! The settings of a legacy node that runs. Its files may have been changed or removed since it has read
+//! The settings and the data of a legacy node that runs. Its files may have been changed or removed since it has read
 //! them, so what its process has open and listens on counts.
 
 use std::io::{Read as _, Write as _};
@@ -10,9 +10,12 @@ use crate::config::translate::Translation;
 use crate::ctl::machine::facts::nodes::FoundNode;
 use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::refusal::Refusal;
-use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::fs::{durable, shell_quote};
 use crate::migration::planner::lone_file;
+use crate::migration::planner::wording::damage;
+use crate::migration::summary::DataSummary;
+use crate::os::exit::Exit;
 
 /// For the reply to a request on the loopback interface.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +70,26 @@ pub(super) fn translate(
         translation.listen = used;
     }
     Ok((translation, warnings))
+}
+
+/// An upgrade that meets corruption after the stop cannot be undone. A member is not checked: it needs the
+/// upgraded cluster for its recovery.
+pub(super) fn require_intact(unit: &str, data: &DataSummary) -> Result<(), Refusal> {
+    if data.membership.nodes.len() == 1
+        && let Some(error) = data.corruption()
+    {
+        let why = format!(
+            "its data is corrupt. The legacy node still runs. When you are ready to recover it, run: \
+             systemctl stop {}\n{}",
+            shell_quote::word(unit),
+            damage::explain(&error)
+        );
+        return Err(Refusal::Start {
+            why,
+            exit: Exit::Data,
+        });
+    }
+    Ok(())
 }
 
 /// A legacy node also listens for other actors, which do not speak HTTP.
