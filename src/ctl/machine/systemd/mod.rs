@@ -116,6 +116,11 @@ impl UnitFacts {
         !self.is_up() || self.sub_state.starts_with("auto-restart")
     }
 
+    /// Whether it has ended without having been stopped.
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_ended() && self.active_state != "inactive"
+    }
+
     /// The running units that systemd stops when a command stops this one.
     pub(super) fn units_stopped_with_it(&self) -> Result<Vec<String>, CtlError> {
         let mut found = Vec::new();

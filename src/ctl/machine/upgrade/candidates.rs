@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::member::MemberFacts;
-use super::stage::is_disturbed;
+use super::stage::{is_disturbed, require_usable_config};
 use super::{legacy_node, set_up, to_sqlite};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins;
@@ -12,7 +12,8 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::systemd::UnitFacts;
-use crate::fs::durable;
+use crate::fs::{durable, shell_quote};
+use crate::os::exit::Exit;
 
 /// A node that is not yet where an upgrade leads.
 pub(super) enum Upgradable<'a> {
@@ -82,6 +83,36 @@ pub(super) fn candidates(facts: &MachineFacts) -> Vec<Upgradable<'_>> {
             .map(Upgradable::OnRedb),
     );
     found
+}
+
+/// "Nothing to do" must not hide that an upgraded node is down, or will be after its next start.
+pub(super) fn require_upgrades_work(
+    facts: &MachineFacts,
+    unit: Option<&str>,
+) -> Result<(), Refusal> {
+    let is_meant = |note: &&UpgradeNote| unit.is_none_or(|unit| note.concerns(unit));
+    for note in facts.notes.iter().filter(is_meant) {
+        let Some(node) = facts.node(&note.new_unit()) else {
+            continue;
+        };
+        if node.unit.has_failed() {
+            let name = shell_quote::word(&node.unit.name);
+            let why = format!(
+                "{name} is upgraded, but has failed. It says:\n    {}\nRemove the cause, and run: \
+                 systemctl reset-failed {name} && systemctl restart {name}",
+                node.unit.last_words().replace('\n', "\n    ")
+            );
+            return Err(Refusal::Start {
+                why,
+                exit: Exit::Config,
+            });
+        }
+        // The files of a kept unit may exist only while it runs.
+        if !note.keeps_unit() {
+            require_usable_config(node)?;
+        }
+    }
+    Ok(())
 }
 
 /// Says why there is nothing to upgrade. That is no error if the upgrade is done.

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::stage::{UpgradeStage, has_legacy_unit_again};
+use super::stage::{UpgradeStage, has_former_config_again, has_legacy_unit_again};
 use super::{config, dependencies, running_node, service_choice, set_up};
 use crate::config::legacy::LegacySettings;
-use crate::config::rewrite;
-use crate::config::translate::{self, Translation};
+use crate::config::translate::Translation;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::drop_ins::{self, for_instance};
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
@@ -59,8 +58,7 @@ impl NodeToUpgrade {
             return node;
         }
         let config = note.service.config_file();
-        let has_legacy_config =
-            durable::exists(&config) && translate::is_legacy_file(&rewrite::text_of(&config));
+        let has_legacy_config = has_former_config_again(note);
         if has_legacy_config || !durable::exists(&config) {
             node.warnings.push(format!(
                 "{} is written as it was at the upgrade. If you have changed it since, do that again.",

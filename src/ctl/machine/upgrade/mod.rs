@@ -35,7 +35,9 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::candidates::{Upgradable, candidates, without_candidate, without_id};
+use self::candidates::{
+    Upgradable, candidates, require_upgrades_work, without_candidate, without_id,
+};
 use self::facts::UpgradeFacts;
 use self::legacy_node::NodeToUpgrade;
 use self::to_sqlite::RedbNodeFacts;
@@ -132,6 +134,7 @@ fn upgrade(options: &UpgradeOptions, json: bool) -> Result<bool, CtlError> {
     }
     let node = match candidates.as_slice() {
         [] => {
+            require_upgrades_work(&machine, unit.as_deref())?;
             let plan = without_candidate(&machine, unit.as_deref())?;
             return plan.carry_out(consent, json, FactSheet::default);
         }
