@@ -9,6 +9,9 @@ use crate::ctl::machine::systemd::unit_file::UnitSettings;
 
 const MOUNT_PROGRAMS: &str =
     "mount umount unmount fusermount fusermount3 systemd-mount systemd-umount cryptsetup";
+/// The hooks that a start waits for.
+pub(in crate::ctl::machine) const AT_START: [&str; 3] =
+    ["ExecCondition", "ExecStartPre", "ExecStartPost"];
 /// A hook may call a script that calls another.
 const SCRIPT_DEPTH: usize = 2;
 
@@ -42,6 +45,18 @@ pub(in crate::ctl::machine) fn change_mounts(settings: &UnitSettings, beginning:
     words(settings, beginning).iter().any(is_mounting)
 }
 
+/// A condition or a hook that seems to fail without one of these `files`.
+pub(in crate::ctl::machine) fn needing<'a>(
+    settings: &'a UnitSettings,
+    files: [&str; 2],
+) -> Option<&'a str> {
+    let names = ["Condition", "Assert"].into_iter().chain(AT_START);
+    names.flat_map(|name| settings.values(name)).find(|check| {
+        let is_optional = check.trim_start_matches(['|', '+']).starts_with(['-', '!']);
+        !is_optional && files.iter().any(|file| check.contains(file))
+    })
+}
+
 /// Whether `file` may be missing while the unit is stopped, and yet be there for its program.
 pub(in crate::ctl::machine) fn is_made_at_start(file: &Path, settings: &UnitSettings) -> bool {
     ["/run", "/var/run", "%t", "/dev/shm", "/tmp"]
@@ -56,6 +71,25 @@ pub(in crate::ctl::machine) fn is_made_at_start(file: &Path, settings: &UnitSett
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn only_a_check_that_would_fail_needs_its_file() {
+        for (line, expected) in [
+            ("ConditionPathExists=/srv/a.redb", true),
+            ("AssertFileNotEmpty=|/srv/b.redb", true),
+            ("ExecStartPost=+cp a.redb /backup", true),
+            ("ConditionPathExists=|!/srv/a.redb", false),
+            ("ExecStartPre=+-cp a.redb /backup", false),
+            ("ExecStopPost=cp a.redb /backup", false),
+        ] {
+            let settings = UnitSettings::parse(line);
+            assert_eq!(
+                needing(&settings, ["a.redb", "b.redb"]).is_some(),
+                expected,
+                "{line}"
+            );
+        }
+    }
 
     #[test]
     fn a_mount_is_found_in_a_command_and_in_its_script() {

@@ -11,7 +11,7 @@ use crate::ctl::machine::note::UpgradeNote;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{UnitFacts, trial};
-use crate::fs::durable;
+use crate::fs::{durable, names};
 
 /// Returns where the legacy node is going to listen.
 pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAddr, Refusal> {
@@ -29,6 +29,13 @@ pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAdd
     }
     let unit_files = unit_files(note, &unit, files);
     let settings = UnitSettings::read(&unit_files).located_at(unit_files.first());
+    if let Some(check) = hooks::needing(&settings, [names::STATE_MACHINE_REDB, names::RAFT_LOG]) {
+        let files = Vec::from_iter(unit_files.iter().map(|file| file.to_string_lossy()));
+        return Err(broken(format!(
+            "\"{check}\" needs a redb file, but the legacy node comes back on SQLite. Remove that line from {}",
+            files.join(" or ")
+        )));
+    }
     let config = legacy
         .config_file
         .as_ref()

@@ -18,6 +18,7 @@ use crate::config::rewrite::{NewSetting, with_settings};
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::dialled;
+use crate::ctl::machine::facts::hooks;
 use crate::ctl::machine::facts::nodes::{FoundNode, MachineFacts};
 use crate::ctl::machine::note::{KEPT_UNIT_VERSION, KeptUnit, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
@@ -56,6 +57,12 @@ pub(super) fn of(node: &FoundNode, machine: &MachineFacts) -> Result<NodeToUpgra
             note.listen,
             variables::INSECURE
         ));
+    }
+    if hooks::words(&settings, "Exec")
+        .iter()
+        .any(|word| word == "node-info")
+    {
+        warnings.push("A hook asks for /node-info, which this release refuses. Change it to /health, or the start may fail.".to_owned());
     }
     warnings.push(how_to_operate(node, &note, owner));
     let mut expected = vec![
@@ -103,12 +110,10 @@ fn problem_of_unit(
             ));
         }
     }
-    let mut checks = ["ExecStartPre", "ExecCondition", "Condition", "Assert"]
-        .iter()
-        .flat_map(|name| settings.values(name));
-    let check = checks.find(|check| {
-        check.contains(names::STATE_MACHINE_REDB) && !check.starts_with(['-', '!'])
-    })?;
+    let check = hooks::needing(
+        settings,
+        [names::STATE_MACHINE_REDB, names::LEGACY_SQLITE_LOG],
+    )?;
     Some(format!(
         "\"{check}\" needs a file that is gone after the migration. Remove that line"
     ))
