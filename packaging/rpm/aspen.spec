@@ -96,6 +96,11 @@ fi
 
 %preun
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
+  for file in /etc/systemd/system/*.service.d/zz-aspenctl-keep-unit.conf; do
+    [ -e "$file" ] || continue
+    echo "$(basename "$(dirname "$file")" .d) needs this package, and cannot start until you install it again. Its data is kept." >&2
+    echo "To return to the legacy release, install the package and run: aspenctl rollback" >&2
+  done
   systemctl --no-reload disable --now aspen-backup.timer || :
   systemctl stop aspen-renew.timer || :
   /usr/libexec/aspen/is-legacy aspen-node.service || systemctl --no-reload disable aspen-node.service || :
