@@ -71,10 +71,15 @@ pub(super) fn kept_unit_variables_file(unit: &str) -> PathBuf {
     dir_of(unit).join(KEPT_UNIT_VARIABLES)
 }
 
+/// A playbook may copy the legacy program over the packaged one. Only the latter names aspenctl. The check must not
+/// run the program, and must outlast a downgrade. `packaging/restart-nodes` adds it to the drop-ins of release 0.7.0.
+/// journald can assign the message to the unit only while the shell lives, so the shell waits for it.
+const PROGRAM_CHECK: &str = r#"ExecStartPre=+/bin/sh -c "grep -qsF aspenctl /usr/bin/aspen-node || { echo '/usr/bin/aspen-node is missing, or is the legacy program, which would lose writes. Install the package aspen again.' >&2; journalctl --sync; exit 78; }""#;
+
 /// Has a legacy unit run this release. `more` are further lines of `[Service]`.
 pub(super) fn kept_unit(unit: &str, more: &[String]) -> String {
     let comment = "# Written by aspenctl upgrade. Do not remove this file: only aspenctl rollback goes back safely.";
-    with_variables(comment, unit, KEPT_UNIT_VARIABLES, more)
+    with_variables(comment, unit, KEPT_UNIT_VARIABLES, more) + PROGRAM_CHECK + "\n"
 }
 
 pub(super) fn data_access_file(unit: &str) -> PathBuf {

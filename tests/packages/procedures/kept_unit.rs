@@ -171,3 +171,23 @@ fn either_command_may_fail_or_lose_its_power_at_any_step() {
         assert_eq!(node.starts_on_redb(), starts);
     });
 }
+
+#[test]
+fn a_hook_that_waits_for_a_legacy_route_ends_with_the_time_limit_of_the_unit() {
+    on_host(|host| {
+        let hook =
+            "ExecStartPost=sh -c 'until curl -sf localhost:8080/node-info; do sleep 0.2; done'";
+        let node = node_in(host, "/srv/kv", hook, "--data-dir /srv/kv");
+        node.start();
+        host.dpkg("-i /root/this");
+        let limit = host.property("kv", "TimeoutStartUSec");
+        host.ok("systemd-run -q -u upgrading sh -c 'aspenctl upgrade --keep-unit --yes >/root/printed 2>&1'");
+        host.wait_until("systemctl show -P SubState kv | grep -x start-post");
+        assert_eq!(host.property("kv", "TimeoutStartUSec"), limit);
+        // As systemd does at that limit.
+        host.ok("kill -KILL $(systemctl show -P ControlPID kv)");
+        host.wait_until("grep 'was undone' /root/printed");
+        host.ok("grep 'asks for /node-info' /root/printed");
+        node.assert_rolled_back();
+    });
+}

@@ -168,3 +168,65 @@ fn the_unit_of_a_legacy_rpm_is_neither_lost_nor_restarted() {
         assert_eq!(node.starts_on_redb(), 1);
     }
 }
+
+#[test]
+fn an_upgrade_mends_a_configuration_that_is_put_back_or_says_what_is_wrong() {
+    on_host(|host| {
+        const FILE: &str = "/etc/aspen/config.toml";
+        let former = "node_id = 1\ndata_dir = \"/srv/kv\"\n";
+        host.write(FILE, former);
+        let mut node = node_in(host, "/srv/kv", "", &format!("--config {FILE}"));
+        node.start();
+        host.dpkg("-i /root/this");
+        node.ctl("upgrade");
+        node.write("later");
+        for change in [
+            format!("chown root:kv {FILE}; ! systemctl restart aspen-node"),
+            format!("echo 'storage_backend = \"redb\"' >>{FILE}"),
+            format!("sed -i /data_dir/d {FILE}; systemctl stop aspen-node"),
+        ] {
+            host.ok(&format!("echo '{former}' >{FILE}; {change}"));
+            assert!(node.ctl("upgrade").contains("as it was at the upgrade"));
+            node.assert_upgraded();
+        }
+        host.configure("\"sqlite\"", "\"redb\"");
+        assert!(refused(host, "aspenctl upgrade --yes", 78).contains("they choose redb"));
+        host.ok(&format!("echo '{former}' >{FILE}"));
+        assert!(node.ctl("upgrade").contains("nothing to do"));
+        assert_eq!(node.starts_on_redb(), 1);
+    });
+}
+
+#[test]
+fn a_kept_unit_starts_only_the_packaged_program_and_a_removal_names_it() {
+    with_each_package(|host, kind| {
+        let node = node_in(host, "/srv/kv", "ExecStartPost=true", "--data-dir /srv/kv");
+        node.start();
+        install(host, kind);
+        node.ctl("upgrade --keep-unit");
+        host.ok("install /usr/local/bin/aspen-node /usr/bin/aspen-node");
+        refused(host, "systemctl restart kv", 1);
+        let printed = refused(host, "aspenctl upgrade --yes", 78);
+        assert!(printed.contains("is the legacy program"), "{printed}");
+        assert_eq!(host.ok("cat /var/log/legacy/node-1"), "redb");
+        assert!(purge(host, kind).contains("kv.service needs this package"));
+
+        // The drop-in as release 0.7.0 wrote it.
+        let drop_in = format!("{UNITS}/kv.service.d/zz-aspenctl-keep-unit.conf");
+        let settings = || host.ok(&format!("grep = {drop_in}"));
+        let current = settings();
+        host.ok(&format!(
+            "sed -i 's/^ExecStartPre=.*/TimeoutStartSec=infinity/' {drop_in}"
+        ));
+        install(host, kind);
+        assert_eq!(settings(), current);
+        host.ok(printed
+            .split_once("run: ")
+            .unwrap()
+            .1
+            .lines()
+            .next()
+            .unwrap());
+        node.assert_upgraded();
+    });
+}

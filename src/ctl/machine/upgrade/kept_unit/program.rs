@@ -125,14 +125,15 @@ impl Program {
             lines.extend(["ExecStart=".to_owned(), format!("ExecStart={command}")]);
         }
         if self.command.is_some() && trial::can_report_readiness(unit, settings) {
-            lines.extend(
-                [
-                    "Type=notify",
-                    "NotifyAccess=main",
-                    "TimeoutStartSec=infinity",
-                ]
-                .map(str::to_owned),
-            );
+            lines.extend(["Type=notify", "NotifyAccess=main"].map(str::to_owned));
+            // The node ends its own start if that hangs, but only the unit's limit ends a hook. A migration
+            // extends that limit.
+            if hooks::AT_START
+                .iter()
+                .all(|hook| settings.last(hook).is_none())
+            {
+                lines.push("TimeoutStartSec=infinity".to_owned());
+            }
         } else {
             warnings.push(format!(
                 "systemctl start {unit} will not wait until the node is ready."
