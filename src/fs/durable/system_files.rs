@@ -34,6 +34,17 @@ impl FileOwner {
             gid: metadata.gid(),
         }
     }
+
+    /// The owner of a file that this user takes from `former`. Its group stays unless that is root's, because
+    /// other programs may have their access through it.
+    pub(crate) fn taking_from(self, former: Self) -> Self {
+        let gid = if former.gid == 0 {
+            self.gid
+        } else {
+            former.gid
+        };
+        Self { gid, ..self }
+    }
 }
 
 /// Makes or replaces the file `path`, and its directory. Without an `owner`, it gets the directory's.

@@ -333,3 +333,43 @@ fn a_unit_without_an_install_section_starts_at_boot_again() {
         });
     }
 }
+
+#[test]
+fn no_rollback_is_promised_to_a_unit_that_needs_its_redb_file() {
+    on_host(|host| {
+        let node = usual_with(
+            host,
+            &format!("[Unit]\nConditionPathExists={USUAL_DIR}/state-machine.redb"),
+        );
+        let printed = node.ctl("upgrade");
+        assert!(
+            printed.contains("rollback will not work") && !printed.contains("no write is lost")
+        );
+        assert!(refused_beforehand(host, "rollback", 78).contains("Remove that line"));
+        host.ok(&format!("sed -i /^Condition/d {UNITS}/kv.service"));
+        node.ctl("rollback");
+        node.assert_rolled_back();
+    });
+}
+
+#[test]
+fn a_shared_directory_keeps_its_group_and_a_start_takes_only_what_an_upgrade_would() {
+    on_host(|host| {
+        let mut node = node_in(host, "/data", "", "--data-dir /data");
+        host.ok("groupadd web; chgrp -R web /data; chmod 2770 /data");
+        node.start();
+        host.dpkg("-i /root/this");
+        node.ctl("upgrade");
+        let access = || host.ok("stat -c '%U:%G %a' /data");
+        assert_eq!(access(), "aspen:web 2770");
+        host.ok("chown -R kv /data; systemctl restart aspen-node");
+        assert_eq!(access(), "aspen:web 2770");
+        node.write("later");
+        node.assert_upgraded();
+        host.ok(
+            "aspenctl backup /root/backup.db; useradd --home-dir /data guest; chown guest /data",
+        );
+        refused(host, "systemctl restart aspen-node", 1);
+        assert_eq!(access(), "guest:web 2770");
+    });
+}

@@ -2,7 +2,8 @@
 //! data directory, and a tmpfiles.d line of the legacy node may have taken that directory at the boot.
 //!
 //! This runs as root, and the node's user can write the configuration that names the directory. So a
-//! directory counts only if that user owns it already, or if the unit, which only root can write, names it.
+//! directory counts only if that user owns it already, or if the unit, which only root can write, names it
+//! and an upgrade would accept it.
 //! Each directory is entered first and judged afterwards, so no link that is swapped in leads elsewhere.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User, setfsuid};
 
+use super::set_up::other_use_of;
 use crate::config::DEFAULT_FILE;
 use crate::config::launch::Launch;
 use crate::ctl::error::CtlError;
@@ -51,11 +53,11 @@ pub(super) fn restore(unit: &str) -> Result<(), CtlError> {
         return Ok(());
     };
     if dir.owner.uid != owner.uid {
-        if !dir.is_data_of(&unit) {
+        if !dir.is_data_of(&unit) || other_use_of(&dir.path).is_some() {
             return Ok(());
         }
         if !dir.allows(owner, 0o7) {
-            system_files::set_dir_owner(Path::new(HERE), owner)?;
+            system_files::set_dir_owner(Path::new(HERE), owner.taking_from(dir.owner))?;
         }
     }
     take_files(owner, is_of_node)
@@ -139,10 +141,12 @@ fn take_files(owner: FileOwner, is_wanted: fn(&str) -> bool) -> Result<(), CtlEr
     for name in durable::list(Path::new(HERE)).unwrap_or_default() {
         let path = Path::new(HERE).join(&name);
         if is_wanted(&name.to_string_lossy())
-            && durable::metadata(&path)
-                .is_ok_and(|file| file.is_file() && file.nlink() == 1 && file.uid() != owner.uid)
+            && let Ok(file) = durable::metadata(&path)
+            && file.is_file()
+            && file.nlink() == 1
+            && file.uid() != owner.uid
         {
-            system_files::set_file_owner(&path, owner)?;
+            system_files::set_file_owner(&path, owner.taking_from(FileOwner::of(&file)))?;
         }
     }
     Ok(())

@@ -306,11 +306,16 @@ fn hand_over(plan: &mut Plan, facts: &UpgradeFacts) {
             });
         }
     }
+    let mut dir_owner = facts.owner;
+    // If its state directory had another group, systemd would take every file in it.
+    if note.data_dir != note.service.state_dir() {
+        dir_owner = dir_owner.taking_from(note.legacy.dir_owner);
+    }
     plan.add(DataStep::Give {
         dir,
         user: SERVICE_USER.to_owned(),
-        dir_owner: facts.owner,
-        file_owner: facts.owner,
+        dir_owner,
+        file_owner: facts.owner.taking_from(note.legacy.file_owner),
     });
     if let Some(file) = note.cluster_file()
         && note.must_rejoin()

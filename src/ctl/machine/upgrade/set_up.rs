@@ -126,7 +126,7 @@ pub(super) fn tmpfiles_warnings(data_dir: &Path) -> Vec<String> {
 }
 
 /// Why `dir` must keep its owner, if it must. sshd, for one, refuses the keys in a home that is another's.
-fn other_use_of(dir: &Path) -> Option<String> {
+pub(super) fn other_use_of(dir: &Path) -> Option<String> {
     const STICKY: u32 = 0o1000;
     const SYSTEM_DIRS: [&str; 9] = [
         "/",
