@@ -7,6 +7,7 @@ use super::convert::preflight::{self, PlannedWrites};
 use super::planner::lone_file;
 use super::planner::stored_log::StoredLog;
 use crate::format::Kind;
+use crate::format::log_records::{IDENTITY, NodeIdentity};
 use crate::format::raft_metadata::{LogId, Membership};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -16,6 +17,14 @@ use crate::statefile::writer::legacy_snapshot;
 
 /// A running node may overwrite a page while it is read. The next attempt begins at its new commit.
 const ATTEMPTS: usize = 5;
+
+/// The node and the cluster that the Raft log in `dir` belongs to. After a restore or `new-cluster`, the
+/// state machine names the former cluster until the node has started.
+pub(crate) fn stored_identity(dir: &DataDir) -> Option<NodeIdentity> {
+    let log = StoredLog::peek(&dir.raft_log()).ok()?;
+    let identity: NodeIdentity = serde_json::from_slice(log.records.get(IDENTITY)?).ok()?;
+    (!identity.provisional).then_some(identity)
+}
 
 /// The figures of a state machine and its Raft log.
 #[derive(Clone, Debug)]
@@ -64,6 +73,17 @@ impl DataSummary {
             state,
             log,
         }))
+    }
+
+    /// `None` if `id` is no member.
+    pub(crate) fn is_voter(&self, id: u64) -> Option<bool> {
+        self.membership.nodes.get(&id)?;
+        Some(
+            self.membership
+                .configs
+                .iter()
+                .any(|voters| voters.contains(&id)),
+        )
     }
 
     /// The free bytes that a copy in SQLite needs. Reads all rows. If a writer disturbs that, the
