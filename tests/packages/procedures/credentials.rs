@@ -184,6 +184,12 @@ fn assert_renewal_reaches_the_node(machine: &Machine) {
     );
     machine.ok(&format!("systemctl start aspen-renew; {is_renewed}"));
     make_due();
+    machine.ok("sed -i.before '/^listen/s/:8080/:8099/' /etc/aspen/config.toml");
+    let printed = refused(machine, "aspenctl renew --if-due", 75);
+    assert!(printed.contains("systemctl restart"), "{printed}");
+    machine.ok("aspenctl renew --if-due --dry-run | grep 'has to be loaded'
+         mv /etc/aspen/config.toml.before /etc/aspen/config.toml");
+    make_due();
     // As at a boot, the node starts the timer.
     machine.ok("systemctl stop aspen-node aspen-renew.timer; systemctl start aspen-node");
     machine.wait_until(is_renewed);

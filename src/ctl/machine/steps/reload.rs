@@ -14,6 +14,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
 };
+use crate::ctl::machine::environment;
 use crate::ctl::machine::service::{self, PackagedService};
 use crate::ctl::machine::systemd::{UnitFacts, systemctl};
 use crate::ctl::machine::wait::{PATIENCE, wait_for};
@@ -65,7 +66,9 @@ pub(super) fn reload_certificate(service: &PackagedService) -> Result<(), CtlErr
     wait_for(&name, RELOAD_TIMEOUT, || {
         if serves_other_certificate(service) {
             return Err(CtlError::Transient(format!(
-                "{name} still serves its former certificate. journalctl -u {name} may say why"
+                "{name} does not serve the new certificate at the address in its configuration. If \
+                 [http] has a change that needs a restart, run `systemctl restart {name}`. Otherwise \
+                 journalctl -u {name} may say why"
             )));
         }
         Ok(())
@@ -77,14 +80,16 @@ pub(in crate::ctl::machine) fn serves_other_certificate(service: &PackagedServic
     if !UnitFacts::of(&service.unit()).is_ok_and(|unit| unit.is_up() && unit.reports_readiness) {
         return false;
     }
-    let Ok(loaded) = LoadedConfig::of_local_node([], &service.config_file()) else {
+    let variables = environment::of_service(service);
+    let Ok(loaded) = LoadedConfig::of_local_node(variables, &service.config_file()) else {
         // No reload succeeds with such a configuration.
         return true;
     };
     // This client takes only the certificate that is in the node's file now.
     let answer = Client::of_node(&loaded.settings)
         .and_then(|client| client.send(&client.endpoints()[0], HttpRequest::get("/livez")));
-    matches!(answer, Err(CtlError::Protocol { .. }))
+    // Silence counts too: while a new `http.listen` waits for a restart, a reload loads no certificate.
+    answer.is_err()
 }
 
 /// The tokens, the secret and the certificate that a node must have.
