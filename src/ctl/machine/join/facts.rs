@@ -17,7 +17,7 @@ use crate::ctl::machine::steps::aside;
 use crate::format::wire::api::answers::Status;
 use crate::format::wire::api::requests::Role;
 use crate::fs::durable;
-use crate::migration::summary::DataSummary;
+use crate::migration::summary::{DataSummary, stored_identity};
 
 /// What the operator has asked for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +44,7 @@ pub(super) struct JoinFacts {
     pub(super) file: ClusterFile,
     pub(super) corrections: Corrections,
     pub(super) line: u64,
-    /// The id in the service's configuration, and whether that has `cluster.join`.
+    /// The node's ID so far, and whether its configuration has `cluster.join`.
     pub(super) configured_id: u64,
     pub(super) is_joining: bool,
     pub(super) own: OwnData,
@@ -77,6 +77,7 @@ pub(super) struct OwnData {
     pub(super) exists: bool,
     /// Whether a node has run here, even if it has applied nothing.
     pub(super) has_files: bool,
+    pub(super) node_id: Option<u64>,
     pub(super) cluster_id: Option<String>,
     pub(super) applied: Option<u64>,
     pub(super) node: NodeState,
@@ -104,8 +105,13 @@ impl JoinFacts {
     ) -> Self {
         let own = OwnData::read(service, service.status().as_ref());
         let settings = service.loaded.as_ref().map(|it| &it.settings);
-        let configured_id = settings.map_or(line, |it| it.node.id);
+        let mut configured_id = settings.map_or(line, |it| it.node.id);
         let is_joining = settings.is_some_and(|it| it.cluster.join);
+        // The disk may have moved to a machine with the default configuration. But an interrupted `join`
+        // has configured the new ID beside the former data.
+        if own.exists && !is_joining {
+            configured_id = own.node_id.unwrap_or(configured_id);
+        }
         // A node that was started alone by mistake is node 1 of a cluster that does not count.
         let counts = service.is_up && (configured_id == line || is_joining);
         let mut access = ClusterAccess::to_all(&file);
@@ -176,6 +182,7 @@ impl OwnData {
                 exists: status.last_applied.is_some_and(|index| index > 0)
                     || status.barred.is_some(),
                 has_files,
+                node_id: Some(status.node_id),
                 cluster_id: status.cluster_id.clone(),
                 applied: status.last_applied,
                 node,
@@ -187,11 +194,15 @@ impl OwnData {
                 is_alone: status.members.len() == 1,
             };
         }
+        let identity = stored_identity(&dir);
         match DataSummary::read(&dir) {
             Ok(Some(data)) => Self {
                 exists: data.applied.is_some_and(|id| id.index > 0),
                 has_files,
-                cluster_id: data.cluster_id,
+                node_id: identity.as_ref().map(|identity| identity.node_id),
+                cluster_id: identity
+                    .map(|identity| identity.cluster_id)
+                    .or(data.cluster_id),
                 applied: data.applied.map(|id| id.index),
                 ..Self::default()
             },
