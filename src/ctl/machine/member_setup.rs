@@ -128,12 +128,18 @@ fn initial_members(file: &ClusterFile, present: Option<&Sections>) -> Vec<NewSet
             .any(|member| member.peer == line.peer || member.http == http);
         let is_needed = listed.len() < 2 || file.cluster_id.is_none();
         if listed.contains_key(id) || is_needed && !is_taken {
-            let table = format!("cluster.initial_members.{id}");
-            settings.push(NewSetting::text(&format!("{table}.peer"), &line.peer));
-            settings.push(NewSetting::text(&format!("{table}.http"), &http));
+            settings.extend(initial_member(file, *id));
         }
     }
     settings
+}
+
+pub(super) fn initial_member(file: &ClusterFile, id: u64) -> [NewSetting; 2] {
+    let table = format!("cluster.initial_members.{id}");
+    [
+        NewSetting::text(&format!("{table}.peer"), &file.members[&id].peer),
+        NewSetting::text(&format!("{table}.http"), &http_of(file, id)),
+    ]
 }
 
 /// Whether the API has a certificate in another file than the generated one, or in its place.

@@ -7,7 +7,7 @@ use crate::config::sections::Sections;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::credentials::{self, Credential};
 use crate::ctl::machine::cluster::{http_of, listen_address};
-use crate::ctl::machine::member_setup::{MemberSetup, require_no_override};
+use crate::ctl::machine::member_setup::{MemberSetup, initial_member, require_no_override};
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::service::PACKAGED_CONFIG;
@@ -41,6 +41,9 @@ pub(super) fn read(
     }
     let setup = MemberSetup::of(file, line, listen, &own.service, present)?;
     let mut settings = setup.settings;
+    for id in &decision.overridden {
+        settings.extend(initial_member(file, *id));
+    }
     settings.push(NewSetting::number("node.id", decision.id));
     if decision.action == JoinAction::Join {
         settings.push(NewSetting::boolean("cluster.join", true));

@@ -9,7 +9,7 @@
 //! | with a leader | of another cluster or a removed member, or barred, corrupt or stopped | joins empty, with `--replace` |
 //! | without a leader | none, or not its own | is refused |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,8 @@ pub(super) struct JoinDecision {
     /// Its copy until `changes` are applied.
     pub(super) interim_file: ClusterFile,
     pub(super) changes: Vec<Change>,
+    /// The members whose new addresses it needs in its configuration, in order to reach a quorum.
+    pub(super) overridden: Vec<u64>,
     /// The other differences between the operator's file and the cluster.
     pub(super) differences: Vec<String>,
     /// The members that the operator's file lacks.
@@ -200,6 +202,7 @@ impl JoinFacts {
             interim_file: file.clone(),
             file,
             changes: Vec::new(),
+            overridden: Vec::new(),
             differences: self.corrections.lines(),
             unlisted: self.corrections.unlisted.keys().copied().collect(),
             moves: false,
@@ -285,7 +288,10 @@ impl JoinFacts {
             }
             credential.set_in_file(&mut file, pair.clone());
         }
-        let changes = self.history_with_stored_addresses().changes_in(&file)?;
+        let mut changes = self.history_with_stored_addresses().changes_in(&file)?;
+        let moves = self.moves_without_leader(&changes)?;
+        let overridden = moves.keys().copied().collect();
+        changes.extend(moves.into_values());
         file.cluster_id = self.own.cluster_id.clone().or(file.cluster_id);
         let mut decision = self.decision(self.configured_id, JoinAction::Keep, &file);
         decision.interim_file = self.history.copy_during(&file, &changes);
@@ -295,10 +301,11 @@ impl JoinFacts {
             || self.own.node == NodeState::WithoutLeader
                 && self
                     .own
-                    .address
-                    .as_deref()
+                    .peers
+                    .get(&self.configured_id)
                     .is_some_and(|address| address != self.peer());
         decision.changes = changes;
+        decision.overridden = overridden;
         if request.caller == Caller::ViaBeforeOthers {
             // The move is complete only when the cluster has stored the address.
             decision.file = decision.interim_file.clone();
@@ -315,6 +322,43 @@ impl JoinFacts {
             decision.warnings.push(warning.to_owned());
         }
         Ok(decision)
+    }
+
+    /// The moves of members that the configuration does not list, if there is no leader to store them.
+    fn moves_without_leader(&self, changes: &[Change]) -> Result<BTreeMap<u64, Change>, Refusal> {
+        let mut moves = BTreeMap::new();
+        let has_leader = self
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.members.is_some());
+        if has_leader || self.own.peers.len() < 2 {
+            return Ok(moves);
+        }
+        for (&id, stored) in &self.own.peers {
+            let subject = Subject::Peer(id);
+            let from = Some(stored.clone());
+            let Some(line) = self.file.members.get(&id) else {
+                // The edited line has the ID of the member that this one has replaced.
+                if changes.iter().any(|change| change.from == from) {
+                    return Err(Refusal::UnlistedMembers(vec![id]));
+                }
+                continue;
+            };
+            if line.peer == *stored || self.history.in_force.contains_key(&subject) {
+                continue;
+            }
+            if self
+                .file
+                .history
+                .contains(&history::fingerprint(subject, stored))
+            {
+                let to = Some(line.peer.clone());
+                moves.insert(id, Change { subject, from, to });
+            } else if self.file.cluster_id.is_some() {
+                return Err(Refusal::DoubtfulFile(vec![subject.to_string()]));
+            }
+        }
+        Ok(moves)
     }
 
     /// A configured address overrides the one that the cluster has stored. But the others use the stored

@@ -1,5 +1,7 @@
 //! Reads what `join` depends on: the machine's own data and history, and the cluster that answers.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::probe::{self, ProbeResults};
@@ -81,8 +83,8 @@ pub(super) struct OwnData {
     pub(super) cluster_id: Option<String>,
     pub(super) applied: Option<u64>,
     pub(super) node: NodeState,
-    /// Its peer address in its own list of members, if its node runs.
-    pub(super) address: Option<String>,
+    /// The peer addresses in its own list of members.
+    pub(super) peers: BTreeMap<u64, String>,
     /// Whether its node runs, and is the only member of its cluster.
     pub(super) is_alone: bool,
 }
@@ -186,11 +188,11 @@ impl OwnData {
                 cluster_id: status.cluster_id.clone(),
                 applied: status.last_applied,
                 node,
-                address: status
+                peers: status
                     .members
                     .iter()
-                    .find(|member| member.id == status.node_id)
-                    .map(|member| member.address.clone()),
+                    .map(|member| (member.id, member.address.clone()))
+                    .collect(),
                 is_alone: status.members.len() == 1,
             };
         }
@@ -204,6 +206,12 @@ impl OwnData {
                     .map(|identity| identity.cluster_id)
                     .or(data.cluster_id),
                 applied: data.applied.map(|id| id.index),
+                peers: data
+                    .membership
+                    .nodes
+                    .into_iter()
+                    .map(|(id, node)| (id, node.addr))
+                    .collect(),
                 ..Self::default()
             },
             _ => Self {

@@ -282,6 +282,32 @@ fn a_change_is_applied_only_if_it_is_known_to_be_deliberate() {
     assert_eq!(verdict(false, |_| ()), "");
 }
 
+#[test]
+fn without_a_leader_a_replaced_member_moves_only_by_a_line_with_its_present_id() {
+    // Node 4 has replaced node 1, which the configuration still lists.
+    let with_moved = |id, is_export| {
+        let mut facts = facts(Disk::Stopped, Others::WithoutLeader);
+        let line = facts.file.members.remove(&1).unwrap();
+        facts.own.peers = [(4, line.peer.clone()), (3, member(3).address)].into();
+        facts.file.members.insert(id, line);
+        facts.file.cluster_id = Some("ours".to_owned());
+        if is_export {
+            history::record(&mut facts.file);
+        }
+        facts.file.members.get_mut(&id).unwrap().peer = "10.0.1.1:7000".to_owned();
+        facts.decide(JoinRequest::default())
+    };
+    assert_eq!(with_moved(4, true).unwrap().overridden, [4]);
+    assert!(matches!(
+        with_moved(4, false),
+        Err(Refusal::DoubtfulFile(_))
+    ));
+    assert!(matches!(
+        with_moved(1, true),
+        Err(Refusal::UnlistedMembers(_))
+    ));
+}
+
 fn plan(disk: Disk, may_replace: bool, needs_restart: bool) -> Plan {
     let config = MemberConfig {
         settings: samples::config("").settings,
