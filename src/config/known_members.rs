@@ -22,6 +22,9 @@ pub(crate) struct KnownMembers {
     pub(crate) members: BTreeMap<u64, MemberLine>,
     /// The members of the node's previous cluster that have not joined this one, as after a restore.
     pub(crate) left_behind: BTreeMap<u64, MemberLine>,
+    /// Whether the node itself is a learner. A restore forgets that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_learner: bool,
 }
 
 impl KnownMembers {
@@ -70,6 +73,7 @@ impl KnownMembers {
             cluster_id: cluster_id.to_owned(),
             members,
             left_behind,
+            is_learner: self.is_learner,
         }
     }
 }

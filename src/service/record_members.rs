@@ -51,13 +51,15 @@ pub(super) async fn run(loaded: &LoadedConfig, node: &Node) -> Infallible {
         }
         let is_member =
             matches!(status.membership, "voter" | "learner") && !status.cluster_id.is_empty();
-        if is_member && recorded.as_ref() != Some(&members) {
-            let (file, lines) = (config_file.clone(), members.clone());
-            match blocking(move || record(&file, &status.cluster_id, lines)).await {
+        let present = (members, status.membership == "learner");
+        if is_member && recorded.as_ref() != Some(&present) {
+            let file = config_file.clone();
+            let (lines, is_learner) = present.clone();
+            match blocking(move || record(&file, &status.cluster_id, lines, is_learner)).await {
                 Ok(Err(error)) => {
                     tracing::debug!(target: "aspen::service::serve", "The members are not recorded: {}", Chain(&error))
                 }
-                _ => recorded = Some(members),
+                _ => recorded = Some(present),
             }
         }
         let _ = timeout(
@@ -73,10 +75,14 @@ fn record(
     config_file: &Path,
     cluster_id: &str,
     members: BTreeMap<u64, MemberLine>,
+    is_learner: bool,
 ) -> Result<(), durable::DurableError> {
     let former = KnownMembers::read(config_file);
     let was_always_alone = former.members.is_empty() && members.len() == 1;
-    let known = former.updated(cluster_id, members);
+    let known = KnownMembers {
+        is_learner,
+        ..former.updated(cluster_id, members)
+    };
     if was_always_alone || known == former {
         return Ok(());
     }

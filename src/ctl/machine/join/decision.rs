@@ -456,6 +456,7 @@ impl JoinFacts {
                 earlier.role
             }
             (_, Some(member)) if !member.voter => Role::Learner,
+            (_, None) if self.was_learner_before(cluster) => Role::Learner,
             _ => Role::Voter,
         };
         let cluster_id = cluster.id.clone();
@@ -465,6 +466,14 @@ impl JoinFacts {
             role,
             replaces,
         })
+    }
+
+    /// A cluster that a restore has begun knows no former member, so only this machine can tell.
+    fn was_learner_before(&self, cluster: &RunningCluster) -> bool {
+        match self.own.is_voter {
+            Some(is_voter) => !is_voter && !self.is_own(),
+            None => self.known.is_learner && self.known.cluster_id != cluster.id,
+        }
     }
 
     fn join(

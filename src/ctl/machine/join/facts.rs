@@ -87,6 +87,8 @@ pub(super) struct OwnData {
     pub(super) peers: BTreeMap<u64, String>,
     /// Whether its node runs, and is the only member of its cluster.
     pub(super) is_alone: bool,
+    /// Its role in its own list of members, if that can be read and has it.
+    pub(super) is_voter: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -194,14 +196,17 @@ impl OwnData {
                     .map(|member| (member.id, member.address.clone()))
                     .collect(),
                 is_alone: status.members.len() == 1,
+                is_voter: status.is_member().then(|| status.membership == "voter"),
             };
         }
         let identity = stored_identity(&dir);
+        let node_id = identity.as_ref().map(|identity| identity.node_id);
         match DataSummary::read(&dir) {
             Ok(Some(data)) => Self {
                 exists: data.applied.is_some_and(|id| id.index > 0),
                 has_files,
-                node_id: identity.as_ref().map(|identity| identity.node_id),
+                node_id,
+                is_voter: node_id.and_then(|id| data.is_voter(id)),
                 cluster_id: identity
                     .map(|identity| identity.cluster_id)
                     .or(data.cluster_id),

@@ -18,6 +18,7 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::steps::{
     ClusterStep, DataStep, ExpectedCredentials, ExpectedNode, FileStep, UnitStep,
 };
+use crate::format::wire::api::requests::Role;
 
 /// What `--via` needs of a member's plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -160,7 +161,12 @@ fn describe(own: &OwnService, peer: &str, decision: &JoinDecision, config: &Memb
         (JoinAction::Join, None) => format!("The cluster has a leader. {unit} joins it."),
     });
     let id = decision.id;
-    let text = format!("id {id}, reached by peers at {peer}");
+    let mut text = format!("id {id}, reached by peers at {peer}");
+    match decision.joins.as_ref().map(|joins| joins.role) {
+        Some(Role::Voter) => text += ", as a voter",
+        Some(Role::Learner) => text += ", as a learner",
+        None => {}
+    }
     found.add(
         "node",
         &text,

@@ -129,6 +129,9 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
 
     let mut warnings =
         vec!["All that was written after the backup is taken out of service.".to_owned()];
+    if facts.data.as_ref().and_then(|data| data.is_voter(id)) == Some(false) {
+        warnings.push("This node is a learner, and becomes a voter.".to_owned());
+    }
     if facts.is_member() {
         warnings.push(format!(
             "This begins a new cluster, so restore on one member only. Stop the clients: the others take \

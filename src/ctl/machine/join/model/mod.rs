@@ -411,9 +411,7 @@ impl Operator {
         world.former.clear();
         world.add_member(id, &former.own_peer, true);
         world.record_members();
-        self.wanted
-            .values_mut()
-            .for_each(|is_voter| *is_voter = true);
+        self.wanted.insert(first, true);
 
         let only_first = self.world.export(first);
         assert_eq!(

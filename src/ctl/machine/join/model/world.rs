@@ -173,7 +173,8 @@ impl World {
     /// What each running member does after a change.
     pub(super) fn record_members(&mut self) {
         for at in 0..self.machines.len() {
-            if self.member_on(at).is_some() {
+            if let Some(id) = self.member_on(at) {
+                self.machines[at].known.is_learner = !self.members[&id].voter;
                 self.machines[at].known = self.machines[at]
                     .known
                     .updated(&self.cluster_id, self.lines());
