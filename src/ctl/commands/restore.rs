@@ -26,7 +26,6 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::spool::InputStream;
 use crate::ctl::output;
 use crate::ctl::progress::Steps;
-use crate::format::advice::{NodeState, next_step};
 use crate::format::raft_metadata::LogId;
 use crate::format::{Kind, rfc3339};
 use crate::fs::lock::LockedDir;
@@ -257,6 +256,18 @@ pub(crate) fn new_recovery_record(
 /// format of the backup.
 const SQLITE_SETTING: &str = ", storage_backend = \"sqlite\"";
 
+/// Where `aspen-node.service` has its copy of the cluster file.
+pub(super) const MEMBER_FILE: &str = "/etc/credstore/aspen-node.cluster.toml";
+
+/// The command that brings a node of another cluster into `cluster_id`.
+pub(crate) fn join_command(file: &Path, cluster_id: &str) -> String {
+    format!(
+        "aspenctl join {} --replace --cluster-id {}",
+        shell_quote::path(file),
+        shell_quote::word(cluster_id)
+    )
+}
+
 fn print_next_steps(
     founded: &NewCluster,
     dir: &Path,
@@ -281,12 +292,13 @@ fn print_next_steps(
             or on the directory to which you move these files (systemctl start aspen-node)\n  \
          2. Back it up, because a repair cannot use older backups (systemctl start aspen-backup)\n  \
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
-            {change_address_first}Each former member must be replaced.\n     \
+            {change_address_first}Each former member must be replaced. Run this on its machine\n     \
+            (without that file, make one on a working member: `aspenctl cluster-file FILE`):\n     \
             {}\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
         dir.display(),
-        next_step(&NodeState::LostMember)
+        join_command(Path::new(MEMBER_FILE), &founded.cluster_id)
     ))?;
     Ok(true)
 }

@@ -4,6 +4,7 @@
 //! of the addresses, so a single answer is not enough.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Member, Status};
@@ -33,6 +34,61 @@ pub(crate) fn statuses(answers: &Answers) -> impl Iterator<Item = (&String, &Sta
     answers
         .iter()
         .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+}
+
+/// The clusters that serve, by ID, each with a description of its nodes.
+///
+/// Nothing in the answers tells which of two clusters is the intended one: a restore on a spare machine looks
+/// like one that is to replace the cluster. So only the operator chooses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Clusters(pub(crate) BTreeMap<String, String>);
+
+impl Clusters {
+    pub(crate) fn among(answers: &Answers) -> Self {
+        let mut nodes: BTreeMap<&String, BTreeMap<u64, String>> = BTreeMap::new();
+        for (address, status) in statuses(answers).filter(|(_, status)| status.is_member()) {
+            let Some(cluster) = status.serving_cluster() else {
+                continue;
+            };
+            let mut text = format!("node {} at {address}", status.node_id);
+            if let Some(recovery) = &status.recovery {
+                text += &format!(" (ran {} at {})", recovery.command, recovery.at);
+            }
+            nodes
+                .entry(cluster)
+                .or_default()
+                .entry(status.node_id)
+                .or_insert(text);
+        }
+        let mut clusters = BTreeMap::new();
+        for (id, nodes) in nodes {
+            clusters.insert(id.clone(), Vec::from_iter(nodes.into_values()).join(", "));
+        }
+        Self(clusters)
+    }
+
+    pub(crate) fn are_several(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// The `intended` cluster if it serves. If none is intended, the only one.
+    pub(crate) fn choose(&self, intended: Option<&str>) -> Option<&String> {
+        match intended {
+            Some(intended) => self.0.keys().find(|id| *id == intended),
+            None if self.are_several() => None,
+            None => self.0.keys().next(),
+        }
+    }
+}
+
+/// Each cluster begins a new line.
+impl fmt::Display for Clusters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (id, nodes) in &self.0 {
+            write!(f, "\n    cluster {id}: {nodes}")?;
+        }
+        Ok(())
+    }
 }
 
 /// Where to ask a `member` that the node at `named_at` has named. If that is a URL, so is the result.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::config::ConfigError;
+use crate::ctl::connection::explore::Clusters;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
@@ -237,6 +238,16 @@ pub(in crate::ctl) enum Refusal {
     )]
     LeftBehind(Vec<String>),
     #[error(
+        "there is more than one cluster, and each may have writes that the others lack:{0}\nRun this \
+         command again with --cluster-id and the ID of the one to keep"
+    )]
+    SeveralClusters(Clusters),
+    #[error(
+        "no node of cluster {0} answers and accepts the cluster file. Start its nodes, or correct the file \
+         or --cluster-id{1}"
+    )]
+    NoSuchCluster(String, Clusters),
+    #[error(
         "the cluster file has no CA that aspenctl has generated, so no certificate can be issued. Use the \
          CA of a file from aspenctl cluster-file, or install certificates of your own: see \
          /usr/share/doc/aspen/docs/operate/security.md"
@@ -367,6 +378,7 @@ impl Refusal {
             Self::OfMember { exit, .. } => return *exit,
             Self::NoSoundMajority(_)
             | Self::OtherData
+            | Self::SeveralClusters(_)
             | Self::UnreadableNote { .. }
             | Self::OtherNode { .. }
             | Self::Removed(_)
@@ -374,6 +386,7 @@ impl Refusal {
             Self::NotRoot => Exit::Permission,
             Self::Busy
             | Self::NoLeader(_)
+            | Self::NoSuchCluster(..)
             | Self::MemberUnreachable { .. }
             | Self::MemberMigrates => Exit::TemporaryFailure,
             Self::SeveralNodes { .. } | Self::NoSuchUnit(_) | Self::NoOwnLine(_) => Exit::Usage,

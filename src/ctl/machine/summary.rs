@@ -77,14 +77,20 @@ pub(super) fn modified(path: &Path) -> Option<SystemTime> {
     durable::metadata(path).and_then(|it| it.modified()).ok()
 }
 
-/// Says "Done" only if no former member, at these peer addresses, serves the cluster from before a restore.
-pub(super) fn done_unless_left_behind(outcome: &str, peers: &BTreeSet<String>) -> FactSheet {
+/// Says "Done" only if no former member serves another cluster. `peers` are those that do, and the command
+/// `join` brings them into this one.
+pub(super) fn done_unless_left_behind(
+    outcome: &str,
+    peers: &BTreeSet<String>,
+    what_they_do: &str,
+    join: &str,
+) -> FactSheet {
     if peers.is_empty() {
         return FactSheet::new(format!("Done. {outcome}"));
     }
     let mut sheet = FactSheet::new(format!(
-        "{outcome}\nThe former members at {} still serve the old cluster, and writes to them will be \
-         lost. Run aspenctl join with --replace on each, or stop them.",
+        "{outcome}\nThe former members at {} {what_they_do}, and writes to them do not reach this \
+         one. Stop them, or set their data aside by running this on each: {join}",
         Vec::from_iter(peers.iter().map(String::as_str)).join(", ")
     ));
     sheet.add_fields(json!({"left_behind": peers}));

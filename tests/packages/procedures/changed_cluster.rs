@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use common::rig::Machine;
 
-use super::clusters::{TOKEN, VIA, members, on_machines, run, under_writes};
+use super::clusters::{TOKEN, VIA, members, on_machines, printed_join, run, under_writes};
 use super::legacy_node::refused;
 
 const COPY: &str = "/etc/credstore/aspen-node.cluster.toml";
@@ -133,7 +133,7 @@ impl Cluster<'_> {
         let printed = self.run("aspenctl restore --from backup.db --replace --yes");
         assert!(printed.contains("still serve the old cluster") && !printed.contains("Done"));
         assert!(
-            self.run(&format!("aspenctl join {COPY} --replace {VIA}"))
+            self.run(&format!("{} {VIA}", printed_join(&printed)))
                 .contains("Done")
         );
         refused(&self.machines[2], "aspenctl get later", 1);

@@ -38,6 +38,15 @@ pub(super) fn run(machine: &Machine, command: &str) -> String {
     printed
 }
 
+/// The last `aspenctl join` command in `printed` that names a cluster.
+pub(super) fn printed_join(printed: &str) -> &str {
+    let line = printed
+        .lines()
+        .rfind(|line| line.contains("--cluster-id"))
+        .expect(printed);
+    &line[line.find("aspenctl join").expect(printed)..]
+}
+
 /// Starts the members `ids` of a recording, one on each machine, on their recorded ports.
 pub(super) fn legacy_cluster<'a>(
     machines: &'a [Machine],
@@ -178,9 +187,12 @@ fn a_legacy_cluster_is_secured_repaired_restored_and_taken_back() {
             first,
             "aspenctl backup /root/backup.db; aspenctl put after-backup lost",
         );
-        run(first, "aspenctl restore --from backup.db --replace --yes");
+        let restored = run(first, "aspenctl restore --from backup.db --replace --yes");
         refused(&machines[1], &format!("{join} --yes"), 65);
-        assert!(run(first, &format!("{join} --replace {VIA}")).contains("that this cluster lacks"));
+        assert!(
+            run(first, &format!("{} {VIA}", printed_join(&restored)))
+                .contains("that this cluster lacks")
+        );
         assert_eq!(members(&machines[2]), voters([1, 2, 3]));
         refused(&machines[1], "aspenctl get after-backup", 1);
 

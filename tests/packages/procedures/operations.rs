@@ -3,8 +3,8 @@
 use common::rig::Machine;
 
 use super::clusters::{
-    TOKEN, VIA, assert_same_legacy_data, legacy_cluster, members, on_machines, run, under_writes,
-    voters,
+    TOKEN, VIA, assert_same_legacy_data, legacy_cluster, members, on_machines, printed_join, run,
+    under_writes, voters,
 };
 use super::failures::FAILING_SSH;
 use super::interruptions::steps_of;
@@ -184,8 +184,8 @@ fn an_upgraded_cluster_is_operated_under_writes_and_goes_back() {
             first,
             "aspenctl backup /root/backup.db; systemctl stop aspen-node; rm -r /var/lib/aspen/data",
         );
-        run(first, "aspenctl restore --from backup.db --replace --yes");
-        run(first, &format!("aspenctl join {COPY} --replace {VIA}"));
+        let restored = run(first, "aspenctl restore --from backup.db --replace --yes");
+        run(first, &format!("{} {VIA}", printed_join(&restored)));
         assert_eq!(members(first), voters([1, 2, 6]));
 
         fail_a_rollback(first);

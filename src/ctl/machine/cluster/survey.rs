@@ -3,8 +3,7 @@
 //! A file may lack members. So the survey also asks the nodes that this machine knows, and every member that
 //! an answer names.
 //!
-//! After a restore, two clusters answer. A restore skips ahead in the Raft log, so the one with the higher
-//! index is the newer, and counts.
+//! After a restore, two clusters answer. The survey lists both, and follows one only if the caller names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,8 +11,10 @@ use std::net::SocketAddr;
 use super::access::ClusterAccess;
 use super::{HTTP_PORT, http_of, is_same_place, port_of, with_port};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
-use crate::ctl::connection::explore::{Answers, explore, statuses};
+use crate::config::known_members::KnownMembers;
+use crate::ctl::connection::explore::{Answers, Clusters, explore, statuses};
 use crate::ctl::error::CtlError;
+use crate::ctl::machine::refusal::Refusal;
 use crate::format::wire::api::answers::{Member, Status};
 
 /// The nodes, by the addresses of their APIs.
@@ -46,7 +47,7 @@ pub(in crate::ctl::machine) struct ClusterSurvey {
     pub(crate) corrections: Corrections,
 }
 
-/// The newest cluster that answers.
+/// The intended cluster, or the only one that answers.
 #[derive(Clone, Debug, Default)]
 pub(in crate::ctl::machine) struct RunningCluster {
     pub(crate) id: String,
@@ -63,7 +64,7 @@ pub(in crate::ctl::machine) struct RunningCluster {
     pub(crate) waiting: BTreeSet<u64>,
     /// The lines whose member works at another address, and does not answer at the line's.
     pub(crate) elsewhere: BTreeSet<u64>,
-    /// The peer addresses of the nodes that still serve an older cluster.
+    /// The peer addresses of the nodes that serve another cluster.
     pub(crate) left_behind: BTreeSet<String>,
 }
 
@@ -174,6 +175,7 @@ impl ClusterSurvey {
         own_line: Option<u64>,
         counts: bool,
         known: impl IntoIterator<Item = &'a MemberLine>,
+        intended: Option<&str>,
     ) -> Self {
         let mut survey = Self::default();
         if let Some(line) = own_line
@@ -191,20 +193,17 @@ impl ClusterSurvey {
             lines.chain(known.into_iter().map(api_of)),
             ask,
         );
-        let Some((_, newest)) = survey
-            .serving()
-            .max_by_key(|(_, status)| status.last_log_index)
-        else {
+        let Some(id) = survey.clusters().choose(intended).cloned() else {
             return survey;
         };
         let mut cluster = RunningCluster {
-            id: newest.cluster_id.clone().unwrap_or_default(),
+            id: id.clone(),
             ..RunningCluster::default()
         };
         let mut addresses = Vec::new();
         for (address, status) in survey
             .serving()
-            .filter(|(_, status)| status.cluster_id == newest.cluster_id)
+            .filter(|(_, status)| status.cluster_id.as_ref() == Some(&id))
         {
             addresses.push(address.clone());
             cluster.configured.extend(status.configured_peers.clone());
@@ -234,6 +233,42 @@ impl ClusterSurvey {
         cluster.left_behind = survey.outside_of(&cluster.id, Some(file));
         survey.cluster = Some(cluster);
         survey
+    }
+
+    pub(crate) fn clusters(&self) -> Clusters {
+        Clusters::among(&self.answers)
+    }
+
+    /// Fails unless it is clear which cluster a machine is to join. `own` is the cluster of its data.
+    pub(crate) fn require_clear_choice(
+        &self,
+        intended: Option<&str>,
+        own: Option<&str>,
+        known: &KnownMembers,
+        file: &ClusterFile,
+    ) -> Result<(), Refusal> {
+        let mut clusters = self.clusters();
+        if let Some(id) = intended {
+            if self.cluster.is_none() && own != intended {
+                return Err(Refusal::NoSuchCluster(id.to_owned(), clusters));
+            }
+            return Ok(());
+        }
+        // The machine's own cluster may just be down, while a machine that has left it serves another.
+        if let Some(cluster) = &self.cluster
+            && !known.members.is_empty()
+            && ![own, file.cluster_id.as_deref()].contains(&Some(cluster.id.as_str()))
+            && !self
+                .serving()
+                .any(|(address, _)| known.lines().any(|line| api_of(line) == *address))
+        {
+            let silent = "this machine was a member, but no node answers".to_owned();
+            clusters.0.entry(known.cluster_id.clone()).or_insert(silent);
+        }
+        if clusters.are_several() {
+            return Err(Refusal::SeveralClusters(clusters));
+        }
+        Ok(())
     }
 
     /// The nodes that are members of any cluster.

@@ -43,7 +43,7 @@ pub(super) struct JoinDecision {
     pub(super) moves: bool,
     /// Whether its line has the id of a member that works on another machine.
     pub(super) is_line_taken: bool,
-    /// The peer addresses of the other nodes that still serve an older cluster.
+    /// The peer addresses of the other nodes that serve another cluster.
     pub(super) left_behind: BTreeSet<String>,
     /// The lines of the cluster that is to add it, or to store its address. `None` if there is none to ask.
     pub(super) cluster_lines: Option<BTreeSet<u64>>,

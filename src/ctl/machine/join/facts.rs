@@ -15,6 +15,7 @@ use crate::ctl::machine::cluster::history::{self, MemberHistory};
 use crate::ctl::machine::cluster::survey::{ClusterSurvey, Corrections, RunningCluster};
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::read_text;
+use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::aside;
 use crate::format::wire::api::answers::Status;
 use crate::format::wire::api::requests::Role;
@@ -106,7 +107,8 @@ impl JoinFacts {
         line: u64,
         service: &OwnService,
         request: JoinRequest,
-    ) -> Self {
+        intended: Option<&str>,
+    ) -> Result<Self, Refusal> {
         let own = OwnData::read(service, service.status().as_ref());
         let settings = service.loaded.as_ref().map(|it| &it.settings);
         let mut configured_id = settings.map_or(line, |it| it.node.id);
@@ -123,7 +125,15 @@ impl JoinFacts {
             access = access.with_local(line, settings);
         }
         let known = KnownMembers::read(&service.config_file());
-        let survey = ClusterSurvey::read(&access, &mut file, Some(line), counts, known.lines());
+        let survey = ClusterSurvey::read(
+            &access,
+            &mut file,
+            Some(line),
+            counts,
+            known.lines(),
+            intended,
+        );
+        survey.require_clear_choice(intended, own.cluster_id.as_deref(), &known, &file)?;
         let unfinished = read_text(&service.service.unfinished_join_file());
         let unfinished: Option<UnfinishedJoin> =
             unfinished.and_then(|text| serde_json::from_str(&text).ok());
@@ -131,7 +141,7 @@ impl JoinFacts {
         if !own.exists || request.may_replace || unfinished.is_some() {
             probes = probe::run(&file, line, &survey);
         }
-        Self {
+        Ok(Self {
             file,
             corrections: survey.corrections,
             line,
@@ -150,7 +160,7 @@ impl JoinFacts {
             unfinished,
             cluster: survey.cluster,
             probes,
-        }
+        })
     }
 }
 

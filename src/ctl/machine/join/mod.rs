@@ -36,10 +36,12 @@ use super::steps::{Step, UnitStep};
 use super::summary;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::visible_path;
+use crate::ctl::commands::restore::join_command;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
+use crate::typed::words;
 
 /// Options of `aspenctl join`.
 #[derive(Args, Debug)]
@@ -50,6 +52,9 @@ pub(crate) struct JoinOptions {
     /// Set this member's data aside, and come back with the data of the others
     #[arg(long)]
     replace: bool,
+    /// The cluster to join, if the nodes serve more than one, as after a restore
+    #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
+    cluster_id: Option<String>,
     /// Join as a learner: it receives the data but does not vote
     #[arg(long, conflicts_with = "via")]
     learner: bool,
@@ -66,13 +71,24 @@ pub(crate) struct JoinOptions {
     consent: ConsentOptions,
 }
 
+/// `--via` puts the result into a command line.
+fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
+    let id = words::bare(text.trim_end_matches([':', '.']));
+    if id.is_empty() || !id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
+        return Err("expected the ID of a cluster, as aspenctl status lists it");
+    }
+    Ok(id.to_ascii_lowercase())
+}
+
 pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let consent = &options.consent;
+    let intended = options.cluster_id.as_deref();
     if let Some(template) = &options.via {
         return via::run_on_all(
             template,
             file::read(&options.file)?,
             options.replace,
+            intended,
             consent,
             json,
         );
@@ -93,7 +109,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
             (false, false) => Caller::Operator,
         },
     };
-    let decision = JoinFacts::read(file, line, &own, request).decide(request)?;
+    let decision = JoinFacts::read(file, line, &own, request, intended)?.decide(request)?;
     let config = config::read(line, &own, &decision)?;
     let plan = plan::plan(&own, line, &decision, config);
     // On a full disk, neither the new node nor the one of an undo would start.
@@ -173,7 +189,14 @@ fn summary(own: &OwnService, decision: &JoinDecision) -> FactSheet {
     } else {
         format!("{unit} runs as node {id}. The cluster serves once most of its members do.")
     };
-    let mut sheet = summary::done_unless_left_behind(&outcome, &decision.left_behind);
+    let cluster_id = decision.file.cluster_id.as_deref().unwrap_or("ID");
+    let join = join_command(&own.service.cluster_file(), cluster_id);
+    let mut sheet = summary::done_unless_left_behind(
+        &outcome,
+        &decision.left_behind,
+        "serve another cluster",
+        &join,
+    );
     if decision.sets_data_aside {
         summary::add_result(&mut sheet, &own.data_dir());
     }

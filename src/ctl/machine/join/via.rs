@@ -19,21 +19,33 @@ pub(super) fn run_on_all(
     template: &str,
     mut file: ClusterFile,
     may_replace: bool,
+    intended: Option<&str>,
     consent: &ConsentOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let arguments = if may_replace {
-        "join - --replace"
-    } else {
-        "join -"
+    let replace = if may_replace { " --replace" } else { "" };
+    let choice = intended.map(|id| format!(" --cluster-id {id}"));
+    let arguments = &format!("join -{replace}{}", choice.unwrap_or_default());
+    let read = |file: &mut ClusterFile| {
+        ClusterSurvey::read(
+            &ClusterAccess::to_all(file),
+            file,
+            None,
+            false,
+            [],
+            intended,
+        )
     };
-    let mut survey = ClusterSurvey::read(&ClusterAccess::to_all(&file), &mut file, None, false, []);
+    let mut survey = read(&mut file);
     if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
         // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
         let reports: MemberReports<MemberFacts> =
             RemoteMachines::of_file(template, &file).ask(arguments)?;
         reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
-        survey = ClusterSurvey::read(&ClusterAccess::to_all(&file), &mut file, None, false, []);
+        survey = read(&mut file);
+    }
+    if intended.is_none() && survey.clusters().are_several() {
+        return Err(Refusal::SeveralClusters(survey.clusters()).into());
     }
     let reports: MemberReports<MemberFacts> =
         RemoteMachines::of_file(template, &file).dry_run(arguments)?;

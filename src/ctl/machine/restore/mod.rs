@@ -19,6 +19,7 @@ use super::facts::nodes::{FoundNode, MachineFacts};
 use super::facts::start::Space;
 use super::lock::take_machine;
 use super::own_service::OwnService;
+use super::plan::FactSheet;
 use super::refusal::Refusal;
 use super::service::full_unit_name;
 use super::steps::data;
@@ -28,12 +29,14 @@ use crate::config::known_members::KnownMembers;
 use crate::config::rewrite;
 use crate::config::sections::Sections;
 use crate::config::settings::Backend;
-use crate::ctl::commands::restore::RestoreOptions;
+use crate::ctl::commands::restore::{RestoreOptions, join_command};
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, STATUS, ask_in_parallel};
-use crate::ctl::connection::explore::explore;
+use crate::ctl::connection::discover_members::status_of;
+use crate::ctl::connection::explore::{Clusters, explore, statuses};
 use crate::ctl::error::CtlError;
 use crate::format::raft_metadata::Membership;
+use crate::format::wire::api::answers::Member;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::RESERVE_BYTES;
@@ -48,20 +51,35 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let machine = MachineFacts::read(unit.as_ref())?;
     let own = OwnService::choose(&machine, unit, "restore --from BACKUP --replace")?;
     let facts = read_facts(&own, from, &machine)?;
-    plan::plan(&own, &facts)?.carry_out(consent, json, || {
-        let outcome = format!(
-            "{} serves the backup. Make a new backup now: a repair cannot use older ones.",
-            own.service.unit()
-        );
-        let mut sheet = summary::done_unless_left_behind(&outcome, &left_behind(&own, &facts));
-        summary::add_result(&mut sheet, &own.data_dir());
-        if facts.is_member() {
-            let join = plan::join_command(&own);
-            let text = format!("on each other member, or here with --via 'ssh {{host}}': {join}");
-            sheet.add("next", &text, json!({"next": join}));
-        }
-        sheet
-    })
+    plan::plan(&own, &facts)?.carry_out(consent, json, || summary(&own, &facts))
+}
+
+fn summary(own: &OwnService, facts: &RestoreFacts) -> FactSheet {
+    let outcome = format!(
+        "{} serves the backup. Make a new backup now: a repair cannot use older ones.",
+        own.service.unit()
+    );
+    // `own` describes the service before the restore, when it may have been stopped.
+    let status = Client::of_node(&facts.settings)
+        .and_then(|client| status_of(&client, &client.endpoints()[0]));
+    let restored = status.ok().and_then(|status| status.cluster_id);
+    let restored = restored.as_deref().unwrap_or("ID");
+    let join = join_command(&own.service.cluster_file(), restored);
+    let others = &facts.other_clusters;
+    let mut sheet = if others.0.is_empty() {
+        let peers = left_behind(facts, restored);
+        summary::done_unless_left_behind(&outcome, &peers, "still serve the old cluster", &join)
+    } else {
+        FactSheet::new(format!(
+            "{outcome}\nIt is the new cluster {restored}, and shares no writes with:{others}"
+        ))
+    };
+    summary::add_result(&mut sheet, &own.data_dir());
+    if facts.is_member() && others.0.is_empty() {
+        let text = format!("on each other member, or here with --via 'ssh {{host}}': {join}");
+        sheet.add("next", &text, json!({"next": join}));
+    }
+    sheet
 }
 
 /// Verifies the backup, which reads all of it.
@@ -80,8 +98,9 @@ fn read_facts(
     let bytes = durable::metadata(&path).map_or(0, |file| file.len());
     let files_that_choose_redb = machine.node(&unit).map(FoundNode::files_that_choose_redb);
     let data = DataSummary::read(&dir).ok().flatten();
-    let sources = read_members(own, &loaded.settings, data.as_ref(), &path);
+    let (sources, other_clusters) = read_members(own, &loaded.settings, data.as_ref(), &path);
     Ok(RestoreFacts {
+        other_clusters,
         former: sources.choose(is_local),
         settings: loaded.settings.clone(),
         backup_keys: backup.keys,
@@ -98,12 +117,13 @@ fn read_facts(
     })
 }
 
+/// Also returns the clusters that serve without this machine.
 fn read_members(
     own: &OwnService,
     settings: &Sections,
     data: Option<&DataSummary>,
     backup: &Path,
-) -> MemberSources {
+) -> (MemberSources, Clusters) {
     let lines_of = |membership: Membership| {
         let nodes = membership.nodes.into_iter();
         BTreeMap::from_iter(nodes.map(|(id, node)| {
@@ -118,21 +138,27 @@ fn read_members(
     };
     let copy = file::copy_of(&own.service);
     let known = KnownMembers::read(&own.config_file());
-    let running = copy.clone().and_then(|mut file| {
-        ClusterSurvey::read(
-            &ClusterAccess::to_all(&file),
-            &mut file,
-            None,
-            false,
-            known.lines(),
-        )
-        .cluster?
-        .members
-    });
+    let id = settings.node.id;
+    let own_cluster = Some(known.cluster_id.as_str()).filter(|id| !id.is_empty());
+    let mut survey = ClusterSurvey::default();
+    if let Some(mut file) = copy.clone() {
+        let access = ClusterAccess::to_all(&file);
+        let intended = own_cluster.or(data.and_then(|data| data.cluster_id.as_deref()));
+        survey = ClusterSurvey::read(&access, &mut file, None, false, known.lines(), intended);
+    }
+    let mut other_clusters = survey.clusters();
+    for (_, status) in statuses(&survey.answers).filter(|(_, status)| status.is_member()) {
+        let is_this_node = |member: &Member| member.id == id || is_local(&member.address);
+        if let Some(cluster) = &status.cluster_id
+            && status.members.iter().any(is_this_node)
+        {
+            other_clusters.0.remove(cluster);
+        }
+    }
+    let running = survey.cluster.and_then(|cluster| cluster.members);
     let backup = Source::peek(backup, FileRole::StateMachine).ok();
     let in_backup = backup.and_then(|source| source.metadata_without_ttls().ok()?.membership);
-    let id = settings.node.id;
-    MemberSources {
+    let sources = MemberSources {
         id,
         listen: settings.cluster.peer_listen,
         configured: settings
@@ -149,12 +175,13 @@ fn read_members(
         in_backup: lines_of(in_backup.unwrap_or_default().membership),
         known,
         copy,
-    }
+    };
+    (sources, other_clusters)
 }
 
 /// The peer addresses of the former members that still serve their cluster. They are asked with the node's
 /// own token, because a cluster that was set up manually has no file.
-fn left_behind(own: &OwnService, facts: &RestoreFacts) -> BTreeSet<String> {
+fn left_behind(facts: &RestoreFacts, restored: &str) -> BTreeSet<String> {
     let settings = &facts.settings;
     let scheme = if settings.http.tls().is_some() {
         "https"
@@ -182,8 +209,7 @@ fn left_behind(own: &OwnService, facts: &RestoreFacts) -> BTreeSet<String> {
             addresses.iter().cloned().zip(answers).collect()
         },
     );
-    let restored = own.status().and_then(|status| status.cluster_id);
-    survey.outside_of(&restored.unwrap_or_default(), None)
+    survey.outside_of(restored, None)
 }
 
 /// The absolute path of the backup.

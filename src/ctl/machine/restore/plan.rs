@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use super::members::FormerCluster;
 use crate::config::rewrite::NewSetting;
 use crate::config::sections::Sections;
+use crate::ctl::connection::explore::Clusters;
 use crate::ctl::machine::facts::start::Space;
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
-use crate::fs::shell_quote;
 use crate::migration::summary::DataSummary;
 
 pub(super) struct RestoreFacts {
@@ -29,6 +29,8 @@ pub(super) struct RestoreFacts {
     /// The present data, if it can be read.
     pub(super) data: Option<DataSummary>,
     pub(super) former: FormerCluster,
+    /// The clusters that serve at the addresses of former members, and that this machine is no member of.
+    pub(super) other_clusters: Clusters,
     pub(super) space: Space,
     /// Scripts, units and environment files.
     pub(super) files_that_choose_redb: Vec<PathBuf>,
@@ -100,12 +102,6 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
     Ok(plan)
 }
 
-/// What the other members need after the restore.
-pub(super) fn join_command(own: &OwnService) -> String {
-    let file = shell_quote::path(&own.service.cluster_file());
-    format!("aspenctl join {file} --replace")
-}
-
 /// A plan without steps. Fails if the space is short.
 fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, Refusal> {
     let unit = own.service.unit();
@@ -132,12 +128,18 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
     if facts.data.as_ref().and_then(|data| data.is_voter(id)) == Some(false) {
         warnings.push("This node is a learner, and becomes a voter.".to_owned());
     }
-    if facts.is_member() {
+    if !facts.other_clusters.0.is_empty() {
         warnings.push(format!(
-            "This begins a new cluster, so restore on one member only. Stop the clients: the others take \
-             writes that will be lost, until you run this on each: {}",
-            join_command(own)
+            "This begins a new cluster, although another one serves without this machine. To become a \
+             member of that one, use aspenctl join instead.{}",
+            facts.other_clusters
         ));
+    } else if facts.is_member() {
+        warnings.push(
+            "This begins a new cluster, so restore on one member only. Stop the clients: the others take \
+             writes that will be lost, until each has run the aspenctl join command that is printed at the end."
+                .to_owned(),
+        );
     }
     Ok(Plan {
         found,

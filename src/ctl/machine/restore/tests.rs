@@ -7,6 +7,7 @@ use super::members::{FormerCluster, MemberSources};
 use super::plan::{RestoreFacts, plan};
 use crate::config::cluster_file::MemberLine;
 use crate::config::known_members::KnownMembers;
+use crate::ctl::connection::explore::Clusters;
 use crate::ctl::machine::samples;
 use crate::ctl::machine::step_names::{assert_order, assert_steps, assert_undone_up_to};
 use crate::format::Kind;
@@ -20,6 +21,7 @@ fn facts(members: &[u64]) -> RestoreFacts {
         backup_report: serde_json::Value::Null,
         data: Some(samples::data(Kind::Sqlite, members)),
         former: FormerCluster::default(),
+        other_clusters: Clusters::default(),
         space: samples::space(100),
         files_that_choose_redb: Vec::new(),
         config_names_other_backend: false,

@@ -376,7 +376,49 @@ impl Operator {
         self.files.push(file);
     }
 
+    fn assert_no_guess(&mut self, at: usize, file: &ClusterFile) {
+        let result = self.join(at, file, REPLACE);
+        assert!(
+            matches!(result, Err(Refusal::SeveralClusters(_))),
+            "{result:?}"
+        );
+    }
+
+    /// A removed machine serves a backup, while a member is replaced with a file that still lists it.
+    fn restore_on_spare_machine(&mut self) {
+        let file = self.current_file();
+        let (spare, cluster_id) = (self.any_member(), self.new_name());
+        let id = self.world.member_on(spare).unwrap();
+        self.world.old = (
+            cluster_id.clone(),
+            [(id, self.world.members[&id].clone())].into(),
+        );
+        self.world.remove_member(id);
+        self.wanted.remove(&spare);
+        self.world.machines[spare].data = Some((cluster_id, id));
+
+        let at = self.any_member();
+        let machine = &mut self.world.machines[at];
+        (machine.running, machine.data, machine.has_files) = (None, None, false);
+        self.assert_no_guess(at, &file);
+        let running = self.world.machines.clone();
+        for member in self.wanted.keys() {
+            self.world.machines[*member].running = None;
+        }
+        self.assert_no_guess(at, &file);
+        self.world.intended = Some(self.world.cluster_id.clone());
+        assert!(matches!(
+            self.join(at, &file, REPLACE),
+            Err(Refusal::NoSuchCluster(..))
+        ));
+        self.world.machines = running;
+        self.join(at, &file, REPLACE).unwrap();
+        // The operator gives that cluster up.
+        self.world.old.0.clear();
+    }
+
     fn restore(&mut self) {
+        let before = self.current_file();
         let (first, cluster_id) = (self.any_member(), self.new_name());
         let id = self.world.member_on(first).unwrap();
         // The disk may be lost, and the others may not answer.
@@ -413,6 +455,11 @@ impl Operator {
         world.record_members();
         self.wanted.insert(first, true);
 
+        if self.wanted.len() > 1 {
+            let at = self.any_member();
+            self.assert_no_guess(at, &before);
+        }
+        self.world.intended = Some(self.world.cluster_id.clone());
         let only_first = self.world.export(first);
         assert_eq!(
             self.join_via(&only_first, "join --replace").is_ok(),
@@ -518,7 +565,8 @@ impl Operator {
 
     fn act(&mut self) {
         let credential = *Credential::ALL.choose(&mut self.rng).unwrap();
-        let action = self.rng.random_range(0..20);
+        let action = self.rng.random_range(0..21);
+        self.world.intended = None;
         println!("action {action}, {credential:?}");
         match action {
             0 | 1 | 10 if self.wanted.len() < 5 => self.add(),
@@ -548,6 +596,7 @@ impl Operator {
                 }
                 self.bring_back(at);
             }
+            16 if self.wanted.len() > 2 => self.restore_on_spare_machine(),
             _ => self.join_with_any_file(),
         }
     }

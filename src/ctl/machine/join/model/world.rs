@@ -58,8 +58,11 @@ pub(super) struct World {
     pub(super) cluster_id: String,
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) former: BTreeSet<u64>,
-    /// The cluster before the last restore. Its members serve it until they are replaced.
+    /// The cluster before the last restore, or that of a spare machine. Its members serve it until they are
+    /// replaced.
     pub(super) old: (String, BTreeMap<u64, Member>),
+    /// What the operator gives as `--cluster-id`.
+    pub(super) intended: Option<String>,
     /// Chooses the leader among the members that run.
     pub(super) election: usize,
 }
@@ -227,7 +230,6 @@ impl World {
         status.cluster_id = Some(cluster.clone());
         if self.member_on(at).is_some() {
             status.members = self.members.values().cloned().collect();
-            status.last_log_index = Some(1);
             status.former_members = self.former.iter().copied().collect();
         } else if *cluster == self.old.0 && self.old.1.contains_key(id) {
             status.members = self.old.1.values().cloned().collect();
@@ -264,6 +266,7 @@ impl World {
             own_line,
             counts,
             machine.iter().flat_map(|machine| machine.known.lines()),
+            self.intended.as_deref(),
         )
     }
 
@@ -314,6 +317,13 @@ impl World {
             .find(|(_, line)| host_of(&line.peer) == machine.host)
             .ok_or(Refusal::NoOwnLine(Vec::new()))?;
         let survey = self.survey(&mut file, Some(line));
+        let own_cluster = machine.data.as_ref().map(|(cluster, _)| cluster.as_str());
+        survey.require_clear_choice(
+            self.intended.as_deref(),
+            own_cluster,
+            &machine.known,
+            &file,
+        )?;
         let present = survey
             .cluster
             .clone()
@@ -388,6 +398,12 @@ impl World {
     ) -> Result<PlannedJoin, Refusal> {
         let facts = self.facts(machine, file.clone(), request)?;
         let decision = facts.decide(request)?;
+        if let Some(joins) = &decision.joins {
+            assert_eq!(
+                joins.cluster_id, self.cluster_id,
+                "it joins the wrong cluster"
+            );
+        }
         let is_first_cluster = self.members.is_empty();
         assert_eq!(
             decision.action == JoinAction::Found,
