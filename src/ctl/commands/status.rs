@@ -1,14 +1,17 @@
 //! `aspenctl status`: the members as they report themselves, and each problem with its next step.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use indicatif::HumanCount;
 use serde::Serialize;
 use serde_json::json;
 
 use super::cluster::{differences, is_ready, or_dash};
+use super::restore::{MEMBER_FILE, join_command};
 use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
 use crate::ctl::connection::discover_members::{ReachableNode, Survey};
+use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::advice::{NodeState, next_step};
@@ -16,8 +19,107 @@ use crate::format::limits::LARGE_WAL_BYTES;
 use crate::format::wire::api::answers::{LiveMigration, Member, Members, without_node_id};
 use crate::fs::shell_quote;
 
+const NO_LEADER: &str = "no node leads: nothing can be written";
+
 fn seconds(milliseconds: u64) -> String {
     format!("{:.1} s", milliseconds as f64 / 1000.0)
+}
+
+/// What the files and units of this machine tell. Empty if the operator has named endpoints.
+#[derive(Default)]
+pub(crate) struct LocalFacts {
+    /// The API addresses of the node's present and former members.
+    pub(crate) known_addresses: Vec<String>,
+    /// The cluster of the node's data, if the node does not run.
+    pub(crate) stopped_cluster: Option<String>,
+    pub(crate) cluster_file: Option<PathBuf>,
+    pub(crate) failed_backup: Option<String>,
+}
+
+/// Finds the members, and the problems that are not those of one member.
+fn survey_cluster(
+    client: &Client,
+    local: &LocalFacts,
+    local_service: impl Fn() -> Option<String>,
+) -> Result<(Survey, Vec<String>), CtlError> {
+    let (scheme, _) = client.endpoints()[0].split_once("://").unwrap_or_default();
+    let mut further = client.others().to_vec();
+    further.extend(
+        local
+            .known_addresses
+            .iter()
+            .map(|address| format!("{scheme}://{address}")),
+    );
+    let (survey, clusters) = Survey::with_clusters(client, further);
+    // If the node answers although its service is stopped, it runs in another unit, on other data.
+    let is_answering = survey
+        .as_ref()
+        .is_ok_and(|survey| survey.failed_endpoints(client).next().is_none());
+    let stopped = if is_answering {
+        None
+    } else {
+        local.stopped_cluster.as_ref()
+    };
+    let file = local
+        .cluster_file
+        .as_deref()
+        .unwrap_or(Path::new(MEMBER_FILE));
+    let split = several_clusters(&clusters, stopped, file);
+    let mut problems = Vec::from_iter(local.failed_backup.clone());
+    let survey = match survey {
+        // No list of members would be true of both clusters.
+        Err(_) if split.is_some() => Survey::default(),
+        Err(error @ CtlError::Clusters(_)) => {
+            problems.push(error.to_string());
+            Survey::default()
+        }
+        survey => survey?,
+    };
+    problems.extend(survey.failed_endpoints(client));
+    // Beside a second cluster, the advice to start a node or to begin a new cluster would do harm.
+    if split.is_none() && survey.failed_endpoints(client).next().is_some() {
+        problems.extend(local_service());
+    }
+    if let Some(Members {
+        leader: None,
+        members,
+    }) = &survey.members
+    {
+        problems.push(match split {
+            Some(_) => NO_LEADER.to_owned(),
+            None => without_leader(&survey, members),
+        });
+    }
+    problems.extend(split);
+    problems.extend(problems_of_cluster(&survey));
+    problems.extend(survey.local_certificate_problem(client));
+    Ok((survey, problems))
+}
+
+/// Lists the clusters, each with the way to keep it, if there is more than one.
+fn several_clusters(clusters: &Clusters, stopped: Option<&String>, file: &Path) -> Option<String> {
+    let mut choices = Vec::from_iter(clusters.0.iter().map(|(id, nodes)| {
+        format!(
+            "cluster {id}: {nodes}\n    To keep it, stop the nodes of the other cluster for good, or run \
+             `{}` on each, which sets their data aside.",
+            join_command(file, id)
+        )
+    }));
+    if let Some(id) = stopped
+        && !clusters.0.contains_key(id)
+    {
+        choices.push(format!(
+            "cluster {id}: the node on this machine, which does not run\n    To keep it, first stop the \
+             nodes of the other cluster."
+        ));
+    }
+    (choices.len() > 1).then(|| {
+        format!(
+            "there are nodes of different clusters, and a write reaches only one of them. Start no node \
+             until you have chosen one (\"Two clusters\" in operate/disaster-recovery.md):\n  {}",
+            choices.join("\n  ")
+        )
+    })
 }
 
 /// Prints one line for each member, and for each other node that answers. Lag, last contact and
@@ -25,22 +127,13 @@ fn seconds(milliseconds: u64) -> String {
 /// Returns `false` if there is a problem. `local_service` explains an endpoint that does not answer.
 pub(crate) fn status(
     client: &Client,
+    local: &LocalFacts,
     local_service: impl Fn() -> Option<String>,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let (mut survey, mut problems) = match Survey::of(client) {
-        // No list of members would be true of both clusters.
-        Err(error @ CtlError::Clusters(_)) => (Survey::default(), vec![error.to_string()]),
-        survey => (survey?, Vec::new()),
-    };
+    let (mut survey, mut problems) = survey_cluster(client, local, local_service)?;
     let data = count_keys(client, &mut survey);
     let ready = ready_nodes(client, &survey);
-    for failure in survey.failed_endpoints(client) {
-        problems.push(failure);
-        problems.extend(local_service());
-    }
-    problems.extend(problems_of_cluster(&survey));
-    problems.extend(survey.local_certificate_problem(client));
     let no_members = Members::default();
     let member_list = survey.members.as_ref().unwrap_or(&no_members);
     let ids = member_list.members.iter().map(|member| member.id);
@@ -183,13 +276,6 @@ fn problems_of_cluster(survey: &Survey) -> Vec<String> {
         let why = status.barred.as_ref().unwrap_or(&status.membership);
         problems.push(format!("{endpoint} also runs as node {id}: {why}"));
     }
-    if let Some(Members {
-        leader: None,
-        members,
-    }) = &survey.members
-    {
-        problems.push(without_leader(survey, members));
-    }
     // Each member compares itself with all that it reaches, so most report the same.
     let lists = survey.nodes.values().filter(|node| node.is_member());
     let differences: BTreeSet<_> = lists
@@ -201,7 +287,7 @@ fn problems_of_cluster(survey: &Survey) -> Vec<String> {
 
 /// Names the node with the most up-to-date log, because only that one may begin a new cluster.
 fn without_leader(survey: &Survey, members: &[Member]) -> String {
-    let mut text = "no node leads: nothing can be written".to_owned();
+    let mut text = NO_LEADER.to_owned();
     let answering = || survey.nodes.values().map(|node| &node.status);
     let Some(best) = answering()
         .filter(|status| status.is_member())

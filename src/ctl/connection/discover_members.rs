@@ -5,10 +5,10 @@
 //! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
 //! node that is not a member, because such a node's list of members is out of date.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
-use super::explore::{Answers, address_of, explore};
+use super::explore::{Answers, Clusters, address_of, explore, statuses};
 use super::tls;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Members, Status};
@@ -16,6 +16,23 @@ use crate::format::wire::api::answers::{Members, Status};
 /// The state of a node.
 pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
     client.ask_one(endpoint, STATUS)
+}
+
+fn ask_all(client: &Client, urls: &[String]) -> Answers {
+    let answers = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
+    urls.iter().cloned().zip(answers).collect()
+}
+
+fn ask_members(client: &Client) -> Result<Answers, CtlError> {
+    let named = client.endpoints();
+    let mut answers = Answers::from_iter(named.iter().cloned().zip(client.roll_call()?));
+    // The configuration on this machine counts only if no node answers.
+    let none_answers = answers.values().all(Result::is_err);
+    let configured = client.others().iter().filter(|_| none_answers);
+    explore(&mut answers, configured.cloned(), |urls| {
+        ask_all(client, urls)
+    });
+    Ok(answers)
 }
 
 /// A node that answers.
@@ -64,17 +81,39 @@ impl ReachableNode {
 
 impl Survey {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
-    /// node answers, or if the endpoints are of different clusters.
+    /// node answers, or if the endpoints do not decide between two clusters.
     pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {
+        Self::from_answers(client, ask_members(client)?)
+    }
+
+    /// The same, with the clusters that the members and the nodes at the `further` URLs serve.
+    pub(crate) fn with_clusters(
+        client: &Client,
+        further: Vec<String>,
+    ) -> (Result<Self, CtlError>, Clusters) {
+        let mut answers = match ask_members(client) {
+            Ok(answers) => answers,
+            Err(error) => return (Err(error), Clusters::default()),
+        };
+        let of_members = BTreeSet::from_iter(answers.keys().cloned());
+        explore(&mut answers, further, |urls| ask_all(client, urls));
+        let clusters = Clusters::among(&answers);
+        answers.retain(|url, _| of_members.contains(url));
+        (Self::from_answers(client, answers), clusters)
+    }
+
+    fn from_answers(client: &Client, mut answers: Answers) -> Result<Self, CtlError> {
         let named = client.endpoints();
-        let mut answers = Answers::from_iter(named.iter().cloned().zip(client.roll_call()?));
-        // The configuration on this machine counts only if no node answers.
-        let none_answers = answers.values().all(Result::is_err);
-        let configured = client.others().iter().filter(|_| none_answers);
-        explore(&mut answers, configured.cloned(), |urls| {
-            let answers = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
-            urls.iter().cloned().zip(answers).collect()
-        });
+        let clusters = Clusters::among(&answers);
+        let is_decided = statuses(&answers)
+            .any(|(url, status)| named.contains(url) && status.serving_cluster().is_some());
+        if clusters.are_several() && !is_decided {
+            let nodes = clusters
+                .0
+                .iter()
+                .map(|(id, nodes)| format!("{nodes} of {id}"));
+            return Err(CtlError::Clusters(Vec::from_iter(nodes).join("; ")));
+        }
         // The endpoints come first, because they decide which cluster is meant.
         let mut survey = Self::default();
         for (url, answer) in named.iter().filter_map(|url| answers.remove_entry(url)) {

@@ -1,35 +1,35 @@
-//! Adds to `aspenctl status` what systemd knows, if this machine's node does not answer. It changes nothing.
+//! Adds to `aspenctl status` what systemd and the files of this machine know. It changes nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::cluster::dialled;
+use super::cluster::survey::api_of;
 use super::facts::nodes::MachineFacts;
 use super::service::PackagedService;
 use super::systemd::unit_file::UnitSettings;
 use super::systemd::{self, UnitFacts};
 use super::{drop_ins, environment};
+use crate::config::known_members::KnownMembers;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::ConnectionOptions;
-use crate::ctl::commands::status::status;
+use crate::ctl::commands::status::{LocalFacts, status};
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::error::CtlError;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 use crate::migration::planner::signs_of_data::NIGHTLY_BACKUPS;
+use crate::migration::summary::{DataSummary, stored_identity};
 use crate::os::exit::Exit;
 use crate::telemetry::Chain;
 
 pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
-    let local_service = || {
-        if !Endpoints::are_local(connection) {
-            return None;
-        }
-        describe_services(&environment::local_service()?)
-    };
+    let service = environment::local_service().filter(|_| Endpoints::are_local(connection));
+    let local = service.as_ref().map(local_facts).unwrap_or_default();
+    let local_service = || describe_services(service.as_ref()?);
     let client = Client::new(connection, environment::of_local_node);
-    let error = match client.and_then(|client| status(&client, local_service, json)) {
+    let error = match client.and_then(|client| status(&client, &local, local_service, json)) {
         Err(
             error @ (CtlError::Usage(_)
             | CtlError::Refused {
@@ -46,10 +46,45 @@ pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, Ct
         CtlError::NoAnswer(_) => format!("no node answers: {}", error.node_message()),
         error => Chain(error).to_string(),
     };
+    let backup = local
+        .failed_backup
+        .map(|problem| problem + "\n")
+        .unwrap_or_default();
     Err(CtlError::Partial {
-        message: format!("{failure}\n{services}"),
+        message: format!("{failure}\n{backup}{services}"),
         exit: error.exit(),
     })
+}
+
+fn local_facts(service: &PackagedService) -> LocalFacts {
+    let known = KnownMembers::read(&service.config_file());
+    let mut facts = LocalFacts {
+        known_addresses: known.lines().map(api_of).collect(),
+        cluster_file: Some(service.cluster_file()),
+        ..LocalFacts::default()
+    };
+    let names = [
+        service.unit(),
+        service.unit().replacen("aspen-node", "aspen-backup", 1),
+    ];
+    let units = UnitFacts::of_all(&names).unwrap_or_default();
+    let [node, backup] = units.as_slice() else {
+        return facts;
+    };
+    if node.has_ended()
+        && let Some(dir) = data_dir(node).map(DataDir::new)
+    {
+        let in_log = stored_identity(&dir).map(|identity| identity.cluster_id);
+        facts.stopped_cluster = in_log.or_else(|| DataSummary::read(&dir).ok()??.cluster_id);
+    }
+    if backup.active_state == "failed" {
+        facts.failed_backup = Some(format!(
+            "the last nightly backup on this machine has failed; journalctl -u {0} says why. Once the node \
+             is healthy, run: systemctl start {0}",
+            shell_quote::word(&backup.name)
+        ));
+    }
+    facts
 }
 
 /// Describes the service that was `asked`. If that is neither started nor enabled, the node may have another

@@ -66,6 +66,10 @@ fn a_single_node_is_found_and_recovered() {
             .contains("node 1 has 1 key in /var/lib/aspen")
     );
 
+    host.ok("chmod u-w /var/backups/aspen; systemctl start aspen-backup || chmod u+w /var/backups/aspen");
+    follow(&host, &["systemctl start aspen-backup"]);
+    host.ok("rm /var/backups/aspen/*.db");
+
     remove(&host, DATABASE);
     follow(&host, &["systemctl start", "aspenctl repair"]);
     // From here on, the log lacks the first entries, so a repair needs a backup.
