@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::config::ConfigError;
-use crate::ctl::connection::explore::Clusters;
 use crate::os::exit::Exit;
 
 /// The steps by hand, as the packages install them.
@@ -241,12 +240,12 @@ pub(in crate::ctl) enum Refusal {
         "there is more than one cluster, and each may have writes that the others lack:{0}\nRun this \
          command again with --cluster-id and the ID of the one to keep"
     )]
-    SeveralClusters(Clusters),
+    SeveralClusters(String),
     #[error(
         "no node of cluster {0} answers and accepts the cluster file. Start its nodes, or correct the file \
          or --cluster-id{1}"
     )]
-    NoSuchCluster(String, Clusters),
+    NoSuchCluster(String, String),
     #[error(
         "the cluster file has no CA that aspenctl has generated, so no certificate can be issued. Use the \
          CA of a file from aspenctl cluster-file, or install certificates of your own: see \

@@ -250,7 +250,7 @@ impl ClusterSurvey {
         let mut clusters = self.clusters();
         if let Some(id) = intended {
             if self.cluster.is_none() && own != intended {
-                return Err(Refusal::NoSuchCluster(id.to_owned(), clusters));
+                return Err(Refusal::NoSuchCluster(id.to_owned(), clusters.to_string()));
             }
             return Ok(());
         }
@@ -266,7 +266,7 @@ impl ClusterSurvey {
             clusters.0.entry(known.cluster_id.clone()).or_insert(silent);
         }
         if clusters.are_several() {
-            return Err(Refusal::SeveralClusters(clusters));
+            return Err(Refusal::SeveralClusters(clusters.to_string()));
         }
         Ok(())
     }

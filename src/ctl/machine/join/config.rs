@@ -41,13 +41,7 @@ pub(super) fn read(
     }
     let setup = MemberSetup::of(file, line, listen, &own.service, present)?;
     let mut settings = setup.settings;
-    for id in &decision.overridden {
-        settings.extend(initial_member(file, *id));
-    }
-    settings.push(NewSetting::number("node.id", decision.id));
-    if decision.action == JoinAction::Join {
-        settings.push(NewSetting::boolean("cluster.join", true));
-    }
+    settings.extend(decided_settings(decision));
     let path = own.config_file();
     let mut steps = setup.steps;
     let mut text = rewrite::text_of(&path);
@@ -104,6 +98,17 @@ pub(super) fn read(
         settings: loaded.settings,
         steps,
     })
+}
+
+fn decided_settings(decision: &JoinDecision) -> Vec<NewSetting> {
+    let mut settings = vec![NewSetting::number("node.id", decision.id)];
+    if decision.action == JoinAction::Join {
+        settings.push(NewSetting::boolean("cluster.join", true));
+    }
+    for id in &decision.overridden {
+        settings.extend(initial_member(&decision.file, *id));
+    }
+    settings
 }
 
 /// The machine may have credentials from an earlier membership that its cluster does not have.

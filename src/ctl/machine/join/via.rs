@@ -45,7 +45,7 @@ pub(super) fn run_on_all(
         survey = read(&mut file);
     }
     if intended.is_none() && survey.clusters().are_several() {
-        return Err(Refusal::SeveralClusters(survey.clusters()).into());
+        return Err(Refusal::SeveralClusters(survey.clusters().to_string()).into());
     }
     let reports: MemberReports<MemberFacts> =
         RemoteMachines::of_file(template, &file).dry_run(arguments)?;

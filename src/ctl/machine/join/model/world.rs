@@ -94,6 +94,7 @@ impl Nodes for Asked<'_> {
     }
 
     fn members_at(&self, _: &[String], _: &ClusterFile) -> Option<Vec<Member>> {
+        (0..self.world.machines.len()).find_map(|at| self.world.member_on(at))?;
         let members = self.world.members.values().map(|member| Member {
             reachable: Some(self.world.leader_reaches(member.id)),
             ..member.clone()
@@ -318,17 +319,10 @@ impl World {
             .ok_or(Refusal::NoOwnLine(Vec::new()))?;
         let survey = self.survey(&mut file, Some(line));
         let own_cluster = machine.data.as_ref().map(|(cluster, _)| cluster.as_str());
-        survey.require_clear_choice(
-            self.intended.as_deref(),
-            own_cluster,
-            &machine.known,
-            &file,
-        )?;
-        let present = survey
-            .cluster
-            .clone()
-            .unwrap_or_default()
-            .with_present_addresses(&file, line);
+        let intended = self.intended.as_deref();
+        survey.require_clear_choice(intended, own_cluster, &machine.known, &file)?;
+        let cluster = survey.cluster.clone().unwrap_or_default();
+        let present = cluster.with_present_addresses(&file, line);
         let in_copy = machine
             .copy
             .as_ref()
