@@ -382,11 +382,11 @@ fn problems_of_node(
     let mut problems = Vec::new();
     match status.membership.as_str() {
         "joining" if leader.is_none() => problems.push(
-            "is empty and waits to be added, because cluster.join is set or its legacy node never \
-             received an entry, but no leader is known. If its cluster runs, name a member with \
-             --endpoint; a legacy member needs the others' cluster.initial_members. If all nodes \
-             were emptied, restore a backup on one of them, or remove cluster.join and restart them \
-             to begin without data"
+            "is empty and waits to be added, but no leader is known. If it had data, check that its disk \
+             is mounted. If its cluster runs, name a member with --endpoint; a legacy member needs the \
+             others' cluster.initial_members. If all nodes were emptied, restore a backup on one of \
+             them. To begin without data instead, remove cluster.join, create the file start-empty in \
+             each data directory, and restart them"
                 .to_owned(),
         ),
         // The node learns that it was added only with the data.

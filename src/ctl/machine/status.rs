@@ -17,7 +17,7 @@ use crate::ctl::commands::status::{LocalFacts, status};
 use crate::ctl::connection::client::Client;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::error::CtlError;
-use crate::fs::names::DataDir;
+use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::planner::signs_of_data::NIGHTLY_BACKUPS;
 use crate::migration::summary::{DataSummary, stored_identity};
@@ -208,7 +208,11 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
     } else if unit.has_ended() && !is_root() {
         // Only root can tell whether a start is safe.
         lines.push("For the next step, run this command as root.".into());
-    } else if unit.exit_code == Exit::NoInput.code() && dir.is_some_and(|dir| has_lost_all(&dir)) {
+    } else if unit.exit_code == Exit::NoInput.code()
+        // A node that has refused to start empty names its data, or the right restore, itself.
+        && !reason.contains(names::START_EMPTY)
+        && dir.is_some_and(|dir| has_lost_all(&dir))
+    {
         let instance = PackagedService::named(&unit.name).and_then(|service| service.instance);
         let backups = Path::new(NIGHTLY_BACKUPS).join(instance.unwrap_or_default());
         lines.push(format!(
