@@ -198,3 +198,126 @@ fn a_cluster_grows_moves_shrinks_is_rotated_repaired_and_restored() {
         cluster.assert_no_write_is_lost();
     });
 }
+
+/// A cluster of all three `machines` with one key, and a backup on the third.
+fn found_cluster(machines: &[Machine]) {
+    run(&machines[0], &format!(
+        "aspenctl cluster-file all.toml 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3; aspenctl join all.toml {VIA}
+         aspenctl put key kept"
+    ));
+    run(&machines[2], "aspenctl backup backup.db");
+}
+
+/// The IDs of the clusters that `printed` lists. There must be two, and the one with `node` comes first.
+fn listed_clusters<'a>(printed: &'a str, node: &str) -> [&'a str; 2] {
+    println!("{printed}");
+    let lines = printed
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("cluster ")?.split_once(':'));
+    let mut clusters = Vec::from_iter(lines);
+    clusters.sort_by_key(|(_, nodes)| !nodes.contains(node));
+    Vec::from_iter(clusters.into_iter().map(|(id, _)| id))
+        .try_into()
+        .expect(printed)
+}
+
+#[test]
+fn a_second_cluster_is_reported_on_both_sides_and_only_the_operator_chooses() {
+    on_machines(3, |machines| {
+        let [first, second, third] = machines else {
+            unreachable!()
+        };
+        let assert_reported = |machine: &Machine| {
+            let printed = refused(machine, "aspenctl status", 1);
+            listed_clusters(&printed, "");
+            assert!(
+                !printed.contains("start aspen-node") && !printed.contains("aspenctl new-cluster")
+            );
+        };
+        found_cluster(machines);
+        for machine in machines {
+            machine.ok("systemctl stop aspen-node");
+        }
+        let founded = run(
+            first,
+            "aspenctl new-cluster --data-dir /var/lib/aspen --yes; systemctl start aspen-node",
+        );
+        for returning in [second, third] {
+            assert_reported(returning);
+            returning.ok("systemctl start aspen-node");
+            assert_reported(returning);
+            assert_reported(first);
+        }
+        refused(first, &format!("aspenctl join {COPY} --replace {VIA}"), 65);
+        // As a learner, the second can be replaced without the third.
+        run(
+            second,
+            &format!("{} --learner --yes", printed_join(&founded)),
+        );
+        run(third, &format!("{} --yes", printed_join(&founded)));
+        first.wait_until("aspenctl status");
+
+        run(first, "aspenctl members remove 3; aspenctl put key newer");
+        let printed = run(third, "aspenctl restore --from backup.db --replace --yes");
+        assert!(printed.contains("shares no writes") && !printed.contains("--cluster-id"));
+        assert_reported(first);
+        second.ok(LOSE_DISK);
+        let replace = format!("aspenctl join {COPY} --replace --yes");
+        let printed = refused(second, &replace, 65);
+        let [real, _] = listed_clusters(&printed, "node 1 ");
+        run(second, &format!("{replace} --cluster-id {real}"));
+        assert_eq!(second.ok("aspenctl get key"), "newer");
+
+        // A restore while all nodes are stopped leaves none behind, and the learner stays one.
+        run(first, "aspenctl backup backup.db");
+        for machine in machines {
+            machine.ok("systemctl stop aspen-node");
+        }
+        let printed = run(first, "aspenctl restore --from backup.db --replace --yes");
+        assert!(printed.contains("Done"));
+        assert!(
+            run(second, &format!("{} --dry-run", printed_join(&printed))).contains("as a learner")
+        );
+        second.ok(LOSE_DISK);
+        run(first, &format!("{} {VIA}", printed_join(&printed)));
+        assert!(members(first)[1].ends_with("10.0.0.2:7000 learner"));
+    });
+}
+
+#[test]
+fn a_disk_moves_to_a_new_machine_and_replaced_members_all_change_their_addresses() {
+    on_machines(3, |machines| {
+        let first = &machines[0];
+        machines[1].ok("cp -p /etc/aspen/config.toml /root");
+        found_cluster(machines);
+        run(first, "scp all.toml 10.0.0.2:");
+        let printed = run(&machines[1],
+            "systemctl disable -q --now aspen-node; rm -r /etc/credstore/* /etc/aspen-api /etc/aspen/*
+             cp -p config.toml /etc/aspen; chown -R 1234:1234 /var/lib/aspen; aspenctl join all.toml --yes");
+        assert!(printed.contains("keeps its data") && printed.contains("node 2"));
+
+        for machine in machines {
+            machine.wait_until("aspenctl status");
+            run(
+                machine,
+                &format!("{LOSE_DISK}; aspenctl join {COPY} --replace --yes"),
+            );
+        }
+        run(
+            first,
+            r"aspenctl cluster-file moved.toml; sed -i 's/10\.0\.0\./&1/g' moved.toml .ssh/known_hosts",
+        );
+        for (machine, host) in machines.iter().zip(1..) {
+            machine.remove_address(&format!("10.0.0.{host}/24"));
+            machine.add_address(&format!("10.0.0.1{host}/24"));
+        }
+        first.wait_until("aspenctl status >/run/said || true; grep -q 'no node leads' /run/said");
+        run(first, &format!("aspenctl join moved.toml {VIA}"));
+        let moved = Cluster {
+            machines,
+            hosts: [11, 12, 13],
+            revoked: Vec::new(),
+        };
+        moved.assert_voters(&[4, 5, 6]);
+    });
+}
