@@ -27,6 +27,8 @@ pub(crate) enum MissingData {
     OlderCopyLeft { data: String, put_back: String },
     /// It has only a backup.
     BackupLeft(NewCluster),
+    /// The files that are left are of several clusters. Each line describes one, and ends with its command.
+    SeveralClusters(Vec<String>),
     /// A single node has only a purged log in `dir`, and no backup was found.
     OnlyLogLeft { dir: String, restore: String },
     /// It had data, and no state machine was found.
@@ -104,6 +106,11 @@ pub(super) fn next_step(data: &MissingData) -> String {
         BackupLeft(NewCluster { data, restore }) => {
             format!("If nothing newer is left, restore {data}: {restore}")
         }
+        SeveralClusters(choices) => format!(
+            "The files that are left are of different clusters; `aspenctl verify` describes each. If \
+             nothing newer is left, choose one:\n    {}",
+            choices.join("\n    ")
+        ),
         OnlyLogLeft { dir, restore } => format!(
             "No backup was found. If you have one elsewhere, run `{restore}`. Otherwise the keys are \
              lost: to start empty, move all files out of {dir}"

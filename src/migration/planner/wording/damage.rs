@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use super::between_clusters;
 use super::commands::{restore_in, set_files_aside, set_node_aside};
 use crate::format::advice::{
     BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
@@ -256,6 +257,10 @@ pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
             own.as_ref().map(|own| own.addr.as_str()),
         )
     };
+    between_clusters::prefer_own(&mut files, log);
+    if let Some(choices) = between_clusters::choices(&files, |file| restore(&file.path)) {
+        return NodeState::Missing(choices);
+    }
     NodeState::Missing(match files.iter().max_by_key(|file| file.applied) {
         Some(file) => MissingData::BackupLeft(NewCluster {
             data: file.with_loss(),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::commands::{peer_of, restore_in};
-use super::{CORRUPTION, damage, listed, members_of, own_log};
+use super::{CORRUPTION, between_clusters, damage, listed, members_of, own_log};
 use crate::format::Kind;
 use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
@@ -185,7 +185,10 @@ pub(super) fn purged_log(
     if let Some(repair) = damage::repair_of(&dir.sqlite()) {
         return format!("{problem}. {repair}");
     }
-    let files = Signs::around(dir, node.id, &[]).state_files();
+    let mut files = Signs::around(dir, node.id, &[]).state_files();
+    if let Some(log) = own_log(dir.path()) {
+        files.retain(|file| !between_clusters::is_foreign(file, &log));
+    }
     let fits = |file: &&StateFile| !file.is_backup && file.applied >= Some(purged.index);
     let state = match (files.iter().find(fits), own_log(dir.path())) {
         (Some(file), log) => NodeState::Missing(MissingData::CopyFitsLog {
@@ -235,6 +238,16 @@ fn restore_of(file: &StateFile, dir: &DataDir, node: &ConfiguredNode) -> NewClus
 
 fn data_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> MissingData {
     let files = signs.state_files();
+    let command = |file: &StateFile| {
+        if file.is_backup {
+            restore_of(file, dir, node).restore
+        } else {
+            put_back(file, dir)
+        }
+    };
+    if let Some(choices) = between_clusters::choices(&files, command) {
+        return choices;
+    }
     // A whole data directory comes before any single file.
     let elsewhere = files
         .iter()

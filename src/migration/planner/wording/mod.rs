@@ -7,6 +7,7 @@
 //! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
 
+mod between_clusters;
 mod commands;
 pub(crate) mod damage;
 mod files;
