@@ -168,6 +168,9 @@ fn nightly_restore(
     if backup.has_other_members {
         return Some(NodeState::LostMember);
     }
+    if let Some(choices) = between_clusters::choices(&files, command) {
+        return Some(NodeState::Missing(choices));
+    }
     Some(NodeState::Missing(MissingData::BackupLeft(NewCluster {
         data: backup.with_loss(),
         restore: command(backup),
