@@ -24,6 +24,9 @@ mod standard_library;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
+/// Aspen's own licence covers these.
+const OWN_CRATES: [&str; 2] = [env!("CARGO_PKG_NAME"), "aspen-client"];
+
 const APACHE: &str = "Apache-2.0";
 /// A phrase that occurs only in the text of the Apache License.
 const APACHE_TERMS: &str = "TERMS AND CONDITIONS FOR USE, REPRODUCTION";
@@ -72,13 +75,14 @@ fn main() -> Result<()> {
 fn linked() -> Result<Vec<Crate>> {
     let tree = "tree --locked --edges normal,no-proc-macro --prefix none --no-dedupe --format {p}";
     let tree = stdout_of(&cargo(), tree)?;
-    let names: BTreeSet<_> = tree
+    let mut names: BTreeSet<_> = tree
         .lines()
         .filter_map(|line| {
             let (name, rest) = line.split_once(" v")?;
             Some((name, rest.split(' ').next()?))
         })
         .collect();
+    names.retain(|(name, _)| !OWN_CRATES.contains(name));
     let host = stdout_of("rustc", "-vV")?;
     let host = host.lines().find_map(|line| line.strip_prefix("host: "));
     let host = host.ok_or("rustc does not say what it compiles for")?;
@@ -89,7 +93,7 @@ fn linked() -> Result<Vec<Crate>> {
     let mut crates = Vec::new();
     for package in packages.into_iter().flatten() {
         let (name, version) = (text(&package["name"]), text(&package["version"]));
-        if name == env!("CARGO_PKG_NAME") || !names.contains(&(name.as_str(), version.as_str())) {
+        if !names.contains(&(name.as_str(), version.as_str())) {
             continue;
         }
         let manifest = text(&package["manifest_path"]);
@@ -104,9 +108,9 @@ fn linked() -> Result<Vec<Crate>> {
         });
     }
     borrow_licences_from_sys_crates(&mut crates);
-    match crates.len() + 1 == names.len() {
+    match crates.len() == names.len() {
         true => Ok(crates),
-        false => Err(format!("cargo knows {} of {} crates", crates.len() + 1, names.len()).into()),
+        false => Err(format!("cargo knows {} of {} crates", crates.len(), names.len()).into()),
     }
 }
 

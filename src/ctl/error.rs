@@ -2,6 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aspen_client::internal::cause::BUSY;
 
 use super::machine::refusal::{self, Refusal};
 use crate::config::ConfigError;
@@ -46,6 +49,9 @@ pub(super) enum CtlError {
     /// The certificate of the node on this machine cannot be read.
     #[error(transparent)]
     Certificate(TlsError),
+    /// The same, as the client library passes it on.
+    #[error(transparent)]
+    Trust(Arc<dyn std::error::Error + Send + Sync>),
     /// A node, or a proxy in front of it, answered with an error status.
     #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code, message))]
     Refused {
@@ -175,9 +181,6 @@ fn hint(status: u16, code: &str, message: &str) -> &'static str {
     }
 }
 
-/// Why a node that answers its liveness probe has sent no response.
-pub(super) const BUSY: &str = "no answer in time, although the node runs";
-
 fn no_answer(why: &str) -> String {
     match why.contains(BUSY) {
         true => format!(
@@ -261,6 +264,7 @@ impl CtlError {
             Self::Refused { .. } if self.has_code("upgrade_needed") => return UNAVAILABLE,
             _ if self.is_damage() => Exit::Data,
             Self::Certificate(error) => error.exit(),
+            Self::Trust(error) => error.downcast_ref().map_or(Exit::Software, TlsError::exit),
             Self::Refused { status, .. } => match status {
                 401 | 403 => Exit::Permission,
                 408 | 410 | 429 | 502..=504 => Exit::TemporaryFailure,

@@ -10,8 +10,9 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The version that upgrade tests install: the same programs under a higher number.
 pub(crate) const NEXT_VERSION: &str = "99.0.0";
 /// What a package is made from.
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "build.rs",
+    "clients",
     "src",
     "Cargo.toml",
     "Cargo.lock",

@@ -223,7 +223,7 @@ pub(super) fn write_batch(
 }
 
 /// Deletes a key if it holds `value`.
-pub(super) fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlError> {
+fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlError> {
     let (key, value) = (key.to_owned(), Some(value.to_owned()));
     let batch = Batch {
         set: Vec::new(),

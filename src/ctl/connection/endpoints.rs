@@ -5,10 +5,12 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use aspen_client::internal::is_url;
+use aspen_client::internal::token::BearerToken;
 use rustls::pki_types::CertificateDer;
 
 use super::tls::LocalCertificate;
-use super::token::{BearerToken, ReadEnvironment};
+use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::config::{self, ConfigError};
@@ -41,7 +43,7 @@ impl Endpoints {
     ) -> Self {
         Self {
             urls,
-            token: BearerToken::fixed(token),
+            token: token::fixed(token),
             authority,
             ..Self::default()
         }
@@ -58,12 +60,12 @@ impl Endpoints {
         environment: ReadEnvironment,
     ) -> Result<Self, CtlError> {
         let lists = named_lists(connection);
-        let token = connection.token_file.as_deref().map(BearerToken::from_file);
+        let token = connection.token_file.as_deref().map(token::from_file);
         let token = token.transpose()?;
         let mut found = Self::default();
         if lists.is_empty() {
             found = local_node(Path::new(config::DEFAULT_FILE), &environment())?;
-            found.token.read_again_in(environment);
+            token::read_again_in(&mut found.token, environment);
         }
         for list in &lists {
             let mut named = address::split_list(list);
@@ -130,16 +132,6 @@ fn with_those_before_the_command(parsed: &[String]) -> Vec<String> {
     }
 }
 
-/// The HTTP client would use the default port in place of one that is out of range.
-fn is_url(text: &str) -> bool {
-    let Ok(url) = text.parse::<ureq::http::Uri>() else {
-        return false;
-    };
-    let authority = url.authority().map_or("", |authority| authority.as_str());
-    let has_port = url.host().is_none_or(|host| !authority.ends_with(host));
-    matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
-}
-
 /// The node that the configuration `file` on this machine describes. An ordinary user may not read
 /// that file, but may well use the node, which most often has the default address.
 fn local_node(file: &Path, variables: &[(OsString, OsString)]) -> Result<Endpoints, CtlError> {
@@ -172,7 +164,7 @@ pub(super) fn of_node(settings: &Sections) -> Endpoints {
         Some(_) => "https",
         None => "http",
     };
-    let token = BearerToken::of_local_node(http);
+    let token = token::of_local_node(http);
     let members = settings.cluster.initial_members.iter();
     let others = members.filter(|(id, _)| **id != settings.node.id);
     Endpoints {

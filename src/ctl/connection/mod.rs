@@ -1,11 +1,9 @@
-//! How `aspenctl` finds nodes and asks them: endpoints, trust, timeouts and repeats.
+//! How `aspenctl` finds nodes and asks them: endpoints, tokens and trust.
 //! It prints no result, and uses no command.
 
 pub(crate) mod client;
 pub(crate) mod discover_members;
 pub(crate) mod endpoints;
 pub(crate) mod explore;
-pub(crate) mod liveness;
-pub(crate) mod request;
 pub(crate) mod tls;
 mod token;

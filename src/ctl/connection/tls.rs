@@ -7,13 +7,13 @@
 //! that same certificate, or one that has the node's host name and that a trusted certificate
 //! authority (CA) has signed. The CAs in the local node's chain are trusted too.
 
-use std::fmt;
 use std::fs::File;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use aspen_client::internal::tls::{Trust, to_ureq_error};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -21,13 +21,9 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore,
-    SignatureScheme, StreamOwned,
+    SignatureScheme,
 };
 use time::OffsetDateTime;
-use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
-    TransportAdapter,
-};
 use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 
@@ -38,7 +34,7 @@ use crate::net::certificate;
 use crate::typed::encoding;
 use crate::typed::standard_stream::or_standard_input;
 
-/// Adds TLS to the connections whose URL begins with `https`.
+/// Which certificates `aspenctl` accepts.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientTls {
     remote: Arc<RemoteTrust>,
@@ -101,7 +97,9 @@ impl ClientTls {
         connection.complete_io(&mut socket).ok()?;
         connection.peer_certificates()?.first().cloned()
     }
+}
 
+impl Trust for ClientTls {
     fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
         let Some(local) = self.local.as_ref().filter(|local| local.address == address) else {
             let config = self.remote.config.get_or_init(|| self.remote.make_config());
@@ -195,10 +193,6 @@ fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlErr
     Ok(())
 }
 
-fn to_ureq_error(error: rustls::Error) -> ureq::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error).into()
-}
-
 /// Accepts one certificate as it is. As always, the server must prove that it has the private key.
 #[derive(Debug)]
 struct PinnedCertificate {
@@ -265,82 +259,6 @@ impl ServerCertVerifier for PinnedCertificate {
     }
 }
 
-impl<T: Transport> Connector<T> for ClientTls {
-    type Out = Either<T, Encrypted<T>>;
-
-    fn connect(
-        &self,
-        details: &ConnectionDetails<'_>,
-        connected: Option<T>,
-    ) -> Result<Option<Self::Out>, ureq::Error> {
-        let Some(transport) = connected else {
-            return Ok(None);
-        };
-        if !details.needs_tls() {
-            return Ok(Some(Either::A(transport)));
-        }
-        let address = details
-            .uri
-            .authority()
-            .map_or("", |address| address.as_str());
-        let config = self.config_for(address)?;
-        let host = details.uri.host().unwrap_or_default();
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let name = name.map_err(|error| ureq::Error::Other(error.into()))?;
-        let mut connection = ClientConnection::new(config, name).map_err(to_ureq_error)?;
-        let mut transport = TransportAdapter::new(transport, Arc::clone(&details.current_time));
-        transport.set_timeout(details.timeout);
-        connection.complete_io(&mut transport)?;
-        let (input, output) = (
-            details.config.input_buffer_size(),
-            details.config.output_buffer_size(),
-        );
-        Ok(Some(Either::B(Encrypted {
-            buffers: LazyBuffers::new(input, output),
-            stream: StreamOwned::new(connection, transport),
-        })))
-    }
-}
-
-/// A connection with TLS.
-pub(crate) struct Encrypted<T: Transport> {
-    buffers: LazyBuffers,
-    stream: StreamOwned<ClientConnection, TransportAdapter<T>>,
-}
-
-impl<T: Transport> Transport for Encrypted<T> {
-    fn buffers(&mut self) -> &mut dyn Buffers {
-        &mut self.buffers
-    }
-
-    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
-        self.stream.sock.set_timeout(timeout);
-        let output = self.buffers.output().get(..amount).unwrap_or_default();
-        Ok(self.stream.write_all(output)?)
-    }
-
-    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
-        self.stream.sock.set_timeout(timeout);
-        let read = self.stream.read(self.buffers.input_append_buf())?;
-        self.buffers.input_appended(read);
-        Ok(read > 0)
-    }
-
-    fn is_open(&mut self) -> bool {
-        self.stream.sock.get_mut().is_open()
-    }
-
-    fn is_tls(&self) -> bool {
-        true
-    }
-}
-
-impl<T: Transport> fmt::Debug for Encrypted<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Encrypted").finish_non_exhaustive()
-    }
-}
-
 const EXPIRED: &str = "has a certificate that expired at";
 const NOT_VALID_YET: &str = "has a certificate that is not valid before";
 
@@ -361,10 +279,9 @@ fn explain_validity(problem: &str, limit: UnixTime, now: UnixTime) -> String {
     )
 }
 
-/// Explains a failed connection to a node, and what to do; `None` if TLS is not the reason.
-pub(super) fn explain_error(error: &io::Error) -> Option<String> {
-    let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    Some(match error {
+/// Explains a failed connection to a node, and what to do.
+pub(super) fn explain_error(error: &rustls::Error) -> String {
+    match error {
         rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
             "presents a certificate that differs from http.tls_certificate on this machine; if that \
              file is newer, run systemctl reload aspen-node"
@@ -388,5 +305,5 @@ pub(super) fn explain_error(error: &io::Error) -> Option<String> {
         ),
         rustls::Error::InvalidMessage(_) => "does not use TLS; start its URL with http://".to_owned(),
         error => format!("cannot be reached by TLS: {error}"),
-    })
+    }
 }

@@ -1,10 +1,9 @@
-//! The token that requests carry. A command may run for longer than its token is valid, so the token
-//! is read again when a node refuses it.
+//! Where `aspenctl` reads its token, at first and when a node refuses it.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use parking_lot::Mutex;
+use aspen_client::internal::token::BearerToken;
 
 use crate::config::sections::HttpSection;
 use crate::config::settings::Secret;
@@ -16,69 +15,37 @@ use crate::typed::{secret, words};
 /// Reads the variables of the node on this machine.
 pub(crate) type ReadEnvironment = fn() -> Vec<(OsString, OsString)>;
 
-#[derive(Default)]
-enum TokenSource {
-    /// Or a pipe, which can be read only once.
-    #[default]
-    Nothing,
-    File(PathBuf),
-    LocalNode(ReadEnvironment),
+#[allow(clippy::disallowed_methods)] // Kubernetes mounts secrets as links
+pub(super) fn from_file(path: &Path) -> Result<BearerToken, CtlError> {
+    let mut token = BearerToken::new(Some(read_token(path)?));
+    // A pipe can be read only once.
+    if !standard_stream::is_input(path) && path.is_file() {
+        let path = path.to_owned();
+        token.read_again_with(move || read_token(&path).ok());
+    }
+    Ok(token)
 }
 
-#[derive(Default)]
-pub(crate) struct BearerToken {
-    source: TokenSource,
-    current: Mutex<Option<String>>,
+pub(super) fn fixed(token: Option<&Secret>) -> BearerToken {
+    BearerToken::new(token.map(|token| token.reveal().to_owned()))
 }
 
-impl BearerToken {
-    #[allow(clippy::disallowed_methods)] // Kubernetes mounts secrets as links
-    pub(super) fn from_file(path: &Path) -> Result<Self, CtlError> {
-        let source = match !standard_stream::is_input(path) && path.is_file() {
-            true => TokenSource::File(path.to_owned()),
-            false => TokenSource::Nothing,
-        };
-        let current = Mutex::new(Some(read_token(path)?));
-        Ok(Self { source, current })
-    }
+pub(super) fn of_local_node(http: &HttpSection) -> BearerToken {
+    let mut token = fixed(strongest(http));
+    read_again_in(&mut token, || std::env::vars_os().collect());
+    token
+}
 
-    pub(super) fn fixed(token: Option<&Secret>) -> Self {
-        Self {
-            source: TokenSource::Nothing,
-            current: Mutex::new(token.map(|it| it.reveal().to_owned())),
-        }
-    }
+pub(super) fn read_again_in(token: &mut BearerToken, environment: ReadEnvironment) {
+    token.read_again_with(move || {
+        let file = config::DEFAULT_FILE.as_ref();
+        let loaded = config::LoadedConfig::of_local_node(environment(), file).ok()?;
+        Some(strongest(&loaded.settings.http)?.reveal().to_owned())
+    });
+}
 
-    pub(super) fn of_local_node(http: &HttpSection) -> Self {
-        let token = http.admin_token.as_ref().or(http.token.as_ref());
-        Self {
-            source: TokenSource::LocalNode(|| std::env::vars_os().collect()),
-            current: Mutex::new(token.map(|it| it.reveal().to_owned())),
-        }
-    }
-
-    pub(super) fn read_again_in(&mut self, environment: ReadEnvironment) {
-        self.source = TokenSource::LocalNode(environment);
-    }
-
-    pub(super) fn current(&self) -> Option<String> {
-        self.current.lock().clone()
-    }
-
-    /// What the source holds now, if that is a token and not the `refused` one.
-    pub(super) fn successor_of(&self, refused: Option<&str>) -> Option<String> {
-        let token = match &self.source {
-            TokenSource::Nothing => return None,
-            TokenSource::File(path) => read_token(path).ok()?,
-            TokenSource::LocalNode(environment) => {
-                let file = config::DEFAULT_FILE.as_ref();
-                let loaded = config::LoadedConfig::of_local_node(environment(), file).ok()?;
-                Self::of_local_node(&loaded.settings.http).current()?
-            }
-        };
-        *self.current.lock() = Some(token.clone());
-        Some(token).filter(|it| Some(&**it) != refused)
-    }
+fn strongest(http: &HttpSection) -> Option<&Secret> {
+    http.admin_token.as_ref().or(http.token.as_ref())
 }
 
 #[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read

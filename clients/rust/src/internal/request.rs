@@ -1,32 +1,31 @@
 //! One request to one node. Every phase of it has a timeout.
 
+use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{self, Response};
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Connector as _, TcpConnector};
+use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, Body, Timeout};
 
+use super::cause::{Cause, Doubt};
+use super::dial::{AddressOrName, NOT_CONNECTED, Tcp};
 use super::liveness::WhileAlive;
-use super::tls::{self, ClientTls};
+use super::tls::{TlsConnector, Trust};
 use super::token::BearerToken;
-use crate::ctl::error::CtlError;
-use crate::format::wire::api::answers::Failure;
-use crate::http::limits::NODE_TIMEOUT;
-use crate::net::certificate::TlsError;
+use crate::Error;
 
 /// How long a node may take while another one could be asked.
-const BRIEF_TIMEOUT: Duration = Duration::from_millis(2500);
+pub(super) const BRIEF_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a node may show no sign of life. Resolving its name may take as long: that is enough to
 /// ask a second name server.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take until its answer begins. It is longer than the node's own timeout, so
 /// that the node can report the reason itself.
-const ANSWER_TIMEOUT: Duration = NODE_TIMEOUT.saturating_add(Duration::from_secs(10));
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The maximum size of an answer that is read into memory whole. Only answers with the values of
@@ -35,6 +34,8 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The path prefix of keys and their values. [`MAX_ANSWER_BYTES`] does not apply to a successful
 /// answer for such a path, because legacy data has values of any length.
 const KV_PATH: &str = "/api/";
+/// So many threads can share a client without opening a connection for each request.
+const MAX_IDLE_CONNECTIONS: usize = 64;
 
 /// The characters of a key that are percent-encoded in a path: all except letters, digits and
 /// `-_.~/`.
@@ -46,7 +47,7 @@ const ENCODED_IN_KEY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/');
 
 /// Percent-encodes `text` for a path or query.
-pub(crate) fn encoded(text: &str) -> String {
+pub fn encoded(text: &str) -> String {
     // The segments `.` and `..` are encoded, too: in a URL they mean the current and the parent
     // directory.
     let encoded = utf8_percent_encode(text, ENCODED_IN_KEY).to_string();
@@ -60,14 +61,14 @@ pub(crate) fn encoded(text: &str) -> String {
 
 /// An HTTP request.
 #[derive(Clone, Copy)]
-pub(crate) struct HttpRequest<'a> {
-    pub(crate) method: &'static str,
-    pub(crate) target: &'a str,
-    pub(crate) body: Option<&'a Value>,
+pub struct HttpRequest<'a> {
+    pub method: &'static str,
+    pub target: &'a str,
+    pub body: Option<&'a Value>,
 }
 
 impl<'a> HttpRequest<'a> {
-    pub(crate) const fn get(target: &'a str) -> Self {
+    pub const fn get(target: &'a str) -> Self {
         Self {
             method: "GET",
             target,
@@ -75,7 +76,7 @@ impl<'a> HttpRequest<'a> {
         }
     }
 
-    pub(crate) fn post(target: &'a str, body: Option<&'a Value>) -> Self {
+    pub fn post(target: &'a str, body: Option<&'a Value>) -> Self {
         Self {
             method: "POST",
             target,
@@ -85,11 +86,14 @@ impl<'a> HttpRequest<'a> {
 }
 
 /// How long to wait for an answer to begin.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wait {
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Wait {
     /// Another node can be asked instead, or the command can do without this one.
     Brief,
+    /// The request is repeated after this time.
+    AtMost(Duration),
     /// As long as the node's own timeouts allow.
+    #[default]
     Normal,
     /// The write may have to cross slow links between the nodes.
     LargeWrite,
@@ -99,54 +103,89 @@ pub(crate) enum Wait {
 
 /// Sends requests, and keeps their connections for the next ones.
 #[derive(Clone)]
-pub(crate) struct Sender {
+pub struct Sender {
     agent: Agent,
     token: Arc<BearerToken>,
     /// The user's limit for a request. It replaces the defaults.
-    pub(crate) timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
+    /// When all requests end. The defaults still apply before that.
+    deadline: Option<Instant>,
+    /// The time of [`Wait::Brief`].
+    pub(super) brief: Duration,
 }
 
 impl Sender {
-    pub(crate) fn new(tls: ClientTls, token: BearerToken, timeout: Option<Duration>) -> Self {
+    pub fn new(
+        user_agent: &str,
+        trust: Arc<dyn Trust>,
+        token: BearerToken,
+        timeout: Option<Duration>,
+    ) -> Self {
         let config = || {
             Agent::config_builder()
                 .http_status_as_error(false)
                 .max_redirects(0)
                 .proxy(None)
-                .user_agent(concat!("aspenctl/", env!("CARGO_PKG_VERSION")))
+                .max_idle_connections(MAX_IDLE_CONNECTIONS)
+                .max_idle_connections_per_host(MAX_IDLE_CONNECTIONS)
+                .user_agent(user_agent)
                 .build()
         };
-        let tcp = || ().chain(TcpConnector::default());
-        let resolver = DefaultResolver::default;
-        let probes = Agent::with_parts(config(), tcp().chain(tls.clone()), resolver());
-        let connector = tcp().chain(WhileAlive(probes)).chain(tls);
+        let tls = TlsConnector(trust);
+        let probes = Agent::with_parts(config(), Tcp.chain(tls.clone()), AddressOrName);
+        let connector = Tcp.chain(WhileAlive(probes)).chain(tls);
         Self {
-            agent: Agent::with_parts(config(), connector, resolver()),
+            agent: Agent::with_parts(config(), connector, AddressOrName),
             token: Arc::new(token),
             timeout,
+            deadline: None,
+            brief: BRIEF_TIMEOUT,
         }
     }
 
+    pub(super) fn end_within(&mut self, limit: Duration) {
+        let limit = limit.min(self.limit().unwrap_or(limit));
+        self.deadline = Some(Instant::now() + limit);
+        // Even a short limit must leave time for other nodes.
+        self.brief = BRIEF_TIMEOUT.min(limit / 4);
+    }
+
+    /// How long a request that begins now may take, if the user has limited that.
+    pub(crate) fn limit(&self) -> Option<Duration> {
+        let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
+        self.deadline.map(left).or(self.timeout)
+    }
+
+    pub(crate) fn is_past_deadline(&self) -> bool {
+        self.deadline
+            .is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
     /// Sends `request`, once. An answer with an error status is returned as `Ok`.
-    pub(crate) fn send(
+    pub fn send(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
         wait: Wait,
-    ) -> Result<Response<Body>, CtlError> {
+    ) -> Result<Response<Body>, Error> {
         let send =
             |token: Option<&str>| self.send_as(token, endpoint, request, idempotency_key, wait);
         let token = self.token.current();
         let answer = send(token.as_deref());
-        // A node that refuses the token closes the connection, perhaps before it has a long body.
-        let is_refused = answer
-            .as_ref()
-            .map_or(idempotency_key.is_some(), |it| it.status() == 401);
-        match is_refused.then(|| self.token.successor_of(token.as_deref())) {
-            Some(Some(newer)) => send(Some(&newer)),
-            _ => answer,
+        match &answer {
+            Ok(response) if response.status() == 401 => match self.token.refresh() {
+                Some(newer) if Some(&newer) != token.as_ref() => return send(Some(&newer)),
+                _ => {}
+            },
+            // A node that refuses the token closes the connection, perhaps before it has a long body.
+            // The caller repeats the write.
+            Err(error) if idempotency_key.is_some() && error.may_have_happened() => {
+                drop(self.token.refresh())
+            }
+            _ => {}
         }
+        answer
     }
 
     fn send_as(
@@ -156,7 +195,13 @@ impl Sender {
         request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
         wait: Wait,
-    ) -> Result<Response<Body>, CtlError> {
+    ) -> Result<Response<Body>, Error> {
+        if self.is_past_deadline() {
+            return Err(transport_error(
+                endpoint,
+                ureq::Error::Timeout(Timeout::Connect),
+            ));
+        }
         let uri = format!("{endpoint}{}", request.target);
         let mut built = http::Request::builder().method(request.method).uri(uri);
         if let Some(token) = token {
@@ -185,14 +230,15 @@ impl Sender {
     ) -> Result<Response<Body>, ureq::Error> {
         let patience = self.timeout.unwrap_or(SILENCE_TIMEOUT);
         let (silence, answer) = match wait {
-            Wait::Brief => (BRIEF_TIMEOUT, BRIEF_TIMEOUT),
+            Wait::Brief => (self.brief, self.brief),
+            Wait::AtMost(limit) => (limit, limit),
             Wait::Normal => (patience, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
             Wait::LargeWrite | Wait::Long => (patience, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT)),
         };
         let request = self.agent.configure_request(request?);
         let request = request
             // A download may take any time, as long as it goes on.
-            .timeout_global(self.timeout.filter(|_| wait != Wait::Long))
+            .timeout_global(self.limit().filter(|_| wait != Wait::Long))
             .timeout_resolve(Some(patience))
             .timeout_connect(Some(silence))
             // A write that times out after it has sent something waits once more.
@@ -204,90 +250,128 @@ impl Sender {
     }
 
     /// Sends `request`, once, and parses the answer.
-    pub(crate) fn ask<T: DeserializeOwned>(
+    pub fn ask<T: DeserializeOwned>(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
-        idempotency_key: Option<&str>,
         wait: Wait,
-    ) -> Result<T, CtlError> {
-        let answer = self.send(endpoint, request, idempotency_key, wait)?;
-        parse_answer(endpoint, request, answer)
+    ) -> Result<T, Error> {
+        let response = self.send(endpoint, request, None, wait)?;
+        Ok(Answer::parse(endpoint, request, response)?.body)
+    }
+}
+
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Whether this error can only occur before the request is sent.
+fn precedes_request(error: &ureq::Error) -> bool {
+    match error {
+        ureq::Error::Io(error) => {
+            error.kind() == NOT_CONNECTED
+                || matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+        }
+        ureq::Error::Timeout(phase) => matches!(phase, Timeout::Resolve | Timeout::Connect),
+        ureq::Error::HostNotFound
+        | ureq::Error::ConnectionFailed
+        | ureq::Error::Http(_)
+        | ureq::Error::Other(_) => true,
+        _ => false,
     }
 }
 
 /// Why a node could not be asked.
-fn transport_error(endpoint: &str, error: ureq::Error) -> CtlError {
-    let protocol_error = |why| CtlError::Protocol {
-        endpoint: endpoint.to_owned(),
-        why,
+fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
+    let doubt = if precedes_request(&error) {
+        Doubt::None
+    } else {
+        Doubt::ThisAttempt
     };
-    let why = match error {
-        ureq::Error::Other(error) => match error.downcast::<TlsError>() {
-            Ok(error) => return CtlError::Certificate(*error),
-            Err(error) => error.to_string(),
-        },
+    let no_answer = |why: &str| Cause::NoAnswer(vec![format!("{endpoint}: {why}")]);
+    let endpoint = endpoint.to_owned();
+    let cause = match error {
+        ureq::Error::Other(error) => Cause::Trust(error.into()),
         ureq::Error::Protocol(_) if endpoint.starts_with("http://") => {
-            return protocol_error(
-                "does not speak HTTP; if it uses TLS, start its URL with https://".to_owned(),
-            );
+            let why = "does not speak HTTP; if it uses TLS, start its URL with https://".to_owned();
+            Cause::Protocol { endpoint, why }
         }
-        ureq::Error::Io(error) => match tls::explain_error(&error) {
-            Some(why) => return protocol_error(why),
-            None => error.to_string(),
+        ureq::Error::Io(error) => match tls_error(&error).cloned() {
+            Some(source) => Cause::Tls { endpoint, source },
+            None => no_answer(&error.to_string()),
         },
-        ureq::Error::Timeout(Timeout::Resolve) => "its name is not resolved in time".to_owned(),
-        ureq::Error::Timeout(_) => "no answer in time".to_owned(),
-        error => error.to_string(),
+        ureq::Error::Timeout(Timeout::Resolve) => no_answer("its name is not resolved in time"),
+        ureq::Error::Timeout(_) => no_answer("no answer in time"),
+        error => no_answer(&error.to_string()),
     };
-    CtlError::NoAnswer(vec![format!("{endpoint}: {why}")])
+    Error::new(cause).with_doubt(doubt)
 }
 
 fn read_body(
     endpoint: &str,
     answer: &mut Response<Body>,
     max_bytes: u64,
-) -> Result<Vec<u8>, CtlError> {
+) -> Result<Vec<u8>, Error> {
     let read = answer.body_mut().with_config().limit(max_bytes);
     let read = read.read_to_vec();
     read.map_err(|error| transport_error(endpoint, error))
 }
 
 /// Returns a successful answer; converts any other into an error.
-pub(super) fn require_success(
+pub fn require_success(
     endpoint: &str,
     mut answer: Response<Body>,
-) -> Result<Response<Body>, CtlError> {
+) -> Result<Response<Body>, Error> {
     let status = answer.status();
     if status.is_success() {
         return Ok(answer);
     }
     // An error from a proxy may not be Aspen's JSON. Then the code and the message stay empty.
     let body = read_body(endpoint, &mut answer, MAX_ANSWER_BYTES)?;
-    let Failure { error } = serde_json::from_slice(&body).unwrap_or_default();
-    Err(CtlError::Refused {
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let code = text(&body["error"]["code"]).unwrap_or_default();
+    let did_nothing =
+        matches!(status.as_u16(), 503 | 507) || code == "data_corrupt" && status == 500;
+    let error = Error::new(Cause::Refused {
         endpoint: endpoint.to_owned(),
         status: status.as_u16(),
-        code: error.code.into_owned(),
-        message: error.message.into_owned(),
-    })
+        code,
+        message: text(&body["error"]["message"]).unwrap_or_default(),
+        key: text(&body["key"]),
+    });
+    if status.is_server_error() && !did_nothing {
+        return Err(error.with_doubt(Doubt::ThisAttempt));
+    }
+    Err(error)
 }
 
-/// Parses the body of a successful answer; converts any other answer into an error.
-pub(crate) fn parse_answer<T: DeserializeOwned>(
-    endpoint: &str,
-    request: HttpRequest<'_>,
-    answer: Response<Body>,
-) -> Result<T, CtlError> {
-    let max_bytes = match request.target.starts_with(KV_PATH) {
-        true => u64::MAX,
-        false => MAX_ANSWER_BYTES,
-    };
-    let body = read_body(endpoint, &mut require_success(endpoint, answer)?, max_bytes)?;
-    serde_json::from_slice(&body).map_err(|source| CtlError::InvalidAnswer {
-        endpoint: endpoint.to_owned(),
-        source,
-    })
+/// A successful answer.
+pub struct Answer<T> {
+    pub body: T,
+    /// The `Aspen-Index` of a read.
+    pub(crate) index: Option<u64>,
+}
+
+impl<T: DeserializeOwned> Answer<T> {
+    /// Parses a successful response; converts any other into an error.
+    pub fn parse(
+        endpoint: &str,
+        request: HttpRequest<'_>,
+        response: Response<Body>,
+    ) -> Result<Self, Error> {
+        let mut response = require_success(endpoint, response)?;
+        let index = response.headers().get("aspen-index");
+        let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+        let max_bytes = if request.target.starts_with(KV_PATH) {
+            u64::MAX
+        } else {
+            MAX_ANSWER_BYTES
+        };
+        let body = serde_json::from_slice(&read_body(endpoint, &mut response, max_bytes)?);
+        let body = body.map_err(|error| Error::invalid_answer(endpoint, error))?;
+        Ok(Self { body, index })
+    }
 }
 
 #[cfg(test)]
@@ -297,13 +381,14 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+    use crate::internal::tls::Authorities;
 
     #[test]
     fn a_request_without_a_body_ends_with_its_headers() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let tls = ClientTls::new(None, None, None).unwrap();
-        let sender = Sender::new(tls, BearerToken::fixed(None), None);
+        let trust = Arc::new(Authorities::new(None));
+        let sender = Sender::new("test", trust, BearerToken::default(), None);
         for method in ["GET", "POST", "DELETE"] {
             let request = HttpRequest {
                 method,

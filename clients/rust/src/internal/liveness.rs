@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 use ureq::{Agent, Error, Timeout};
 
-use crate::ctl::error::BUSY;
+use super::cause::BUSY;
 
 /// The longest silence of a live node in the middle of an answer. A node waits equally long for a
 /// client that stops reading a backup.

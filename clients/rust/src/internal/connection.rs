@@ -1,0 +1,385 @@
+//! One request to whichever node answers.
+//!
+//! If a node cannot be reached, is silent, refuses the token, or answers 502, 503 or 504, the next
+//! node gets the request. Any other answer is final, and the next request goes to the node that gave
+//! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent.
+//!
+//! Of several endpoints, each is asked for its cluster before it gets such a request. So a client
+//! does not fail over to another cluster.
+
+use std::sync::Arc;
+use std::thread::{Builder, scope, sleep};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::cause::{Cause, Doubt};
+use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, Wait};
+use super::roster::Roster;
+use crate::{Error, ErrorKind, watch};
+
+/// How long a request is repeated by default: enough for several elections.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request is repeated before the user is told about it: enough for one election.
+const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The pause before all nodes are asked again.
+pub(crate) const PAUSE: Duration = Duration::from_millis(250);
+/// A larger write takes more than a second on a link of 2 Mbit/s.
+const LARGE_WRITE_BYTES: usize = 256 << 10;
+/// A node's limit for the head of a request. A far longer URL cannot even be sent.
+const MAX_TARGET_BYTES: usize = 16 << 10;
+
+/// The request for a node's status.
+pub const STATUS: HttpRequest<'_> = HttpRequest::get("/status");
+
+/// Whom a connection serves.
+#[derive(Clone, Copy)]
+pub enum Caller {
+    /// An application, which outlasts restarts and restores of the cluster.
+    Application,
+    /// A command of `aspenctl`, whose user wants to know at once if no node runs.
+    Command {
+        /// Whether to give up on an error that has lasted longer than an election.
+        is_hopeless: fn(&Error) -> bool,
+        /// Tells the user why a request takes so long, and what its time limit is.
+        notice: fn(Error, Duration),
+    },
+}
+
+/// How a request is sent and repeated.
+#[derive(Clone, Copy, Default)]
+pub struct Retries<'a> {
+    pub wait: Wait,
+    /// Whether to outlast a time in which no node answers, as in a restart.
+    pub is_patient: bool,
+    /// Runs before each further round, and may [`prefer`](Connection::prefer) a node.
+    pub before_retry: Option<&'a dyn Fn()>,
+}
+
+/// Asks the nodes of one cluster. Clones share their sockets, and what they learn.
+#[derive(Clone)]
+pub struct Connection {
+    pub sender: Sender,
+    endpoints: Arc<[String]>,
+    caller: Caller,
+    roster: Arc<Mutex<Roster>>,
+}
+
+impl Connection {
+    pub fn new(sender: Sender, endpoints: Vec<String>, caller: Caller) -> Self {
+        Self {
+            sender,
+            endpoints: endpoints.into(),
+            caller,
+            roster: Arc::default(),
+        }
+    }
+
+    /// A clone whose requests all end within `limit` from now.
+    pub(crate) fn within(&self, limit: Duration) -> Self {
+        let mut limited = self.clone();
+        limited.sender.end_within(limit);
+        limited
+    }
+
+    pub fn endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
+
+    /// The endpoints, beginning with the one that has answered last.
+    pub fn by_preference(&self) -> Vec<String> {
+        self.roster.lock().order.clone()
+    }
+
+    /// Has the next request go to `endpoint`, a node of this cluster that answers.
+    pub fn prefer(&self, endpoint: &str) {
+        self.roster.lock().prefer(endpoint);
+    }
+
+    /// Asks all endpoints for their status, side by side. Fails if they are of different clusters.
+    pub fn roll_call(&self, wait: Wait) -> Result<Vec<Result<Value, Error>>, Error> {
+        let answers: Vec<_> = scope(|scope| {
+            let threads = Vec::from_iter(self.endpoints.iter().map(|endpoint| {
+                Builder::new().spawn_scoped(scope, move || self.sender.ask(endpoint, STATUS, wait))
+            }));
+            let answers = threads.into_iter().map(|thread| {
+                let answer = thread.map_err(|_| Error::no_thread("ask"))?.join();
+                answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            });
+            answers.collect()
+        });
+        for (endpoint, answer) in self.endpoints.iter().zip(&answers) {
+            self.note(endpoint, answer)?;
+        }
+        let (mut roster, mut order) = (self.roster.lock(), self.endpoints.to_vec());
+        order.sort_by_key(|endpoint| !roster.checked.contains(endpoint));
+        roster.order = order;
+        Ok(answers)
+    }
+
+    /// Asks the nodes in order, and returns the first answer that is final. Use it only for requests
+    /// that are safe to repeat.
+    pub fn ask<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+        retries: Retries<'_>,
+    ) -> Result<Answer<T>, Error> {
+        let answer = Call::new(self, request, None, retries).run();
+        answer.map_err(|error| error.with_doubt(Doubt::None))
+    }
+
+    pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<Answer<T>, Error> {
+        self.ask(HttpRequest::get(target), Retries::default())
+    }
+
+    /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
+    pub fn write<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, Error> {
+        let key = format!("aspen-{:032x}", rand::random::<u128>());
+        let mut retries = Retries {
+            is_patient: true,
+            ..Retries::default()
+        };
+        // A repetition would only queue behind a large write. The node gives up if that stops flowing.
+        if request.body.map_or(0, |body| body.to_string().len()) > LARGE_WRITE_BYTES {
+            retries.wait = Wait::LargeWrite;
+        }
+        let mut call = Call::new(self, request, Some(&key), retries);
+        match call.run() {
+            Ok(answer) => Ok(answer.body),
+            // The cluster stores a conflict under the idempotency key, so it holds for all attempts.
+            Err(error) if error.kind == ErrorKind::Conflict => Err(error),
+            Err(error) if call.is_in_doubt => Err(error.with_doubt(Doubt::EarlierAttempt)),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn serves_application(&self) -> bool {
+        matches!(self.caller, Caller::Application)
+    }
+
+    fn note(&self, endpoint: &str, status: &Result<Value, Error>) -> Result<(), Error> {
+        let mut roster = self.roster.lock();
+        if self.serves_application() {
+            roster.follow_restore(endpoint, status);
+        }
+        roster.note(endpoint, status)
+    }
+}
+
+/// One request, with all its attempts.
+struct Call<'a> {
+    connection: &'a Connection,
+    request: HttpRequest<'a>,
+    idempotency_key: Option<&'a str>,
+    retries: Retries<'a>,
+    began: Instant,
+    limit: Duration,
+    attempts: usize,
+    /// How long an endpoint may take to name its cluster.
+    check_wait: Wait,
+    /// Whether a failed attempt may have been carried out.
+    is_in_doubt: bool,
+}
+
+impl<'a> Call<'a> {
+    fn new(
+        connection: &'a Connection,
+        request: HttpRequest<'a>,
+        idempotency_key: Option<&'a str>,
+        retries: Retries<'a>,
+    ) -> Self {
+        Self {
+            connection,
+            request,
+            idempotency_key,
+            retries,
+            began: Instant::now(),
+            limit: connection.sender.limit().unwrap_or(RETRY_TIMEOUT),
+            attempts: 0,
+            check_wait: Wait::Brief,
+            is_in_doubt: false,
+        }
+    }
+
+    fn left(&self) -> Duration {
+        let left = self.limit.saturating_sub(self.began.elapsed());
+        left.min(self.connection.sender.limit().unwrap_or(left))
+    }
+
+    fn is_watch(&self) -> bool {
+        self.request.target.starts_with(watch::PATH)
+    }
+
+    fn prepare(&mut self) -> Result<(), Error> {
+        let connection = self.connection;
+        if connection.serves_application() && self.request.target.len() > MAX_TARGET_BYTES {
+            return Err(Error::local(
+                ErrorKind::InvalidInput,
+                "the key or prefix is too long",
+            ));
+        }
+        if connection.roster.lock().order.is_empty() {
+            match connection.endpoints() {
+                [only] => connection.prefer(only),
+                _ => drop(connection.roll_call(Wait::Brief)?),
+            }
+            self.began = Instant::now();
+        }
+        Ok(())
+    }
+
+    fn run<T: DeserializeOwned>(&mut self) -> Result<Answer<T>, Error> {
+        self.prepare()?;
+        let connection = self.connection;
+        let (mut refusal, mut has_told) = (None, false);
+        loop {
+            let (mut failures, is_hurried) = (Vec::new(), self.hurried_wait().is_some());
+            for endpoint in connection.by_preference() {
+                match self.attempt(&endpoint) {
+                    Err(error) if self.another_node_may_serve(&error) => {
+                        if error.is_no_answer() {
+                            connection.roster.lock().note_silence(&endpoint);
+                        }
+                        self.is_in_doubt |= error.may_have_happened();
+                        failures.push(error);
+                    }
+                    Err(error) if matches!(error.cause, Cause::Clusters(_)) => return Err(error),
+                    answered => {
+                        connection.prefer(&endpoint);
+                        return answered;
+                    }
+                }
+                if connection.sender.is_past_deadline() {
+                    break;
+                }
+            }
+            // If time has run out during this round, the reason is that of the round before.
+            if self.left().is_zero() {
+                failures.extend(refusal.take());
+            }
+            let is_cut_short = is_hurried && self.is_in_doubt;
+            let is_patient =
+                self.retries.is_patient || connection.serves_application() || is_cut_short;
+            let error = self.most_informative(failures);
+            let is_refusal = matches!(error.status(), Some(502..=504));
+            let is_temporary = is_refusal || is_patient && error.is_no_answer();
+            if !is_temporary || self.left() < PAUSE {
+                return Err(error);
+            }
+            if let Caller::Command {
+                is_hopeless,
+                notice,
+            } = connection.caller
+                && self.began.elapsed() > RETRY_NOTICE_DELAY
+            {
+                if is_hopeless(&error) {
+                    return Err(error);
+                }
+                if !has_told && (is_refusal || self.idempotency_key.is_some()) {
+                    has_told = true;
+                    notice(error.clone(), self.limit);
+                }
+            }
+            // If no node has answered, all may just be slow.
+            self.check_wait = if is_refusal {
+                Wait::Brief
+            } else {
+                self.hurried_wait().unwrap_or(self.retries.wait)
+            };
+            refusal = is_refusal.then_some(error);
+            sleep(PAUSE);
+            if let Some(before_retry) = self.retries.before_retry {
+                before_retry();
+            }
+        }
+    }
+
+    fn attempt<T: DeserializeOwned>(&mut self, endpoint: &str) -> Result<Answer<T>, Error> {
+        let mut sender = self.connection.sender.clone();
+        sender.timeout = sender.timeout.map(|_| self.left());
+        let wait = self.hurried_wait().unwrap_or_else(|| self.usual_wait());
+        self.attempts += 1;
+        let roster = self.connection.roster.lock();
+        let needs_check = roster.order.len() > 1 && !roster.checked.contains(endpoint);
+        drop(roster);
+        if needs_check {
+            let status = sender.ask(endpoint, STATUS, self.check_wait);
+            self.connection.note(endpoint, &status)?;
+            if let Some(error) = status.err().filter(Error::is_retryable) {
+                return Err(error.with_doubt(Doubt::None));
+            }
+        }
+        let response = sender.send(endpoint, self.request, self.idempotency_key, wait)?;
+        // A node's "nothing was done" may come through a proxy that has tried another node first.
+        let may_hide_attempt =
+            self.connection.serves_application() && response.status().is_server_error();
+        match Answer::parse(endpoint, self.request, response) {
+            Err(error) if may_hide_attempt => Err(error.with_doubt(Doubt::ThisAttempt)),
+            answer => answer,
+        }
+    }
+
+    /// Watches and applications cut their early attempts short, even with a single endpoint. That may
+    /// be a proxy, whose healthy nodes answer the liveness probes while a hung node has the request.
+    /// Later attempts get the usual time, because the whole cluster may be slow.
+    fn hurried_wait(&self) -> Option<Wait> {
+        let brief = if self.is_watch() {
+            BRIEF_TIMEOUT
+        } else if self.connection.serves_application() && self.retries.wait == Wait::Normal {
+            self.connection.sender.brief
+        } else {
+            return None;
+        };
+        let mut limits = [brief, 2 * brief].into_iter();
+        limits
+            .find(|limit| self.began.elapsed() < *limit)
+            .map(Wait::AtMost)
+    }
+
+    /// A node that is alive may be cut off, or wait for its disk. Only the first attempt is cut short
+    /// for that. A command for the leader never is, because it takes equally long through every node.
+    fn usual_wait(&self) -> Wait {
+        let is_quick = self.retries.wait == Wait::Normal
+            && (self.request.method == "GET" || self.idempotency_key.is_some());
+        if is_quick && self.attempts == 0 && self.connection.roster.lock().checked.len() > 1 {
+            return Wait::Brief;
+        }
+        self.retries.wait
+    }
+
+    fn another_node_may_serve(&self, error: &Error) -> bool {
+        if let Cause::Clusters(_) = error.cause {
+            return self.connection.serves_application();
+        }
+        // Each node has its own configuration of tokens.
+        error.is_retryable() || error.kind == ErrorKind::Denied || self.cannot_watch(error)
+    }
+
+    /// Whether the node is too old for this watch, has restarted, or is full.
+    fn cannot_watch(&self, error: &Error) -> bool {
+        self.is_watch() && matches!(error.status(), Some(404 | 410 | 429))
+    }
+
+    /// The error to report if all nodes have failed. An error status says most, and silence least. A
+    /// node that knows the token has the better reason, and may serve after an election.
+    fn most_informative(&self, mut failures: Vec<Error>) -> Error {
+        failures.sort_by_key(|error| {
+            let is_denied = error.kind == ErrorKind::Denied;
+            (
+                error.status().is_none(),
+                is_denied,
+                self.cannot_watch(error),
+            )
+        });
+        let mut silent = Vec::new();
+        for failure in failures {
+            match failure.cause {
+                Cause::NoAnswer(why) => silent.extend(why),
+                _ => return failure,
+            }
+        }
+        Error::new(Cause::NoAnswer(silent))
+    }
+}

@@ -1,0 +1,15 @@
+//! How requests reach the nodes. This module is public only for `aspenctl` of the same release. Like
+//! every item that the documentation hides, it may change in any release.
+
+pub mod cause;
+pub mod connection;
+mod dial;
+mod liveness;
+pub mod request;
+mod roster;
+pub mod tls;
+pub mod token;
+
+pub use crate::builder::is_url;
+pub use crate::lock::{LOST_AT, Loss};
+pub use crate::watch::POLL_SECONDS;

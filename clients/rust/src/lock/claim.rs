@@ -1,0 +1,128 @@
+//! The writes of a lock's key, and the wait for its present holder.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::lease::{LOST_AT, RENEW_AT};
+use crate::batch::whole_seconds;
+use crate::client::{Written, key_path};
+use crate::internal::cause::{Cause, Doubt};
+use crate::internal::connection::PAUSE;
+use crate::internal::request::{HttpRequest, Wait};
+use crate::{Client, Error, ErrorKind, Watch};
+
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) client: Client,
+    pub(super) key: String,
+    /// The key's value: the host, the process ID and a random number.
+    pub(super) holder: String,
+    ttl_seconds: u64,
+}
+
+/// A write of the key that the cluster has confirmed.
+pub(super) struct Confirmed {
+    pub(super) index: u64,
+    /// When its first attempt was sent.
+    pub(super) sent: Instant,
+}
+
+impl Claim {
+    pub(super) fn new(client: &Client, key: &str, ttl: Duration) -> Self {
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+        let host = host.as_deref().map_or("unknown", str::trim);
+        let (process, random) = (std::process::id(), rand::random::<u64>());
+        Self {
+            client: client.clone(),
+            key: key.to_owned(),
+            holder: format!("{host} {process} {random:016x}"),
+            // A node refuses far less than this, and no deadline overflows.
+            ttl_seconds: whole_seconds(ttl).min(u32::MAX.into()),
+        }
+    }
+
+    pub(super) fn part_of_ttl(&self, part: f64) -> Duration {
+        Duration::from_secs(self.ttl_seconds).mul_f64(part)
+    }
+
+    /// Renews the key on one `endpoint`, or on whichever answers. A renewal that comes twice, or after
+    /// the release, does no harm.
+    pub(super) fn renew(&self, endpoint: Option<&str>) -> Result<Confirmed, Error> {
+        self.write(Some(&self.holder), endpoint)
+    }
+
+    fn write(&self, expect: Option<&str>, endpoint: Option<&str>) -> Result<Confirmed, Error> {
+        let (sent, connection) = (Instant::now(), self.client.timed());
+        let path = key_path(&self.key)?;
+        let body = json!({ "value": self.holder, "expect": expect, "ttl": self.ttl_seconds });
+        let request = HttpRequest::post(&path, Some(&body));
+        let Written { index, .. } = match endpoint {
+            Some(endpoint) => connection.sender.ask(endpoint, request, Wait::Normal)?,
+            None => connection.write(request)?,
+        };
+        Ok(Confirmed { index, sent })
+    }
+
+    /// `None` if another holds the lock.
+    fn try_acquire(&self) -> Result<Option<Confirmed>, Error> {
+        let is_older = |write: &Confirmed, part| write.sent.elapsed() >= self.part_of_ttl(part);
+        let taken = match self.write(None, None) {
+            // After a slow attempt, little may be left of the TTL.
+            Ok(write) if is_older(&write, RENEW_AT) => self
+                .renew(None)
+                .map_err(|error| error.with_doubt(Doubt::ThisAttempt)),
+            taken => taken,
+        };
+        match taken {
+            Err(error) if error.kind == ErrorKind::Conflict => Ok(None),
+            Ok(write) if is_older(&write, LOST_AT) => {
+                Err(Error::new(Cause::TooSlow).with_doubt(Doubt::ThisAttempt))
+            }
+            taken => taken.map(Some),
+        }
+    }
+
+    /// `None` if another still holds the lock after `wait`.
+    pub(super) fn acquire(&self, wait: Duration) -> Result<Option<Confirmed>, Error> {
+        let began = Instant::now();
+        let left = || wait.saturating_sub(began.elapsed());
+        let mut taken = self.try_acquire()?;
+        while taken.is_none() && !left().is_zero() {
+            // Before the attempt, so that no release is missed.
+            let watch = self.unless_outage(self.client.watch_key(&self.key))?;
+            taken = self.try_acquire()?;
+            if let (None, Some(watch)) = (&taken, watch) {
+                self.unless_outage(wait_for_removal(watch, left))?;
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Replaces the error of a watch by a pause: without a watch, attempts are polls. But an application
+    /// learns of an outage that has used up its time limit.
+    fn unless_outage<T>(&self, watched: Result<T, Error>) -> Result<Option<T>, Error> {
+        match watched {
+            Ok(value) => Ok(Some(value)),
+            Err(error) if error.is_retryable() && self.client.connection.serves_application() => {
+                Err(error)
+            }
+            Err(_) => {
+                sleep(PAUSE);
+                Ok(None)
+            }
+        }
+    }
+}
+
+fn wait_for_removal(mut watch: Watch, left: impl Fn() -> Duration) -> Result<(), Error> {
+    while !left().is_zero()
+        && let Some(event) = watch.poll(left())?
+    {
+        if event.changes.iter().any(|change| change.value.is_none()) {
+            break;
+        }
+    }
+    Ok(())
+}

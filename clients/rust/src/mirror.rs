@@ -1,0 +1,175 @@
+//! The keys with a prefix as they were at one moment, and a copy that follows them.
+//!
+//! Each page of a listing shows the keys at its own index. Applying all changes from the oldest
+//! page's index to the newest page's brings every page to the same moment.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use crate::internal::connection::PAUSE;
+use crate::{Change, Client, Error, ErrorKind, Watch};
+
+/// The keys with a prefix at one moment, so never with half a batch. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    index: u64,
+    values: Arc<BTreeMap<String, String>>,
+}
+
+/// A local copy of the keys with a prefix. It advances only while you poll it or iterate over it.
+///
+/// As an iterator, a mirror first yields the present keys, then blocks until they are written again, and
+/// never ends. Several writes may arrive as one snapshot. If the nodes no longer have the changes that
+/// it needs, as after a restore, the mirror reads all keys again. After an error, it continues where it was.
+#[derive(Debug)]
+#[must_use]
+pub struct Mirror {
+    client: Client,
+    prefix: String,
+    watch: Watch,
+    current: Snapshot,
+    /// Whether `poll` has yet to return `current`.
+    is_new: bool,
+}
+
+impl Client {
+    /// Reads all keys with a prefix as they were at one moment during the call. The time limit applies
+    /// to each page.
+    pub fn snapshot(&self, prefix: &str) -> Result<Snapshot, Error> {
+        Ok(self.mirror(prefix)?.current)
+    }
+
+    /// Takes a [`snapshot`](Self::snapshot), and follows the changes from there.
+    pub fn mirror(&self, prefix: &str) -> Result<Mirror, Error> {
+        let sender = self.timed().sender;
+        loop {
+            match Mirror::read(self, prefix) {
+                Err(error)
+                    if error.kind == ErrorKind::HistoryGone && sender.limit() > Some(PAUSE) =>
+                {
+                    sleep(PAUSE)
+                }
+                mirror => return mirror,
+            }
+        }
+    }
+}
+
+impl Snapshot {
+    /// The snapshot includes all writes up to this index, and no later one.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// The value of a key. The key includes the prefix.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.values.get(key).map(String::as_str)
+    }
+
+    /// All values, by their keys.
+    #[must_use]
+    pub fn values(&self) -> &BTreeMap<String, String> {
+        &self.values
+    }
+}
+
+impl Mirror {
+    fn read(client: &Client, prefix: &str) -> Result<Self, Error> {
+        let (mut values, mut after) = (BTreeMap::new(), None::<String>);
+        let (mut oldest, mut newest) = (u64::MAX, 0);
+        loop {
+            let page = client.page(prefix, after.as_deref())?;
+            let index = page.index.ok_or_else(|| {
+                let why = "a listing has no Aspen-Index header; does a proxy remove it?";
+                Error::local(ErrorKind::Configuration, why)
+            })?;
+            (oldest, newest) = (oldest.min(index), newest.max(index));
+            values.extend(
+                page.body
+                    .pairs
+                    .into_iter()
+                    .map(|pair| (pair.key, pair.value)),
+            );
+            after = page.body.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        let mut mirror = Self {
+            client: client.clone(),
+            prefix: prefix.to_owned(),
+            watch: Watch::new(client, "prefix", prefix).after(oldest),
+            current: Snapshot {
+                index: oldest,
+                values: Arc::new(values),
+            },
+            is_new: true,
+        };
+        mirror.catch_up(newest)?;
+        Ok(mirror)
+    }
+
+    fn catch_up(&mut self, index: u64) -> Result<(), Error> {
+        let sender = self.client.timed().sender;
+        while self.current.index < index {
+            let before = self.current.index;
+            self.advance(Duration::ZERO)?;
+            // After a failover, the node may be behind the one that served the last page.
+            if self.current.index <= before {
+                if sender.is_past_deadline() {
+                    let why = format!("the node has not reached index {index} in time");
+                    return Err(Error::local(ErrorKind::Unavailable, why));
+                }
+                sleep(PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    fn advance(&mut self, wait: Duration) -> Result<(), Error> {
+        self.watch.fill(wait)?;
+        for event in self.watch.pending.drain(..) {
+            let values = Arc::make_mut(&mut self.current.values);
+            for Change { key, value } in event.changes {
+                match value {
+                    Some(value) => values.insert(key, value),
+                    None => values.remove(&key),
+                };
+            }
+            self.is_new = true;
+        }
+        self.current.index = self.watch.index();
+        Ok(())
+    }
+
+    /// The keys as of the last poll. No node is asked.
+    #[must_use]
+    pub fn current(&self) -> &Snapshot {
+        &self.current
+    }
+
+    /// The next snapshot, or `None` if no key is written within `wait`. It waits as [`Watch::poll`] does.
+    pub fn poll(&mut self, wait: Duration) -> Result<Option<Snapshot>, Error> {
+        if !self.is_new {
+            match self.advance(wait) {
+                Err(error) if error.kind == ErrorKind::HistoryGone => {
+                    *self = self.client.mirror(&self.prefix)?
+                }
+                advanced => advanced?,
+            }
+        }
+        Ok(std::mem::take(&mut self.is_new).then(|| self.current.clone()))
+    }
+}
+
+impl Iterator for Mirror {
+    type Item = Result<Snapshot, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.poll(Duration::MAX).transpose()
+    }
+}

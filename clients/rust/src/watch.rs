@@ -1,0 +1,181 @@
+//! Follows changes by long polls, on whichever node answers.
+//!
+//! The position advances only with a complete response, and a node never splits a write over two
+//! responses. So a failure causes neither a gap nor a duplicate.
+
+use std::collections::VecDeque;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+
+use crate::internal::connection::{PAUSE, Retries};
+use crate::internal::request::{HttpRequest, encoded};
+use crate::{Client, Error, ErrorKind};
+
+pub(crate) const PATH: &str = "/api/watch";
+
+/// How long a poll waits: less than the silence after which the client asks another node. The example
+/// for nginx recognizes polls by this number.
+pub const POLL_SECONDS: u64 = 1;
+pub(crate) const ONE_POLL: Duration = Duration::from_secs(POLL_SECONDS);
+
+/// All that one write has changed among the watched keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event {
+    /// The index of the write. A later write has a larger one.
+    pub index: u64,
+    /// At least one change.
+    pub changes: Vec<Change>,
+}
+
+/// A key that was set, was deleted, or has expired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Change {
+    /// The whole key, including the prefix.
+    pub key: String,
+    /// The new value, or `None` if the key is gone.
+    pub value: Option<String>,
+}
+
+/// The writes to some keys, each once and in order.
+///
+/// As an iterator, a watch blocks until the next write, and never ends. After an error, it continues
+/// where it was. It never skips a write, so [`ErrorKind::HistoryGone`] repeats.
+#[derive(Debug)]
+#[must_use]
+pub struct Watch {
+    client: Client,
+    target: String,
+    /// All writes up to this index are returned or `pending`.
+    fetched: u64,
+    pub(crate) pending: VecDeque<Event>,
+    has_failed: bool,
+}
+
+#[derive(Deserialize)]
+struct Changes {
+    index: u64,
+    changes: Vec<ChangedKey>,
+}
+
+#[derive(Deserialize)]
+struct ChangedKey {
+    key: String,
+    value: Option<String>,
+    index: u64,
+}
+
+impl Client {
+    /// Watches the keys with a prefix, from now on.
+    pub fn watch(&self, prefix: &str) -> Result<Watch, Error> {
+        Watch::new(self, "prefix", prefix).starting_now()
+    }
+
+    /// Watches a single key, from now on.
+    pub fn watch_key(&self, key: &str) -> Result<Watch, Error> {
+        Watch::new(self, "key", key).starting_now()
+    }
+}
+
+impl Watch {
+    /// `filter` is `prefix` or `key`.
+    pub(crate) fn new(client: &Client, filter: &str, text: &str) -> Self {
+        Self {
+            client: client.clone(),
+            target: format!("{PATH}?{filter}={}", encoded(text)),
+            fetched: 0,
+            pending: VecDeque::new(),
+            has_failed: false,
+        }
+    }
+
+    fn starting_now(self) -> Result<Self, Error> {
+        let target = format!("{}&wait=0", self.target);
+        let now: Changes = self.client.timed().get(&target)?.body;
+        Ok(self.after(now.index))
+    }
+
+    /// Continues with the writes after `index`, such as that of a [`Snapshot`](crate::Snapshot).
+    pub fn after(mut self, index: u64) -> Self {
+        self.fetched = index;
+        self.pending.clear();
+        self
+    }
+
+    /// The index up to which the watch has returned all writes. Another watch can continue
+    /// [`after`](Self::after) it.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        let next = self.pending.front();
+        next.map_or(self.fetched, |event| event.index.saturating_sub(1))
+    }
+
+    /// The next write, or `None` if there is none within `wait`, which is rounded up to whole seconds.
+    /// While no node answers, the call can take longer by the client's time limit.
+    pub fn poll(&mut self, wait: Duration) -> Result<Option<Event>, Error> {
+        self.fill(wait)?;
+        Ok(self.pending.pop_front())
+    }
+
+    /// Polls until a write is pending, or `wait` is over.
+    pub(crate) fn fill(&mut self, wait: Duration) -> Result<(), Error> {
+        let began = Instant::now();
+        while self.pending.is_empty() {
+            // A loop that only logs its errors must not flood the nodes.
+            if self.has_failed {
+                sleep(PAUSE);
+            }
+            let fetched = self.fetch(if wait.is_zero() { wait } else { ONE_POLL });
+            self.has_failed = fetched.is_err();
+            fetched?;
+            if began.elapsed() >= wait {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn fetch(&mut self, wait: Duration) -> Result<(), Error> {
+        let target = format!(
+            "{}&after={}&wait={}",
+            self.target,
+            self.fetched,
+            wait.as_secs()
+        );
+        let retries = Retries {
+            is_patient: true,
+            ..Retries::default()
+        };
+        let connection = self.client.timed_with_extra(wait);
+        let Changes { index, changes } = match connection.ask(HttpRequest::get(&target), retries) {
+            // The filter was accepted before, so the cluster has no such index: its data was replaced.
+            Err(error) if error.code() == Some("bad_request") => {
+                return Err(error.with_kind(ErrorKind::HistoryGone));
+            }
+            answer => answer?.body,
+        };
+        self.fetched = index;
+        for ChangedKey { key, value, index } in changes {
+            let change = Change { key, value };
+            match self.pending.back_mut() {
+                Some(event) if event.index == index => event.changes.push(change),
+                _ => self.pending.push_back(Event {
+                    index,
+                    changes: vec![change],
+                }),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Iterator for Watch {
+    type Item = Result<Event, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.poll(Duration::MAX).transpose()
+    }
+}
