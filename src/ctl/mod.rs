@@ -47,7 +47,8 @@ use crate::typed::{quantity, standard_stream};
 ///
 /// By default, aspenctl connects to the node on this machine. To reach other nodes, list them in
 /// $ASPENCTL_ENDPOINTS (separated by commas or spaces), or with --endpoint, which takes precedence.
-/// If a node does not respond, aspenctl tries the next.
+/// For those nodes, $ASPENCTL_TOKEN_FILE and $ASPENCTL_CACERT are the defaults of --token-file and
+/// --cacert. If a node does not respond, aspenctl tries the next.
 #[derive(Debug, Parser)]
 #[command(name = "aspenctl", version, after_help = help::FOOTER, with_grouped_help())]
 pub struct CtlArguments {

@@ -52,6 +52,7 @@ impl Client {
         connection: &ConnectionOptions,
         environment: ReadEnvironment,
     ) -> Result<Self, CtlError> {
+        let connection = &endpoints::with_variables(connection);
         Self::for_endpoints(Endpoints::of(connection, environment)?, connection)
     }
 

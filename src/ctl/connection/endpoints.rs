@@ -84,6 +84,19 @@ impl Endpoints {
     }
 }
 
+/// Adds the files that the environment names. They belong to named endpoints, so they must not replace
+/// the token or the CA of the node on this machine.
+pub(super) fn with_variables(connection: &ConnectionOptions) -> ConnectionOptions {
+    let mut options = connection.clone();
+    if !Endpoints::are_local(connection) {
+        // As an absolute path, `-` does not consume standard input. An empty path has no such form.
+        let path = |name| std::path::absolute(std::env::var_os(name)?).ok();
+        options.cacert = options.cacert.or_else(|| path("ASPENCTL_CACERT"));
+        options.token_file = options.token_file.or_else(|| path("ASPENCTL_TOKEN_FILE"));
+    }
+    options
+}
+
 /// The lists of endpoints on the command line, or else in the environment.
 fn named_lists(connection: &ConnectionOptions) -> Vec<String> {
     let mut lists = with_those_before_the_command(&connection.endpoints);
