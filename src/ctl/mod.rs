@@ -105,7 +105,7 @@ enum CtlCommand {
     Get(keys::GetOptions),
     /// Set a key
     ///
-    /// Exits 1 if the condition of --expect or --expect-absent fails.
+    /// Exits 1 if the condition of --expect, --expect-file or --expect-absent fails.
     Put(keys::PutOptions),
     /// Delete a key, or all keys with a prefix
     ///
@@ -362,6 +362,16 @@ fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError>
     let connection = &arguments.connection;
     let files = connection.token_file.iter().chain(&connection.cacert);
     let by_options = files.filter(|path| standard_stream::is_input(path)).count();
+    if let CtlCommand::Put(keys::PutOptions { expect_file, .. })
+    | CtlCommand::Delete(keys::DeleteOptions { expect_file, .. }) = &arguments.command
+        && expect_file
+            .as_deref()
+            .is_some_and(standard_stream::is_input)
+        && (by_command || by_options > 0)
+    {
+        let why = "standard input is named twice; give --expect-file a file";
+        return Err(CtlError::Usage(why.to_owned()));
+    }
     if by_options + usize::from(by_command) > 1 {
         let why = "standard input is named twice; give --token-file and --cacert a file";
         return Err(CtlError::Usage(why.to_owned()));

@@ -171,6 +171,31 @@ fn a_lost_lock_or_a_signal_ends_all_processes_of_the_command() {
 }
 
 #[test(slow)]
+fn a_value_that_ends_with_a_newline_can_be_expected_from_a_file() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let shell = Shell::on(&cluster);
+    let manual = include_str!("../../docs/get-started/coming-from-etcd.md");
+    for (script, code) in [
+        ("echo red | aspenctl put color -", 0),
+        ("aspenctl put color x --expect red 2>hinted", 1),
+        ("aspenctl put color x --expect blue 2>plain", 1),
+        ("aspenctl put color x --expect-file missing", 66),
+        ("aspenctl put color x --expect-file /dev/zero", 65),
+        ("echo red | aspenctl put color - --expect-file -", 64),
+        (common::manual::block(manual, "--expect-file"), 0),
+        ("aspenctl delete color --expect-file old", 1),
+        (
+            "aspenctl get --raw color | aspenctl delete color --expect-file -",
+            0,
+        ),
+    ] {
+        assert_eq!(shell.start(script).code(), code, "{script}");
+    }
+    assert!(shell.lines("hinted").concat().contains("--expect-file"));
+    assert!(!shell.lines("plain").concat().contains("--expect-file"));
+}
+
+#[test(slow)]
 fn a_watch_on_a_node_that_is_cut_off_ends_with_an_error() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "k", "v");

@@ -1,6 +1,7 @@
 //! Commands for keys and their values. They return `false`, which means exit code 1, if there is no
 //! such key, or if it does not hold what was expected.
 
+use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Read as _, Write};
 use std::path::{Path, PathBuf};
 
@@ -52,8 +53,11 @@ pub(crate) struct PutOptions {
     /// Only if the key holds this value
     #[arg(long, value_name = "OLD", allow_hyphen_values = true)]
     expect: Option<String>,
+    /// Only if the key holds exactly what this file holds; - is standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "expect", value_parser = visible_path())]
+    pub(crate) expect_file: Option<PathBuf>,
     /// Only if the key does not exist
-    #[arg(long, conflicts_with = "expect")]
+    #[arg(long, conflicts_with_all = ["expect", "expect_file"])]
     expect_absent: bool,
 }
 
@@ -78,6 +82,9 @@ pub(crate) struct DeleteOptions {
         allow_hyphen_values = true
     )]
     expect: Option<String>,
+    /// Only if the key holds exactly what this file holds; - is standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prefix", "expect"], value_parser = visible_path())]
+    pub(crate) expect_file: Option<PathBuf>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -150,14 +157,39 @@ pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<b
     Ok(true)
 }
 
-fn report_conflict(key: &str, json: bool) -> Result<bool, CtlError> {
+fn report_conflict(
+    client: &Client,
+    key: &str,
+    expected: Option<&str>,
+    json: bool,
+) -> Result<bool, CtlError> {
     if json {
         output::json(&json!({ "key": key, "conflict": true }))?;
     }
     output::stderr_line(&format!(
         "aspenctl: {key:?} does not hold what was expected; nothing was changed"
     ));
+    if let Some(expected) = expected
+        && differs_only_in_final_newlines(client, key, expected)
+    {
+        output::stderr_line(
+            "aspenctl: the values differ only in the newlines at their end, which $(...) removes; \
+             save the value with `aspenctl get --raw KEY >FILE`, and use --expect-file FILE",
+        );
+    }
     Ok(false)
+}
+
+/// Asks only the node that has just answered, because a hint is not worth a wait.
+fn differs_only_in_final_newlines(client: &Client, key: &str, expected: &str) -> bool {
+    let Some(endpoint) = client.by_preference().into_iter().next() else {
+        return false;
+    };
+    let read = client.ask_briefly(&endpoint, HttpRequest::get(&key_path(key)));
+    let newlines = ['\r', '\n'];
+    read.is_ok_and(|KeyValue { value, .. }| {
+        value != expected && value.trim_end_matches(newlines) == expected.trim_end_matches(newlines)
+    })
 }
 
 fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
@@ -170,14 +202,17 @@ fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
 
 pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<bool, CtlError> {
     let value = match options.value.as_str() {
-        "-" => value_from_input()?,
+        "-" => read_value(Path::new("-"))?,
         given => given.to_owned(),
     };
-    let expect = Some(options.expect.clone()).filter(|old| old.is_some() || options.expect_absent);
+    let expected = expected_value(options.expect.as_deref(), options.expect_file.as_deref())?;
+    let expect = Some(expected.clone()).filter(|old| old.is_some() || options.expect_absent);
     let (key, ttl) = (&options.key, options.ttl);
     let body = json!(Set { value, expect, ttl });
     let written: Written = match client.write(HttpRequest::post(&key_path(key), Some(&body))) {
-        Err(error) if error.has_code("conflict") => return report_conflict(key, json),
+        Err(error) if error.has_code("conflict") => {
+            return report_conflict(client, key, expected.as_deref(), json);
+        }
         answered => answered?,
     };
     match json {
@@ -187,20 +222,34 @@ pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<b
     Ok(true)
 }
 
-/// All of standard input, byte for byte.
-fn value_from_input() -> Result<String, CtlError> {
-    let mut bytes = Vec::new();
-    let mut input = io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1);
-    let read = input.read_to_end(&mut bytes);
-    read.map_err(CtlError::file("read", Path::new("standard input")))?;
+fn expected_value(text: Option<&str>, file: Option<&Path>) -> Result<Option<String>, CtlError> {
+    match file {
+        Some(file) => read_value(file).map(Some),
+        None => Ok(text.map(str::to_owned)),
+    }
+}
+
+/// All of a file or of standard input, byte for byte.
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
+fn read_value(path: &Path) -> Result<String, CtlError> {
+    let (mut bytes, limit) = (Vec::new(), MAX_VALUE_BYTES as u64 + 1);
+    let (source, read) = if standard_stream::is_input(path) {
+        let read = io::stdin().take(limit).read_to_end(&mut bytes);
+        (Path::new("standard input"), read)
+    } else {
+        let read = File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+        (path, read)
+    };
+    read.map_err(CtlError::file("read", source))?;
+    let source = source.display();
     if bytes.len() > MAX_VALUE_BYTES {
         return Err(CtlError::Data(format!(
-            "standard input is too long: a value has at most {MAX_VALUE_BYTES} bytes"
+            "{source} is too long: a value has at most {MAX_VALUE_BYTES} bytes"
         )));
     }
     String::from_utf8(bytes).map_err(|error| {
         CtlError::Data(format!(
-            "a value is text, and byte {} of standard input is not UTF-8; pass binary data through \
+            "a value is text, and byte {} of {source} is not UTF-8; pass binary data through \
              base64, and UTF-16 or Windows-1252 through iconv",
             error.utf8_error().valid_up_to() + 1
         ))
@@ -256,12 +305,15 @@ pub(crate) fn delete(
         target: &key_path(key),
         body: None,
     };
-    let removed = match &options.expect {
+    let expected = expected_value(options.expect.as_deref(), options.expect_file.as_deref())?;
+    let removed = match &expected {
         Some(value) => delete_if(client, key, value),
         None => client.write(request),
     };
     let removed = match removed {
-        Err(error) if error.has_code("conflict") => return report_conflict(key, json),
+        Err(error) if error.has_code("conflict") => {
+            return report_conflict(client, key, expected.as_deref(), json);
+        }
         Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
