@@ -1,7 +1,8 @@
 //! A command, and all processes that it starts.
 //!
 //! They stay in this process's group, so that the terminal and job control work as without it. This
-//! process adopts their orphans, and must have no other children.
+//! process adopts their orphans, and must start no other children. Those that it has inherited through
+//! `exec`, such as a shell's `tee` for its log, get no signal, and nothing waits for them.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -11,6 +12,7 @@ use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use procfs::process::all_processes;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
@@ -24,6 +26,15 @@ pub(crate) struct ProcessTree {
     received: SignalsInfo<WithRawSiginfo>,
     /// A shell ends at a signal, and does not wait for its children.
     waits_for_all: bool,
+    /// The descendants of this process from before the command.
+    inherited: Vec<Descendant>,
+}
+
+#[derive(PartialEq)]
+struct Descendant {
+    id: Pid,
+    /// Tells it from a later process with the same ID.
+    started: u64,
 }
 
 impl ProcessTree {
@@ -38,6 +49,7 @@ impl ProcessTree {
             SignalsInfo::new(signals.filter(|n| ignored.unwrap_or(0) >> (n - 1) & 1 == 0))?;
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
         unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
+        let inherited = descendants(&[]);
         let command = Pid::from_raw(command.spawn()?.id().cast_signed());
         Ok(Self {
             command,
@@ -46,6 +58,7 @@ impl ProcessTree {
             last_received: None,
             received,
             waits_for_all: false,
+            inherited,
         })
     }
 
@@ -60,7 +73,7 @@ impl ProcessTree {
                     if received.si_code == nix::libc::SI_KERNEL => {}
                 Ok(Signal::SIGTERM) => self.signal(Signal::SIGTERM),
                 // Processes in the background of a shell ignore these, and will need SIGTERM.
-                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => signal_descendants(signal),
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => self.send_to_all(signal),
                 // The command may take it for a reload.
                 Ok(signal) if self.code.is_none() => drop(kill(self.command, signal)),
                 _ => {}
@@ -76,7 +89,10 @@ impl ProcessTree {
                 Ok(WaitStatus::Signaled(id, signal, _)) if id == self.command => {
                     (128 + signal as i32, Some(signal as i32))
                 }
-                Ok(WaitStatus::StillAlive) => return self.code.filter(|_| !self.waits_for_all),
+                Ok(WaitStatus::StillAlive) if self.code.is_some() && self.waits_for_others() => {
+                    return None;
+                }
+                Ok(WaitStatus::StillAlive) => return self.code,
                 Err(nix::Error::ECHILD) => return self.code.or(Some(1)),
                 _ => continue,
             };
@@ -90,29 +106,41 @@ impl ProcessTree {
     /// Sends a signal to all the processes.
     pub(crate) fn signal(&mut self, signal: Signal) {
         self.waits_for_all = true;
-        signal_descendants(signal);
+        self.send_to_all(signal);
+    }
+
+    fn send_to_all(&self, signal: Signal) {
+        for process in descendants(&self.inherited) {
+            // It may have ended meanwhile.
+            let _ = kill(process.id, signal);
+        }
+    }
+
+    /// Whether a child that still runs may be one to wait for. /proc can hide those of other users.
+    fn waits_for_others(&self) -> bool {
+        self.waits_for_all
+            && (self.inherited.is_empty() || !descendants(&self.inherited).is_empty())
     }
 }
 
-#[allow(clippy::disallowed_methods)] // /proc is on no disk
-fn signal_descendants(signal: Signal) {
-    let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut others = Vec::from_iter(all.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        let id = Pid::from_raw(name.parse().ok()?);
-        Some((
-            id,
-            Pid::from_raw(status_field(&name, "PPid:")?.parse().ok()?),
-        ))
-    }));
-    let mut parents = vec![Pid::this()];
+/// The descendants of this process, without the `excluded` ones and theirs.
+fn descendants(excluded: &[Descendant]) -> Vec<Descendant> {
+    let all = all_processes().into_iter().flatten().flatten();
+    let mut others = Vec::from_iter(all.filter_map(|process| process.stat().ok()));
+    let (mut found, mut parents) = (Vec::new(), vec![Pid::this()]);
     while let Some(parent) = parents.pop() {
-        for (child, _) in others.extract_if(.., |(_, its_parent)| *its_parent == parent) {
-            // It may have ended meanwhile.
-            let _ = kill(child, signal);
-            parents.push(child);
+        for stat in others.extract_if(.., |stat| stat.ppid == parent.as_raw()) {
+            let child = Descendant {
+                id: Pid::from_raw(stat.pid),
+                started: stat.starttime,
+            };
+            if !excluded.contains(&child) {
+                parents.push(child.id);
+                found.push(child);
+            }
         }
     }
+    found
 }
 
 #[allow(clippy::disallowed_methods)] // /proc is on no disk

@@ -196,6 +196,22 @@ fn a_value_that_ends_with_a_newline_can_be_expected_from_a_file() {
 }
 
 #[test(slow)]
+fn a_logger_that_aspenctl_inherits_gets_no_signal_and_records_the_clean_up() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let shell = Shell::on(&cluster);
+    shell.define(
+        "job",
+        "trap 'sleep 0.2; echo cleaned; exit 3' TERM; (echo begun; exec sleep 600) & wait",
+    );
+    let mut script =
+        shell.start("mkfifo pipe; (cat pipe | cat >log) & exec aspenctl lock k -- job >pipe");
+    shell.until_lines("log", 1);
+    kill(script.id(), Signal::SIGTERM).unwrap();
+    assert_eq!(script.code(), 3);
+    assert_eq!(shell.until_lines("log", 2), ["begun", "cleaned"]);
+}
+
+#[test(slow)]
 fn a_watch_on_a_node_that_is_cut_off_ends_with_an_error() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "k", "v");
