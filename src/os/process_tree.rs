@@ -7,15 +7,20 @@
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use procfs::process::all_processes;
+use procfs::process::{Process, all_processes};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+
+/// The signals by which a user or a service manager asks for an exit.
+const STOP_SIGNALS: [i32; 3] = [SIGINT, SIGQUIT, SIGTERM];
 
 pub(crate) struct ProcessTree {
     command: Pid,
@@ -41,12 +46,8 @@ impl ProcessTree {
     /// Call it on the main thread: the command is killed when the calling thread ends.
     pub(crate) fn start(mut command: Command) -> io::Result<Self> {
         prctl::set_child_subreaper(true)?;
-        // What `nohup` has set to be ignored must stay so.
-        let ignored =
-            status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
-        let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2].into_iter();
-        let received =
-            SignalsInfo::new(signals.filter(|n| ignored.unwrap_or(0) >> (n - 1) & 1 == 0))?;
+        let signals = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+        let received = SignalsInfo::new(not_ignored(&signals))?;
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
         unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
         let inherited = descendants(&[]);
@@ -103,6 +104,14 @@ impl ProcessTree {
         }
     }
 
+    /// Whether this process was asked to exit while the command ran.
+    pub(crate) fn is_stopping(&mut self) -> bool {
+        let pending = self.received.pending().map(|received| received.si_signo);
+        pending
+            .chain(self.last_received)
+            .any(|signal| STOP_SIGNALS.contains(&signal))
+    }
+
     /// Sends a signal to all the processes.
     pub(crate) fn signal(&mut self, signal: Signal) {
         self.waits_for_all = true;
@@ -143,15 +152,24 @@ fn descendants(excluded: &[Descendant]) -> Vec<Descendant> {
     found
 }
 
-#[allow(clippy::disallowed_methods)] // /proc is on no disk
-fn status_field(process: &str, name: &str) -> Option<String> {
-    let status = std::fs::read(format!("/proc/{process}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    Some(
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix(name))?
-            .trim()
-            .to_owned(),
-    )
+/// Lets Ctrl-C and SIGTERM end this process again. The handlers of a [`ProcessTree`] outlive it, and
+/// would swallow them.
+pub(crate) fn exit_at_stop_signals() {
+    for signal in not_ignored(&STOP_SIGNALS) {
+        // This fails only for an unknown signal.
+        let _ = signal_hook::flag::register_conditional_default(
+            signal,
+            Arc::new(AtomicBool::new(true)),
+        );
+    }
+}
+
+/// What `nohup` has set to be ignored must stay so.
+fn not_ignored(signals: &[i32]) -> impl Iterator<Item = i32> {
+    let stat = Process::myself().and_then(|process| process.stat());
+    let ignored = stat.map_or(0, |stat| stat.sigignore);
+    signals
+        .iter()
+        .copied()
+        .filter(move |signal| ignored >> (signal - 1) & 1 == 0)
 }

@@ -212,6 +212,28 @@ fn a_logger_that_aspenctl_inherits_gets_no_signal_and_records_the_clean_up() {
 }
 
 #[test(slow)]
+fn ctrl_c_ends_a_lock_that_no_node_can_release() {
+    let mut cluster = Cluster::all(&["sqlite"]);
+    let shell = Shell::on(&cluster);
+    shell.define(
+        "job",
+        "echo >>begun; until [ -e $1.end ]; do sleep 0.1; done",
+    );
+    let scripts = ["running", "releasing"].map(|name| {
+        let lock = format!("aspenctl --timeout 1d lock {name} --ttl 1d -- job {name}");
+        shell.start(&format!("exec env --default-signal {lock} 2>{name}"))
+    });
+    shell.until_lines("begun", 2);
+    cluster.kill(1);
+    std::fs::write(shell.dir.join("releasing.end"), "").unwrap();
+    assert!(shell.until_lines("releasing", 1)[0].contains("trying for"));
+    for mut script in scripts {
+        kill(script.id(), Signal::SIGINT).unwrap();
+        assert_eq!(script.0.wait().unwrap().signal(), Some(2));
+    }
+}
+
+#[test(slow)]
 fn a_watch_on_a_node_that_is_cut_off_ends_with_an_error() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "k", "v");

@@ -20,7 +20,7 @@ use crate::ctl::connection::client::{Client, HttpRequest, failed_write};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::wire::api::answers::KeyValue;
-use crate::os::process_tree::ProcessTree;
+use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
 use crate::typed::quantity;
 
 /// The part of the TTL without a renewal after which the command gets SIGKILL. It gets SIGTERM at
@@ -58,11 +58,11 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
     command
         .args(&options.command[1..])
         .env("ASPENCTL_LOCK_INDEX", lock.fencing_token().to_string());
-    let mut signal = None;
+    let (mut signal, mut is_stopping) = (None, false);
     let code = match ProcessTree::start(command) {
         Ok(mut processes) => {
             let code = supervise(&lock, options, &mut processes)?;
-            signal = processes.ended_by;
+            (signal, is_stopping) = (processes.ended_by, processes.is_stopping());
             code
         }
         Err(error) => {
@@ -78,7 +78,13 @@ pub(crate) fn run(client: Client, options: &LockOptions) -> Result<u8, CtlError>
             }
         }
     };
-    match lock.release().map_err(failed_write) {
+    exit_at_stop_signals();
+    let released = if is_stopping {
+        lock.release_quickly()
+    } else {
+        lock.release()
+    };
+    match released.map_err(failed_write) {
         Ok(()) => {}
         Err(error) if error.has_code("conflict") && lock.renewed_at().elapsed() < options.ttl() => {
             return Err(CtlError::Transient(format!(
