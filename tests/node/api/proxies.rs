@@ -4,7 +4,7 @@
 //! on loopback refuses. Clients saw every restart of a node as 502. The proxies also retried writes
 //! that a killed node had applied, so a client got a conflict with its own value.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -23,6 +23,7 @@ use common::events::Events;
 use common::fixture::{Scratch, scratch};
 use common::load::OnDrop;
 use common::node::{request, reserved_address};
+use common::paths::ctl_program;
 use common::retrying::{clients, while_counting};
 use common::tls::secured;
 use common::{find, has};
@@ -316,6 +317,40 @@ fn a_watch_gets_each_change_as_it_happens(cluster: &mut Cluster, proxy: SocketAd
 fn behind_each_proxy_a_watch_gets_each_change_as_it_happens() {
     for behind in [behind_nginx, behind_haproxy, behind_caddy] {
         behind(a_watch_gets_each_change_as_it_happens);
+    }
+}
+
+fn watches_go_on_while_a_follower_hangs(cluster: &mut Cluster, proxy: SocketAddr) {
+    let leader = cluster.address(cluster.leader());
+    put(leader, "k", "0");
+    let mut watches = [(); 6].map(|()| {
+        let mut command = Command::new(ctl_program());
+        command.args(["watch", "--initial", &format!("--endpoint={proxy}")]);
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        (BufReader::new(child.stdout.take().unwrap()).lines(), child)
+    });
+    let mut all_print = |value: &str| {
+        for (lines, _) in &mut watches {
+            let mut lines = lines.map(Result::unwrap);
+            assert!(lines.any(|line| line.ends_with(value)), "a watch has ended");
+        }
+    };
+    all_print("0");
+    cluster.pause(cluster.followers()[0]);
+    for value in ["1", "2"] {
+        put(leader, "k", value);
+        all_print(value);
+    }
+    for (_, mut child) in watches {
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+}
+
+#[test(slow)]
+fn behind_each_proxy_watches_go_on_while_a_follower_hangs() {
+    for behind in [behind_nginx, behind_haproxy, behind_caddy] {
+        behind(watches_go_on_while_a_follower_hangs);
     }
 }
 
