@@ -11,6 +11,7 @@ mod problem_reports;
 mod python_example;
 mod replication;
 mod restore;
+mod rust_client;
 mod security;
 mod slow_links;
 mod small_disks;

@@ -1,0 +1,165 @@
+//! The client while nodes fail, and while others write.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use aspen_client::{Batch, Client, ErrorKind};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::load::OnDrop;
+use common::node::reserved_address;
+
+use super::{SECOND, client_of, ctl, failure};
+
+#[test(slow)]
+fn threads_count_exactly_and_a_watch_sees_each_step_while_leaders_hang_and_die() {
+    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    let client = client_of(&cluster);
+    let mut watch = client.watch("counter").unwrap();
+    let increment =
+        |old: Option<&str>| (old.unwrap_or("0").parse::<u32>().unwrap() + 1).to_string();
+    let mut seen = 0;
+    let mut count_during = |fault: &mut dyn FnMut()| {
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| {
+                    (0..10).for_each(|_| drop(client.update("counter", increment).unwrap()))
+                });
+            }
+            for (step, event) in watch.by_ref().take(30).enumerate() {
+                seen += 1;
+                assert_eq!(event.unwrap().changes[0].value, Some(seen.to_string()));
+                if step == 0 {
+                    fault();
+                }
+            }
+        });
+    };
+    let leader = cluster.leader();
+    count_during(&mut || cluster.pause(leader));
+    cluster.resume(leader);
+    let leader = cluster.leader();
+    count_during(&mut || drop(cluster.kill(leader)));
+    assert_eq!(client.get("counter").unwrap().unwrap(), "60");
+}
+
+#[test(slow)]
+fn a_snapshot_of_several_pages_never_holds_half_a_batch() {
+    let cluster = Cluster::all(&["sqlite"]);
+    let (client, stop) = (client_of(&cluster), AtomicBool::new(false));
+    for page in 0..2 {
+        let batch = (0..1000).fold(Batch::new(), |batch, n| {
+            batch.put(format!("m{page}/{n}"), "")
+        });
+        client.commit(&batch).unwrap();
+    }
+    client.put("a", "").unwrap();
+    assert_eq!(
+        client
+            .list("")
+            .map(Result::unwrap)
+            .filter(|entry| entry.value.is_empty())
+            .count(),
+        2001
+    );
+    std::thread::scope(|scope| {
+        let _stop = OnDrop(|| stop.store(true, Ordering::Relaxed));
+        // One key moves between the first page and the last.
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                for (from, to) in [("a", "z"), ("z", "a")] {
+                    client
+                        .commit(&Batch::new().delete(from).put(to, ""))
+                        .unwrap();
+                }
+            }
+        });
+        for snapshot in (0..15).flat_map(|_| client.mirror("").unwrap().take(2)) {
+            assert_eq!(snapshot.unwrap().values().len(), 2001);
+        }
+    });
+}
+
+#[test(slow)]
+fn after_a_restore_a_watch_reports_the_gap_and_a_mirror_reads_again() {
+    let (mut cluster, dir) = (Cluster::all(&["sqlite"]), scratch());
+    let node = cluster.address(1);
+    // With two endpoints, the client checks the cluster's ID, which a restore changes.
+    let endpoints = [node, reserved_address()].map(|address| address.to_string());
+    let client = Client::builder()
+        .endpoints(endpoints)
+        .timeout(10 * SECOND)
+        .build()
+        .unwrap();
+    let [backup, data] =
+        [dir.join("backup.db"), cluster.data(1)].map(|path| path.display().to_string());
+    client.put("kept", "1").unwrap();
+    assert_eq!(ctl(node, &["backup", &backup]), Some(0));
+    client.put("lost", "2").unwrap();
+    let (mut watch, mut mirror) = (client.watch("").unwrap(), client.mirror("").unwrap());
+    assert_eq!(mirror.next().unwrap().unwrap().get("lost"), Some("2"));
+
+    cluster.kill(1);
+    assert_eq!(
+        failure(mirror.next().unwrap()),
+        (ErrorKind::Unavailable, false)
+    );
+    std::fs::remove_dir_all(&data).unwrap();
+    let restore = [
+        "restore",
+        "--from",
+        &backup,
+        "--node-id=1",
+        "--data-dir",
+        &data,
+    ];
+    assert_eq!(ctl(node, &restore), Some(0));
+    common::client::wait_until_ready(cluster.start(1));
+    assert_eq!(
+        failure(watch.next().unwrap()),
+        (ErrorKind::HistoryGone, false)
+    );
+    let restored = mirror.next().unwrap().unwrap();
+    assert_eq!(Vec::from_iter(restored.values().keys()), ["kept"]);
+}
+
+#[test(slow)]
+fn a_call_ends_at_its_time_limit_and_only_a_sent_write_may_have_happened() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    for (address, is_sent) in [
+        (reserved_address(), false),
+        (silent.local_addr().unwrap(), true),
+    ] {
+        let builder = Client::builder().endpoints([address.to_string()]);
+        let client = builder.timeout(2 * SECOND).build().unwrap();
+        assert_eq!(
+            failure(client.put("k", "v")),
+            (ErrorKind::Unavailable, is_sent)
+        );
+        assert_eq!(failure(client.get("k")), (ErrorKind::Unavailable, false));
+    }
+}
+
+#[test(slow)]
+fn after_a_lost_response_only_a_conflict_proves_that_nothing_was_written() {
+    for (status, expected) in [
+        (401, (ErrorKind::Denied, true)),
+        (409, (ErrorKind::Conflict, false)),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Client::new([listener.local_addr().unwrap().to_string()]).unwrap();
+        let writer = std::thread::spawn(move || client.put("k", "v"));
+        let accept = || {
+            let (socket, _) = listener.accept().unwrap();
+            let mut lines = BufReader::new(&socket).lines().map(Result::unwrap);
+            let key = lines.find(|line| line.starts_with("idempotency-key"));
+            (key.unwrap(), socket)
+        };
+        let (first_key, _) = accept();
+        let (second_key, mut socket) = accept();
+        write!(socket, "HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n").unwrap();
+        assert_eq!(first_key, second_key);
+        assert_eq!(failure(writer.join().unwrap()), expected);
+    }
+}
