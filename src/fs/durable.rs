@@ -185,6 +185,18 @@ fn create(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.create(OFlag::O_RDWR, FILE_MODE)
 }
 
+/// Opens or creates a file that holds no data, and may be lost. So this has no crash point, and the name is
+/// not durable before [`fsync_parent`].
+pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
+    DirectoryEntry::of(path)?.open_or_create(OFlag::O_RDWR, FILE_MODE)
+}
+
+/// Makes the content of a file from [`open_or_create`] durable.
+pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
+    assert_may_wait();
+    file.sync_data()
+}
+
 /// Makes a file in `dir` that has no name. It is gone once it is closed, however the process ends.
 ///
 /// # Errors
@@ -255,7 +267,8 @@ pub fn create_spare(path: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Removes a file that `create_spare` made, if it exists. Not durable before [`fsync_parent`].
+/// Removes a file that `create_spare` or `open_or_create` made, if it exists. Not durable before
+/// [`fsync_parent`].
 ///
 /// # Errors
 /// When it is there and cannot be removed.

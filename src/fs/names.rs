@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 pub const STATE_MACHINE_REDB: &str = "state-machine.redb";
 /// The state machine, in SQLite.
 pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
+/// Says what the write-ahead log of the SQLite state machine must hold. A clean stop removes it.
+const APPLIED_FILE: &str = "state-machine.db.applied";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
 /// The write-ahead log of the Raft log. It is removed when the Raft log is closed cleanly.
@@ -188,6 +190,11 @@ pub fn raft_log_wal(log: &Path) -> PathBuf {
 #[must_use]
 pub fn sqlite_companions(database: &Path) -> [PathBuf; 3] {
     ["-wal", "-shm", "-journal"].map(|suffix| with_suffix(database, suffix))
+}
+
+/// See [`APPLIED_FILE`].
+pub(crate) fn applied_file(database: &Path) -> PathBuf {
+    database.with_file_name(APPLIED_FILE)
 }
 
 /// `database` and all that SQLite may have put beside it.

@@ -55,6 +55,7 @@ pub use self::live::{CatchUp, LiveEngine};
 pub use self::snapshot_file::inspect_snapshot;
 pub(crate) use self::snapshot_file::verify_snapshot;
 pub(crate) use self::snapshot_file::write as write_snapshot;
+pub(crate) use self::sqlite::failed_pages::without_row_check;
 pub use self::view::{Query, QueryResult};
 use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};

@@ -138,10 +138,14 @@ fn wait_until_paused(node: &mut Node) -> bool {
     }
 }
 
-/// The SHA-256 of every regular file in a directory, except SQLite's `-wal` and `-shm`.
+/// The SHA-256 of every regular file in a directory, except those that go with an open database.
 fn file_hashes(dir: &Path) -> BTreeSet<String> {
     let mut names = listing(dir);
-    names.retain(|name| !name.ends_with("-wal") && !name.ends_with("-shm"));
+    names.retain(|name| {
+        !["-wal", "-shm", ".applied"]
+            .iter()
+            .any(|end| name.ends_with(end))
+    });
     let paths = names.into_iter().map(|name| dir.join(name));
     let files = paths.filter(|path| path.symlink_metadata().unwrap().is_file());
     files.map(|path| read::sha256(&path)).collect()

@@ -43,6 +43,7 @@ fn assert_migrated(cluster: &Cluster, id: u64) {
         "state-machine.db",
         "state-machine.db-shm",
         "state-machine.db-wal",
+        "state-machine.db.applied",
         "state-machine.redb.backup-TIME",
     ];
     assert_eq!(names.lines().collect::<Vec<_>>(), kept, "node {id}");

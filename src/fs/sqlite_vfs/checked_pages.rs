@@ -4,22 +4,31 @@
 //! Invariants:
 //!
 //! - SQLite's own view of the header decides whether a file has the reserved bytes. So a checksum never
-//!   overwrites data, even if the header on the disk is corrupt or outdated.
+//!   overwrites data, even if the header on the disk is corrupt or outdated. If another program takes those
+//!   bytes away, the first page fails, and a connection that verifies its reads can write nothing.
 //! - A page gets its checksum once, when it leaves SQLite's cache. A checkpoint copies it unchanged, and so
 //!   never vouches for a page that the disk or another program has changed in the write-ahead log.
-//! - Only reads of the database are verified, not those of the write-ahead log.
+//! - Reads of the database and of the write-ahead log are verified alike.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CStr, c_int, c_void};
+use std::ptr::NonNull;
 
+use rusqlite::types::FromSql;
 use rusqlite::{Connection, ffi};
 
-use super::page_checksum::{self, CHECKSUM_AT, Checksum, PAGE_BYTES, Page, RESERVED_BYTES};
+use super::page_checksum::{self, CHECKSUM_AT, PAGE_BYTES, Page, RESERVED_BYTES};
 
 const MAIN: &CStr = c"main";
 /// The header of a frame in the write-ahead log. It begins with the number of the page that follows.
 const FRAME_HEADER_BYTES: i64 = 24;
+const WAL_HEADER_BYTES: i64 = 32;
+/// The index of the write-ahead log is mapped in regions. Each begins with the page numbers of its frames,
+/// but in the first one a header takes the place of some (<https://sqlite.org/walformat.html>).
+const REGION_BYTES: c_int = 32_768;
+const NUMBERS_PER_REGION: i64 = 4096;
+const NUMBERS_IN_HEADER: i64 = 34;
 /// Asks a file for its [`Wrapper`]. SQLite leaves the numbers above 100 to applications.
 const FCNTL_WRAPPER: c_int = 0x4173_7000;
 
@@ -42,6 +51,15 @@ pub(crate) enum OnMismatch {
     Record,
 }
 
+/// Where a page begins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Place {
+    Database(i64),
+    Wal(i64),
+}
+
+type ReservedBytes = [u8; RESERVED_BYTES];
+
 /// Reserves the bytes for the checksums in an empty database, and starts [writing](write_checksums) them.
 pub(crate) fn reserve(connection: &Connection) -> rusqlite::Result<()> {
     reserved_bytes(connection, MAIN, length(RESERVED_BYTES))?;
@@ -50,16 +68,7 @@ pub(crate) fn reserve(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Gives each page that `connection` writes a checksum. Call it again after a switch to WAL mode.
 pub(crate) fn write_checksums(connection: &Connection) -> rusqlite::Result<()> {
-    if wrap_database(connection, MAIN)?.is_none() {
-        return Ok(());
-    }
-    let mode: String = connection.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
-    if mode == "wal" {
-        let wal = file_of(connection, MAIN, ffi::SQLITE_FCNTL_JOURNAL_POINTER)?;
-        // SAFETY: the file is of `connection`, which no other thread uses.
-        unsafe { wrap(wal, |methods| methods.xWrite = Some(write_frame)) };
-    }
-    Ok(())
+    wrap_files(connection, MAIN).map(drop)
 }
 
 /// Verifies each page that `connection` reads from now on, of the database with the name `schema`. Returns
@@ -69,7 +78,7 @@ pub(crate) fn verify_reads(
     schema: &CStr,
     on_mismatch: OnMismatch,
 ) -> rusqlite::Result<bool> {
-    let Some(wrapper) = wrap_database(connection, schema)? else {
+    let Some(wrapper) = wrap_files(connection, schema)? else {
         return Ok(false);
     };
     wrapper.on_mismatch.set(on_mismatch);
@@ -78,8 +87,8 @@ pub(crate) fn verify_reads(
     Ok(true)
 }
 
-/// The pages that [`OnMismatch::Record`] has noted, each with the checksum of the content that was read.
-pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<u32, Checksum> {
+/// The pages that [`OnMismatch::Record`] has noted, each with the reserved bytes for the content that was read.
+pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<Place, ReservedBytes> {
     let file = file_of(connection, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER).ok();
     // SAFETY: the file is of `connection`, which no other thread uses.
     let wrapper = file.and_then(|file| unsafe { find_wrapper(file) });
@@ -87,33 +96,48 @@ pub(crate) fn take_mismatches(connection: &Connection) -> BTreeMap<u32, Checksum
 }
 
 /// Stores one result of [`take_mismatches`], through a `writer` of the same file. It changes only bytes
-/// that SQLite ignores, so it needs no lock, and a crash can at worst leave the checksum wrong.
-pub(crate) fn renew(writer: &Connection, page: u32, checksum: Checksum) -> rusqlite::Result<()> {
-    let file = file_of(writer, MAIN, ffi::SQLITE_FCNTL_FILE_POINTER)?;
-    let at = i64::from(page - 1) * PAGE_BYTES as i64 + CHECKSUM_AT as i64;
+/// that SQLite ignores, and keeps the checksum of a frame valid, so it needs no lock. The transaction that
+/// has read the page must still be open: that keeps other content out of its place.
+pub(crate) fn renew(
+    writer: &Connection,
+    place: Place,
+    bytes: &ReservedBytes,
+) -> rusqlite::Result<()> {
+    let (which, at) = match place {
+        Place::Database(at) => (ffi::SQLITE_FCNTL_FILE_POINTER, at),
+        Place::Wal(at) => (ffi::SQLITE_FCNTL_JOURNAL_POINTER, at),
+    };
+    let file = file_of(writer, MAIN, which)?;
     // SAFETY: the file is of `writer`, which no other thread uses.
     result_of(unsafe {
         find_wrapper(file).map_or(ffi::SQLITE_CORRUPT, |wrapper| {
-            wrapper.write(file, &checksum, at)
+            wrapper.write(file, bytes, at + CHECKSUM_AT as i64)
         })
     })
 }
 
-/// `None` if the database has no page checksums.
-fn wrap_database<'c>(
+/// Whether the database has page checksums, by the header that `connection` has read last.
+pub(crate) fn are_kept(connection: &Connection, schema: &CStr) -> rusqlite::Result<bool> {
+    Ok(
+        pragma::<c_int>(connection, schema, "page_size")? == length(PAGE_BYTES)
+            && reserved_bytes(connection, schema, -1)? == length(RESERVED_BYTES),
+    )
+}
+
+fn pragma<T: FromSql>(connection: &Connection, schema: &CStr, name: &str) -> rusqlite::Result<T> {
+    let sql = format!("PRAGMA {}.{name}", schema.to_string_lossy());
+    connection.query_row(&sql, [], |row| row.get(0))
+}
+
+/// Returns the wrapper of the database; `None` if that has no page checksums.
+fn wrap_files<'c>(
     connection: &'c Connection,
     schema: &CStr,
 ) -> rusqlite::Result<Option<&'c Wrapper>> {
-    let pragma = |name| {
-        let sql = format!("PRAGMA {}.{name}", schema.to_string_lossy());
-        connection.query_row(&sql, [], |row| row.get::<_, c_int>(0))
-    };
     // Makes SQLite read the header, and open the write-ahead log.
-    pragma("schema_version")?;
+    pragma::<c_int>(connection, schema, "schema_version")?;
     let file = file_of(connection, schema, ffi::SQLITE_FCNTL_FILE_POINTER)?;
-    if pragma("page_size")? != length(PAGE_BYTES)
-        || reserved_bytes(connection, schema, -1)? != length(RESERVED_BYTES)
-    {
+    if !are_kept(connection, schema)? {
         // SAFETY: the file is of `connection`, which no other thread uses.
         if page_checksum::is_hidden_by_corruption(unsafe { first_page(file) }) {
             result_of(ffi::SQLITE_CORRUPT)?;
@@ -121,13 +145,24 @@ fn wrap_database<'c>(
         return Ok(None);
     }
     // SAFETY: as above. The file stays open while the connection has this database.
-    Ok(unsafe {
-        wrap(file, |methods| {
+    let wrapper = unsafe {
+        wrap(file, file, |methods| {
             methods.xRead = Some(read_page);
             methods.xWrite = Some(write_page);
             methods.xDeviceCharacteristics = Some(device_characteristics);
         })
-    })
+    };
+    if wrapper.is_some() && pragma::<String>(connection, schema, "journal_mode")? == "wal" {
+        let wal = file_of(connection, schema, ffi::SQLITE_FCNTL_JOURNAL_POINTER)?;
+        // SAFETY: as above. SQLite closes the write-ahead log before its database.
+        unsafe {
+            wrap(wal, file, |methods| {
+                methods.xRead = Some(read_frame);
+                methods.xWrite = Some(write_frame);
+            });
+        }
+    }
+    Ok(wrapper)
 }
 
 /// Returns the number of reserved bytes, and then asks for `wanted` unless that is negative.
@@ -181,8 +216,10 @@ struct Wrapper {
     /// Comes first, so that the file's pointer to its methods points to the wrapper.
     methods: ffi::sqlite3_io_methods,
     original: &'static ffi::sqlite3_io_methods,
+    /// The file itself, or the database of a write-ahead log. Its wrapper verifies the pages of both.
+    database: File,
     on_mismatch: Cell<OnMismatch>,
-    mismatches: RefCell<BTreeMap<u32, Checksum>>,
+    mismatches: RefCell<BTreeMap<Place, ReservedBytes>>,
     is_in_checkpoint: Cell<bool>,
     /// The offset of the frame whose header was written last.
     last_frame: Cell<i64>,
@@ -212,6 +249,36 @@ impl Wrapper {
         // SAFETY: the file's own method, on a slice.
         unsafe { write(file, bytes.as_ptr().cast(), length(bytes.len()), at) }
     }
+
+    /// Whether to verify a read of so many `bytes` that has returned `code`. SQLite fills what is beyond the
+    /// end of a file with zeros.
+    fn verifies(&self, bytes: c_int, code: c_int) -> bool {
+        [ffi::SQLITE_OK, ffi::SQLITE_IOERR_SHORT_READ].contains(&code)
+            && bytes == length(PAGE_BYTES)
+            && self.on_mismatch.get() != OnMismatch::Ignore
+            && !self.is_in_checkpoint.get()
+    }
+
+    /// Returns the result of the read.
+    fn verify(&self, number: u32, page: &Page, place: Place) -> c_int {
+        if page_checksum::is_intact(number, page) {
+            return ffi::SQLITE_OK;
+        }
+        if self.on_mismatch.get() == OnMismatch::Fail {
+            FAILED_PAGE.set(Some(number));
+            return ffi::SQLITE_IOERR_DATA;
+        }
+        // If the page changes during a check, only its first content has gone through all of it.
+        self.mismatches
+            .borrow_mut()
+            .entry(place)
+            .or_insert_with(|| {
+                let mut sealed = *page;
+                page_checksum::seal_in_frame(number, &mut sealed);
+                std::array::from_fn(|at| sealed[CHECKSUM_AT + at])
+            });
+        ffi::SQLITE_OK
+    }
 }
 
 unsafe fn find_wrapper<'f>(file: File) -> Option<&'f Wrapper> {
@@ -224,7 +291,11 @@ unsafe fn find_wrapper<'f>(file: File) -> Option<&'f Wrapper> {
 }
 
 /// Wraps `file`, unless it has a wrapper. `None` if it is not open.
-unsafe fn wrap<'f>(file: File, replace: fn(&mut ffi::sqlite3_io_methods)) -> Option<&'f Wrapper> {
+unsafe fn wrap<'f>(
+    file: File,
+    database: File,
+    replace: fn(&mut ffi::sqlite3_io_methods),
+) -> Option<&'f Wrapper> {
     // SAFETY: SQLite's tables of methods are static. `close` frees the wrapper.
     unsafe {
         if let Some(wrapper) = find_wrapper(file) {
@@ -238,6 +309,7 @@ unsafe fn wrap<'f>(file: File, replace: fn(&mut ffi::sqlite3_io_methods)) -> Opt
         let wrapper = Box::new(Wrapper {
             methods,
             original,
+            database,
             on_mismatch: Cell::new(OnMismatch::Ignore),
             mismatches: RefCell::default(),
             is_in_checkpoint: Cell::default(),
@@ -306,32 +378,53 @@ unsafe extern "C" fn device_characteristics(file: File) -> c_int {
 }
 
 unsafe extern "C" fn read_page(file: File, out: *mut c_void, bytes: c_int, at: i64) -> c_int {
-    // SAFETY: only a wrapped file has this method.
-    let wrapper = unsafe { Wrapper::of(file) };
-    // SAFETY: the caller's arguments, unchanged.
-    let code = unsafe { wrapper.read(file, out, bytes, at) };
-    // SQLite uses a page beyond the end of the file too, filled with zeros.
-    let is_used = [ffi::SQLITE_OK, ffi::SQLITE_IOERR_SHORT_READ].contains(&code);
-    let on_mismatch = wrapper.on_mismatch.get();
-    if !is_used || bytes != length(PAGE_BYTES) || on_mismatch == OnMismatch::Ignore {
-        return code;
+    // SAFETY: only a wrapped file has this method. A read that is verified has filled a whole page.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        let code = wrapper.read(file, out, bytes, at);
+        if !wrapper.verifies(bytes, code) {
+            return code;
+        }
+        wrapper.verify(page_at(at), &*out.cast(), Place::Database(at))
     }
-    // SAFETY: the read has filled so many bytes.
-    let page = unsafe { &*out.cast::<Page>() };
-    let number = page_at(at);
-    if page_checksum::is_intact(number, page) {
-        return code;
+}
+
+unsafe extern "C" fn read_frame(file: File, out: *mut c_void, bytes: c_int, at: i64) -> c_int {
+    // SAFETY: as in `read_page`. The database was wrapped first, and is still open.
+    unsafe {
+        let wrapper = Wrapper::of(file);
+        let code = wrapper.read(file, out, bytes, at);
+        let database = Wrapper::of(wrapper.database);
+        if !database.verifies(bytes, code) {
+            return code;
+        }
+        match page_in_frame(wrapper.database, at) {
+            Some(number) => database.verify(number, &*out.cast(), Place::Wal(at)),
+            None => ffi::SQLITE_IOERR_SHMMAP,
+        }
     }
-    if on_mismatch == OnMismatch::Fail {
-        FAILED_PAGE.set(Some(number));
-        return ffi::SQLITE_IOERR_DATA;
+}
+
+/// The page that SQLite expects at `offset` of the write-ahead log, by the log's index. The frame's header
+/// would take another read, and would agree with a frame that is left from an earlier log.
+unsafe fn page_in_frame(database: File, offset: i64) -> Option<u32> {
+    let frame = (offset - WAL_HEADER_BYTES) / (FRAME_HEADER_BYTES + PAGE_BYTES as i64);
+    let slot = NUMBERS_IN_HEADER + frame;
+    let region = c_int::try_from(slot / NUMBERS_PER_REGION).ok()?;
+    let slot = usize::try_from(slot % NUMBERS_PER_REGION).ok()?;
+    let mut mapped = std::ptr::null_mut();
+    // SAFETY: the slot lies in the region, which stays mapped while the database is open. SQLite has just
+    // found the frame there, and its lock keeps the slot from changing.
+    unsafe {
+        let map = (*database).pMethods.as_ref()?.xShmMap?;
+        map(database, region, REGION_BYTES, 0, &raw mut mapped);
+        Some(
+            NonNull::new(mapped)?
+                .cast::<u32>()
+                .add(slot)
+                .read_volatile(),
+        )
     }
-    // If the page changes during a check, only its first content has gone through all of it.
-    let mut mismatches = wrapper.mismatches.borrow_mut();
-    mismatches
-        .entry(number)
-        .or_insert_with(|| page_checksum::compute(number, page));
-    code
 }
 
 unsafe extern "C" fn write_page(file: File, from: *const c_void, bytes: c_int, at: i64) -> c_int {

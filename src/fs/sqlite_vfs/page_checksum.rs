@@ -19,7 +19,7 @@ const PAGE_BYTES_AT: usize = 16;
 const RESERVED_BYTES_AT: usize = 20;
 
 pub(super) type Page = [u8; PAGE_BYTES];
-pub(crate) type Checksum = [u8; 8];
+type Checksum = [u8; 8];
 
 /// Whether the file that begins with `header` has page checksums.
 pub(crate) fn is_kept(header: &[u8]) -> bool {
@@ -38,7 +38,7 @@ pub(super) fn is_hidden_by_corruption(mut first_page: Page) -> bool {
     !was_kept && is_intact(1, &first_page)
 }
 
-pub(super) fn compute(number: u32, page: &[u8]) -> Checksum {
+fn compute(number: u32, page: &[u8]) -> Checksum {
     xxh3_64_with_seed(&page[..CHECKSUM_AT], number.into()).to_le_bytes()
 }
 

@@ -22,7 +22,8 @@
 //! checkpoint retries for about [`MANUAL_WAIT`], and then fails.
 //!
 //! A crash is safe at any point: SQLite syncs the log before it copies a page out of it, and syncs
-//! the database before it resets the log.
+//! the database before it resets the log. Until then, the database is useless without the log: see
+//! `applied_file`.
 
 use std::fs::File;
 use std::path::Path;
@@ -102,6 +103,12 @@ impl Checkpointer {
         })
     }
 
+    /// Copies nothing. False if SQLite cannot tell.
+    pub(super) fn log_has_commits(&self) -> bool {
+        self.pass("PRAGMA wal_checkpoint(NOOP)")
+            .is_ok_and(|pass| pass.pages > 0)
+    }
+
     fn pass(&self, mode: &'static str) -> rusqlite::Result<Pass> {
         let number = |n: i64| u64::try_from(n).unwrap_or(0);
         self.connection.prepare_cached(mode)?.query_row([], |row| {
@@ -154,6 +161,7 @@ impl SharedDatabase {
         // A checkpoint first writes to the memory-mapped index of the log. On a disk that hangs,
         // that could block the whole process, so wait for the disk here.
         durable::wait_for_disk(&checkpointer.database);
+        self.applied_file.sync();
         let checkpoint = |mode| {
             checkpointer.expected.check_file()?;
             let pass = checkpointer
@@ -199,6 +207,8 @@ impl SharedDatabase {
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.record_reset();
+                    let applied = self.applied.read().last_applied;
+                    self.applied_file.record_complete_database(applied);
                     pass.copied = pass.pages;
                 }
                 writer_waited = locked_at.elapsed();

@@ -4,7 +4,7 @@
 //! program can overwrite the file in two ways:
 //!
 //! - Through SQLite, as `.restore` in its shell does. Then the last applied entry in the database
-//!   differs from the one that the node remembers.
+//!   differs from the one that the node remembers, or the pages have gained or lost their reserved bytes.
 //! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and
 //!   in the write-ahead log. But the [count of applied entries](wal_matches_database) in the file's
 //!   header goes back, or jumps above the highest count that this node has written. Or the file is
@@ -16,12 +16,16 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
+use super::SharedDatabase;
+use crate::format::checksum::Coverage;
 use crate::format::raft_metadata::LogId;
-use crate::format::sqlite::{self, wal_matches_database};
+use crate::format::sqlite::{self, Access, wal_matches_database};
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
 use crate::statefile::reader::{Metadata, SourceError};
 use crate::storage::StorageError;
 
@@ -100,5 +104,40 @@ impl ExpectedContents {
                 .into();
         }
         StorageError::Overwritten(self.path.clone())
+    }
+}
+
+impl SharedDatabase {
+    /// Fails if the header that `connection` has read last disagrees with the writer about page checksums.
+    /// The writer would put them over data.
+    pub(super) fn require_same_page_layout(
+        &self,
+        connection: &Connection,
+    ) -> Result<(), StorageError> {
+        let expected = self.has_page_checksums.load(Ordering::Relaxed);
+        if checked_pages::are_kept(connection, c"main").is_ok_and(|kept| kept != expected) {
+            return Err(StorageError::Overwritten(self.path.clone()));
+        }
+        Ok(())
+    }
+
+    /// Looks for a restore on pages that the writer refuses, because they have no checksums yet. The caller
+    /// holds the writer. Other errors are left to the next read or write.
+    pub(super) fn require_no_restore(&self, applied: Option<LogId>) -> Result<(), StorageError> {
+        let Ok(connection) = sqlite::open(&self.path, Access::Read) else {
+            return Ok(());
+        };
+        // This fails if it was corruption that has changed the number of reserved bytes.
+        if checked_pages::verify_reads(&connection, c"main", OnMismatch::Ignore).is_ok() {
+            self.require_same_page_layout(&connection)?;
+        }
+        // A whole checksum repeats the position, so corruption has not changed that either.
+        if let Ok(Ok(found)) = sqlite::metadata(&connection).map(Metadata::new)
+            && found.last_applied != applied
+            && found.checksum().coverage == Coverage::Whole
+        {
+            return Err(StorageError::Overwritten(self.path.clone()));
+        }
+        Ok(())
     }
 }

@@ -1,10 +1,14 @@
-//! Decides what a page with a wrong checksum means.
+//! Decides which pages may be used.
 //!
-//! Other programs may write the database, and they keep no page checksums. So the work that has met such a
-//! page waits while all rows are checked. If they are intact, the pages that the check has read get new
-//! checksums, and the work is repeated. Otherwise it fails, and so does all later work that needs a page
-//! with a wrong checksum.
+//! Other programs may write the database, and they keep no page checksums. So the work that has met a page
+//! with a wrong checksum waits while all rows are checked. If they are intact, the pages that the check has
+//! read get new checksums, and the work is repeated. Otherwise it fails, and so does all later work that
+//! needs such a page.
+//!
+//! An outdated page has a valid checksum. So if the data is corrupt although no page has failed, any page
+//! may be the wrong one, and all work fails, also after a restart.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -19,6 +23,38 @@ use crate::storage::{Fault, StorageError};
 /// fails after so many, the disk does not keep what is written.
 const MAX_RENEWALS: u32 = 16;
 
+thread_local! {
+    static WAITING: Cell<Waiting> = const { Cell::new(Waiting::Allowed) };
+}
+
+/// Whether this thread waits for a check of the rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Waiting {
+    Allowed,
+    Forbidden,
+    /// It is forbidden, and some work has failed for that reason.
+    Needed,
+}
+
+/// Runs a `read` of any engine. `None` if it would have to wait for a check of all rows.
+pub(crate) fn without_row_check<T>(
+    read: impl FnOnce() -> Result<T, StorageError>,
+) -> Result<Option<T>, StorageError> {
+    WAITING.set(Waiting::Forbidden);
+    let result = read();
+    if WAITING.replace(Waiting::Allowed) == Waiting::Needed {
+        return Ok(None);
+    }
+    result.map(Some)
+}
+
+/// What is wrong with the rows, and which pages that rules out.
+#[derive(Clone)]
+enum Corruption {
+    InFailedPages(String),
+    Anywhere(String),
+}
+
 /// Lets all work that meets a failed page share one check of the rows.
 #[derive(Default)]
 pub(super) struct RowCheck {
@@ -26,18 +62,71 @@ pub(super) struct RowCheck {
     turn: Mutex<()>,
     /// How often the rows were found intact.
     passes: AtomicU64,
-    /// What the last check has found, until one passes or the file is replaced.
-    complaint: Mutex<Option<String>>,
+    /// Stays until a check passes or the file is replaced.
+    found: Mutex<Option<Corruption>>,
 }
 
 impl RowCheck {
-    pub(super) fn record_pass(&self) {
-        *self.complaint.lock() = None;
-        self.passes.fetch_add(1, Ordering::SeqCst);
+    pub(super) fn passes(&self) -> u64 {
+        self.passes.load(Ordering::SeqCst)
+    }
+
+    fn complaint(&self) -> Option<String> {
+        let (Corruption::InFailedPages(complaint) | Corruption::Anywhere(complaint)) =
+            self.found.lock().clone()?;
+        Some(complaint)
+    }
+
+    pub(super) fn blame_failed_pages(&self, complaint: String) {
+        let mut found = self.found.lock();
+        found.get_or_insert(Corruption::InFailedPages(complaint));
     }
 }
 
 impl SharedDatabase {
+    /// The rows are intact, accepted or replaced.
+    pub(super) fn trust_rows(&self) {
+        let mut found = self.row_check.found.lock();
+        *found = None;
+        self.applied_file.set_needs_check(false);
+        self.row_check.passes.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Rules out all pages, unless `complaint` is outdated because there are more than `passes` by now.
+    /// Returns the error to report.
+    pub(super) fn distrust_rows(&self, complaint: &str, passes: u64) -> StorageError {
+        let mut found = self.row_check.found.lock();
+        if self.row_check.passes() != passes {
+            return self.corrupt(complaint);
+        }
+        let cause = format!("{complaint}; any key may be wrong, so none is read from this file");
+        *found = Some(Corruption::Anywhere(cause.clone()));
+        self.applied_file.set_needs_check(true);
+        drop(found);
+        self.applied_file.sync();
+        self.corrupt(&cause)
+    }
+
+    fn corrupt(&self, cause: &str) -> StorageError {
+        SourceError::wrong_rows(&self.path, cause).into()
+    }
+
+    /// For a database that may have outdated pages. If it has, it still opens, so that the node can report
+    /// the corruption and be repaired.
+    pub(super) fn check_rows_before_use(&self) -> Result<(), StorageError> {
+        tracing::info!(
+            target: "aspen::storage::sqlite",
+            "Checking all rows of {}, because its write-ahead log may be incomplete, or an earlier check has failed",
+            self.path.display()
+        );
+        if let Err(error) = self.with_plain_view(|view| view.check_rows_and_renew()) {
+            let complaint = error.damage().ok_or(error)?;
+            let complaint = format!("{complaint}, as after a lost write or a lost write-ahead log");
+            self.distrust_rows(&complaint, self.row_check.passes());
+        }
+        Ok(())
+    }
+
     /// Reads through the pool.
     pub(super) fn read<T>(
         &self,
@@ -54,20 +143,33 @@ impl SharedDatabase {
     ) -> Result<T, StorageError> {
         let mut renewals = 0;
         loop {
-            let passes = self.row_check.passes.load(Ordering::SeqCst);
+            if let Some(Corruption::Anywhere(cause)) = &*self.row_check.found.lock() {
+                return Err(self.corrupt(cause));
+            }
+            let passes = self.row_check.passes();
             checked_pages::take_failed_page();
-            let result = work();
-            let (Err(_), Some(page)) = (&result, checked_pages::take_failed_page()) else {
-                return result;
+            let error = match work() {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
             };
-            let complaint = if renewals < MAX_RENEWALS {
-                self.check_rows_since(passes)?
-            } else {
-                Some("a new one does not last".to_owned())
+            let Some(page) = checked_pages::take_failed_page() else {
+                return Err(match error.fault() {
+                    Some(Fault::Damage(complaint)) => self.distrust_rows(&complaint, passes),
+                    _ => error,
+                });
+            };
+            let complaint = match self.row_check.complaint() {
+                None if WAITING.get() != Waiting::Allowed => {
+                    WAITING.set(Waiting::Needed);
+                    return Err(error);
+                }
+                None if renewals < MAX_RENEWALS => self.check_rows_since(passes)?,
+                None => Some("a new one does not last".to_owned()),
+                known => known,
             };
             if let Some(complaint) = complaint {
                 let cause = format!("page {page} has a wrong checksum, and {complaint}");
-                return Err(SourceError::wrong_rows(&self.path, cause).into());
+                return Err(self.corrupt(&cause));
             }
             renewals += 1;
         }
@@ -78,21 +180,17 @@ impl SharedDatabase {
     fn check_rows_since(&self, passes: u64) -> Result<Option<String>, StorageError> {
         let check = &self.row_check;
         let _turn = check.turn.lock();
-        let known = check.complaint.lock().clone();
-        if known.is_some() || check.passes.load(Ordering::SeqCst) != passes {
+        let known = check.complaint();
+        if known.is_some() || check.passes() != passes {
             return Ok(known);
         }
         let Err(error) = self.with_view(|view| view.check_rows_and_renew()) else {
             return Ok(None);
         };
-        // An interrupted read proves nothing.
-        if self.stop.load(Ordering::Relaxed) {
-            return Err(StorageError::Closed);
-        }
         let Some(Fault::Damage(complaint)) = error.fault() else {
             return Err(error);
         };
-        *check.complaint.lock() = Some(complaint.clone());
+        check.blame_failed_pages(complaint.clone());
         Ok(Some(complaint))
     }
 }

@@ -11,14 +11,17 @@
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
 //! - No read, write or copy uses a page whose checksum is wrong: see `failed_pages`.
+//! - If the write-ahead log may have lost commits, all rows are checked before any is used: see
+//!   `applied_file`.
 //! - The entry that [`persist`](super::StateMachine::persist) returns is durable: it is in the write-ahead
 //!   log, which is then synced, or a checkpoint has moved it into the database, which SQLite syncs
 //!   before it resets the write-ahead log.
 
+mod applied_file;
 mod checkpoint;
 mod copy;
 mod detect_overwrite;
-mod failed_pages;
+pub(super) mod failed_pages;
 mod lock_holders;
 pub(super) mod pool;
 pub(super) mod read;
@@ -38,6 +41,7 @@ use parking_lot::{Mutex, RwLock};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
+use self::applied_file::{AppliedFile, Record};
 use self::checkpoint::Checkpointer;
 use self::failed_pages::RowCheck;
 use self::pool::Pool;
@@ -55,6 +59,7 @@ use crate::format::entry::Entry;
 use crate::format::expiry::Expiries;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, Access};
+use crate::fs::sqlite_vfs::checked_pages;
 use crate::fs::{durable, names};
 use crate::os::blocking_pool::{assert_may_wait, in_background};
 use crate::os::exit::Exit;
@@ -88,6 +93,7 @@ struct SharedDatabase {
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
+    applied_file: AppliedFile,
     /// As the writer has found it, for those who must not wait for the writer.
     has_page_checksums: AtomicBool,
     row_check: RowCheck,
@@ -112,10 +118,13 @@ impl SqliteEngine {
 
     fn with_threshold(path: &Path, pool_size: u32, threshold: u64) -> Result<Self, StorageError> {
         let wal_monitor = Arc::new(WalMonitor::new(threshold));
+        let record = Record::read(path);
         let writer = SqliteWriter::open(path, &wal_monitor)?;
         let checkpointer = Checkpointer::open(path, &writer)?;
         let pool = Pool::new(path, pool_size)?;
         let applied = Applied::from(&unverified_metadata(path)?);
+        let record = record.after_recovery(applied.last_applied, checkpointer.log_has_commits());
+        let applied_file = AppliedFile::create(path, record)?;
         let database = Arc::new(SharedDatabase {
             path: path.to_owned(),
             has_page_checksums: AtomicBool::new(writer.has_page_checksums),
@@ -124,12 +133,16 @@ impl SqliteEngine {
             checkpointer: Mutex::new(Some(checkpointer)),
             pool,
             applied: RwLock::new(applied),
+            applied_file,
             snapshots: RwLock::new(()),
             copying: AtomicU64::new(0),
             wal_monitor,
             threshold,
             stop: Arc::default(),
         });
+        if record.needs_check {
+            database.check_rows_before_use()?;
+        }
         let for_thread = Arc::clone(&database);
         let thread = threads::start("checkpoint", move || for_thread.checkpoint_loop());
         let thread = thread.map_err(|error| StorageError::file(path, error.into()))?;
@@ -162,6 +175,8 @@ impl SharedDatabase {
             Ok((result, writer))
         })?;
         then(&mut self.applied.write());
+        let applied = self.applied.read().last_applied;
+        self.applied_file.record_commit(applied);
         Ok(result)
     }
 
@@ -269,10 +284,15 @@ impl SharedDatabase {
                 file_check.is_err(),
             )
             .map_err(|source| self.failed("close", source))?;
+        let [wal, ..] = names::sqlite_companions(&self.path);
+        let had_wal = durable::exists(&wal);
         let closed = connection
             .close()
             .map_err(|(_, source)| self.failed("close", source));
         drop((database, direct, expected));
+        if had_wal && !durable::exists(&wal) {
+            self.applied_file.remove_unless_check_is_needed();
+        }
         file_check.and(closed)
     }
 }
@@ -415,7 +435,12 @@ impl engine::EngineWal for SqliteEngine {
             return Ok(());
         };
         let applied = self.database.applied.read().last_applied;
+        checked_pages::take_failed_page();
         match writer.expected.check(&writer.connection, applied) {
+            Ok(()) if checked_pages::take_failed_page().is_some() => {
+                self.database.require_no_restore(applied)
+            }
+            Ok(()) => self.database.require_same_page_layout(&writer.connection),
             // Damage does not end the node. The next write reports it.
             Err(error) if error.has_wrong_content() => Ok(()),
             checked => checked,

@@ -90,6 +90,9 @@ impl SharedDatabase {
         // After the rename, the file has the new content even if the sync fails.
         let exchanged = exchanged.and_then(|old| {
             _retired = Some(old);
+            self.applied_file
+                .record_complete_database(applied.last_applied);
+            self.trust_rows();
             *self.applied.write() = applied;
             Ok(durable::fsync_parent(&self.path)?)
         });
@@ -114,8 +117,10 @@ impl SharedDatabase {
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = match self.read(migration_records) {
-            // The snapshot may be the cure for this damage.
-            Err(error) if error.damage().is_some() => Vec::new(),
+            // The snapshot may be the cure for this damage, which need not be in these records.
+            Err(error) if error.damage().is_some() => {
+                self.pool.read(migration_records).unwrap_or_default()
+            }
             records => records?,
         };
         let written = (|| {
@@ -200,7 +205,6 @@ impl SharedDatabase {
         *checkpointer = Some(Checkpointer::open(&self.path, &opened)?);
         self.has_page_checksums
             .store(opened.has_page_checksums, Ordering::Relaxed);
-        self.row_check.record_pass();
         *writer = Some(opened);
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::*;
 use crate::format::entry::Outcome;
 use crate::format::entry::{Idempotent, Payload, Plain, Request};
 use crate::statefile::writer::sqlite::create_empty;
+use crate::storage::tests::scrub;
 use crate::storage::{Range, StateMachine as _};
 
 mod crashes;
@@ -82,14 +83,15 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let outside = |sql: &str| {
-        let connection = Connection::open(dir.path().join("state-machine.db")).unwrap();
+        // With page checksums, or the transaction would fail before its first change.
+        let connection = sqlite::open(&dir.path().join("state-machine.db"), Access::Write).unwrap();
         connection.execute_batch(sql).unwrap();
     };
     for table in [sqlite::KV, sqlite::META] {
         outside(&format!("ALTER TABLE {table} RENAME TO away"));
         assert!(store.apply(&[entry(2, "b", "2")]).is_err(), "{table}");
         outside(&format!("ALTER TABLE away RENAME TO {table}"));
-        let after = store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
+        let after = scrub(&store, false, &mut || {}).unwrap();
         assert_eq!(after, before, "{table}");
     }
     store.apply(&[entry(2, "b", "2")]).unwrap();

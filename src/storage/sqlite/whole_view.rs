@@ -3,7 +3,8 @@
 //! While that transaction is open, the write-ahead log cannot be reset, and grows.
 //!
 //! A view also reads pages whose checksum is wrong, because each of its users checks the rows. No checkpoint
-//! overwrites a page that it has read from the database, so it can renew those checksums without a race.
+//! overwrites a page that it has read from the database, and no commit one in the write-ahead log. So it can
+//! renew those checksums without a race.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,18 +16,39 @@ use super::copy::Copying;
 use crate::format::checksum::{Coverage, RowSum};
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::{self, Access, schema};
-use crate::fs::page_cache;
 use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch};
+use crate::fs::{durable, page_cache, sqlite_vfs};
 use crate::os::throttle;
 use crate::statefile::reader::sqlite::SqliteReader;
 use crate::statefile::reader::{Metadata, SourceError};
-use crate::storage::StorageError;
 use crate::storage::digest::Digesting;
 use crate::storage::engine::WholeView;
+use crate::storage::{Fault, StorageError};
 use crate::telemetry::Chain;
 
 impl SharedDatabase {
+    /// If `work` finds corruption, the pages that it has read decide which ones may still be used.
     pub(super) fn with_view<T>(
+        &self,
+        work: impl FnOnce(&SqliteView<'_>) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let passes = self.row_check.passes();
+        sqlite_vfs::take_failed_read();
+        self.with_plain_view(|view| {
+            work(view).map_err(|error| match error.fault() {
+                // An interrupted read proves nothing.
+                _ if self.stop.load(Ordering::Relaxed) => StorageError::Closed,
+                Some(Fault::Damage(complaint)) if view.has_met_failed_page() => {
+                    self.row_check.blame_failed_pages(complaint);
+                    error
+                }
+                Some(Fault::Damage(complaint)) => self.distrust_rows(&complaint, passes),
+                _ => error,
+            })
+        })
+    }
+
+    pub(super) fn with_plain_view<T>(
         &self,
         work: impl FnOnce(&SqliteView<'_>) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
@@ -52,6 +74,7 @@ impl SharedDatabase {
         connection.execute_batch("BEGIN").map_err(failed)?;
         // The first read fixes the view: from here on, all reads see the same commit.
         sqlite::metadata(&connection).map_err(failed)?;
+        self.require_same_page_layout(&connection)?;
         let reader = SqliteReader::from_transaction(connection, &self.path, on_progress);
         let reader = reader.map_err(failed)?;
         work(&SqliteView {
@@ -113,10 +136,10 @@ impl WholeView for SqliteView<'_> {
         let mismatches = checked_pages::take_mismatches(self.reader.connection());
         if !mismatches.is_empty() {
             self.require_own_position(metadata)?;
-            for (page, checksum) in &mismatches {
+            for (place, bytes) in &mismatches {
                 let writer = database.writer.lock();
                 let writer = writer.as_ref().ok_or(StorageError::Closed)?;
-                checked_pages::renew(&writer.connection, *page, *checksum)
+                checked_pages::renew(&writer.connection, *place, bytes)
                     .map_err(|source| database.failed("write", source))?;
             }
             tracing::info!(
@@ -126,7 +149,7 @@ impl WholeView for SqliteView<'_> {
                 database.path.display()
             );
         }
-        database.row_check.record_pass();
+        database.trust_rows();
         Ok(())
     }
 
@@ -149,6 +172,7 @@ impl SqliteView<'_> {
     /// The checks of a scrub, without its digests, which need the rows in key order.
     pub(super) fn check_rows_and_renew(&self) -> Result<(), StorageError> {
         let path = &self.database.path;
+        durable::hold_point("check rows", path);
         let metadata = self.metadata()?;
         let checked = self
             .reader
@@ -162,6 +186,12 @@ impl SqliteView<'_> {
         scanned.map_err(SourceError::from)?;
         metadata.require_checksum(path, rows)?;
         self.renew_page_checksums(&metadata)
+    }
+
+    /// Whether a page had a wrong checksum, or the disk could not read one.
+    fn has_met_failed_page(&self) -> bool {
+        sqlite_vfs::take_failed_read()
+            || !checked_pages::take_mismatches(self.reader.connection()).is_empty()
     }
 
     /// With a corrupt position, the file looks like one that has no checksum of its rows, and any rows pass.

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
-use super::{Engine, Fixture, contents, file, open, scrub, set, try_open};
+use super::{Engine, Fixture, contents, entry, file, open, scrub, set, try_open};
+use crate::format::entry::Request;
 use crate::format::sqlite::{self, Access};
 use crate::fs::names;
 use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::sqlite_vfs::page_checksum::{PAGE_BYTES, is_intact, is_kept};
 use crate::os::exit::Exit;
+use crate::storage::StorageError;
 
 const KEYS: u64 = 600;
 const INDEX_LEAF: u8 = 10;
@@ -166,6 +168,142 @@ fn a_checkpoint_gives_no_valid_checksum_to_a_page_that_has_changed_in_the_log() 
     change(&wal, |bytes| bytes[find(bytes, "in the log")] ^= 1);
     fixture.store.checkpoint().unwrap();
     assert_fails(&fixture, "new");
+}
+
+#[test]
+fn a_changed_or_missing_page_in_the_log_fails_reads_and_copies() {
+    let faults: [fn(&mut Vec<u8>, usize); 2] = [|bytes, at| bytes[at] ^= 1, Vec::truncate];
+    for fault in faults {
+        let fixture = filled();
+        let key = format!("key {:020}", 300);
+        fixture
+            .store
+            .apply(&[set(KEYS + 1, &key, "euros=100")])
+            .unwrap();
+        let wal = names::with_suffix(&path_of(&fixture), "-wal");
+        let mut bytes = std::fs::read(&wal).unwrap();
+        let at = find(&bytes, "euros=100");
+        fault(&mut bytes, at);
+        std::fs::write(&wal, bytes).unwrap();
+        let copied = fixture.store.write_snapshot(&fixture.empty_file("copy"));
+        assert!(copied.unwrap_err().damage().is_some());
+        assert_fails(&fixture, &key);
+        assert!(fixture.get("long").is_some());
+    }
+}
+
+/// The log is longer than the first region of its index.
+#[test]
+fn the_pages_of_another_program_are_renewed_in_the_log_which_stays_valid() {
+    let fixture = filled();
+    let path = path_of(&fixture);
+    let reader = Connection::open(&path).unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT count(*) FROM state_machine_meta")
+        .unwrap();
+    let large = "v".repeat(2100 * PAGE_BYTES);
+    fixture
+        .store
+        .apply(&[set(KEYS + 1, "large", &large)])
+        .unwrap();
+    run_elsewhere(&path, "VACUUM");
+    assert!(fixture.get("large") == Some(large));
+    fixture
+        .store
+        .apply(&[set(KEYS + 2, "last", "kept")])
+        .unwrap();
+
+    let killed = fixture.dir.path().join("killed.db");
+    for suffix in ["", "-wal"] {
+        let [from, to] = [&path, &killed].map(|path| names::with_suffix(path, suffix));
+        std::fs::copy(from, to).unwrap();
+    }
+    let last = sqlite::value_of(&Connection::open(&killed).unwrap(), "last");
+    assert_eq!(last.unwrap().as_deref(), Some("kept"));
+    assert_eq!(failed_pages(&killed), 0);
+}
+
+/// The outdated index leads from the deleted key to the row that has taken its place.
+#[test]
+fn no_key_is_read_or_written_once_a_dropped_write_is_known() {
+    let finders: [fn(&Fixture) -> bool; 2] = [
+        |fixture| scrub(fixture.store.as_ref(), false, &mut || {}).is_err(),
+        |fixture| {
+            fixture
+                .store
+                .write_snapshot(&fixture.empty_file("copy"))
+                .is_err()
+        },
+    ];
+    for finds in finders {
+        let mut fixture = filled();
+        let path = path_of(&fixture);
+        fixture
+            .store
+            .apply(&[set(KEYS + 1, "a/lock", "held")])
+            .unwrap();
+        fixture.reopen();
+        let before = std::fs::read(&path).unwrap();
+        let delete = entry(
+            KEYS + 2,
+            Request::Delete {
+                key: "a/lock".into(),
+            },
+        );
+        fixture
+            .store
+            .apply(&[delete, set(KEYS + 3, "z/password", "secret")])
+            .unwrap();
+        let intact = fixture.empty_file("intact");
+        fixture.store.write_snapshot(&intact).unwrap();
+        fixture.reopen();
+        change(&path, |bytes| {
+            for (page, old) in bytes.chunks_mut(PAGE_BYTES).zip(before.chunks(PAGE_BYTES)) {
+                if old[0] == INDEX_LEAF && old.windows(6).any(|text| text == b"a/lock") {
+                    page.copy_from_slice(old);
+                }
+            }
+        });
+        assert!(finds(&fixture));
+        for _ in 0..2 {
+            let read = fixture.store.get(&["a/lock".to_owned()]);
+            assert!(read.unwrap_err().damage().is_some());
+            let write = fixture.store.apply(&[set(KEYS + 4, "a/lock", "")]);
+            assert!(write.unwrap_err().damage().is_some());
+            fixture.reopen();
+        }
+        fixture.store.install_snapshot(&intact).unwrap();
+        assert_eq!(fixture.get("a/lock"), None);
+    }
+}
+
+#[test]
+fn no_checksum_overwrites_the_data_of_a_restored_file_without_reserved_bytes() {
+    for is_checkpointed in [false, true] {
+        let (mut fixture, old) = (filled(), filled_without_checksums());
+        let mut shell = Connection::open(path_of(&fixture)).unwrap();
+        let no_progress = None::<fn(rusqlite::backup::Progress)>;
+        shell
+            .restore(rusqlite::MAIN_DB, path_of(&old), no_progress)
+            .unwrap();
+        drop(shell);
+        if is_checkpointed {
+            fixture.store.checkpoint().unwrap();
+        }
+        let write = fixture.store.apply(&[set(KEYS + 1, "long", "")]);
+        for result in [write.map(drop), fixture.store.require_own_content()] {
+            assert!(
+                matches!(result, Err(StorageError::Overwritten(_))),
+                "{result:?}"
+            );
+        }
+        fixture.reopen();
+        assert_eq!(
+            contents(fixture.store.as_ref()),
+            contents(old.store.as_ref())
+        );
+        scrub(fixture.store.as_ref(), false, &mut || {}).unwrap();
+    }
 }
 
 #[test]

@@ -196,6 +196,7 @@ impl Node {
                 "state-machine.db",
                 "state-machine.db-shm",
                 "state-machine.db-wal",
+                "state-machine.db.applied",
                 "state-machine.redb.backup-TIME",
             ]
         );

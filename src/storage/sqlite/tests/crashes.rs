@@ -109,6 +109,7 @@ fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
             .execute("INSERT INTO state_machine_kv VALUES (?1, ?2)", (key, value))
             .unwrap();
     }
+    scrub(&store, true, &mut || {}).unwrap();
     at_most(1 << 20);
     store.apply(&[entry(2, "ours too", "2")]).unwrap();
     let left = after_a_crash(&dir);
