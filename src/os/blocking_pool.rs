@@ -56,6 +56,9 @@ pub(crate) static READS: Lane = Lane::new(c"read", 64);
 /// Range scans, one page of results each. The limit is low, because each page may hold a value of
 /// 8 MiB before the memory budget for answers counts it.
 pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
+/// Reads that have met a page with a wrong checksum, and wait for a check of all rows. They share that
+/// check, so one thread is enough.
+pub(crate) static ROW_CHECKS: Lane = Lane::new(c"row-check", 1);
 /// Work that may take minutes: requests of operators, and the digests of the periodic comparison.
 pub(crate) static OPERATORS: Lane = Lane::new(c"operator", 16);
 /// All other work on files, such as the Raft log, snapshots and the configuration; see
@@ -73,7 +76,7 @@ pub(crate) static NAMES: Lane = Lane::new(c"names", 16);
 static COMPUTE: Lane = Lane::new(c"compute", 4);
 
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
-pub(crate) const MAX_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
+pub(crate) const MAX_THREADS: usize = 64 + 8 + 1 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
 /// Up to this size, [`compute`] works on the event loop. Encoding or decoding this many bytes takes
 /// about a millisecond at most.

@@ -16,7 +16,7 @@ use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::error::report_storage_failure;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{Consistency, KeyAt, RequestError};
-use crate::storage::{Query, QueryResult, StateMachine, StorageError};
+use crate::storage::{Query, QueryResult, StateMachine, StorageError, without_row_check};
 
 /// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
@@ -24,7 +24,8 @@ const MAX_ROUND: usize = 256;
 /// How often a round lets the other tasks run before it asks other nodes, at most.
 const MAX_YIELDS: usize = 8;
 
-type ReadResult = Result<KeyAt, RequestError>;
+/// `None` if the key needs a check of all rows first, for which no round waits.
+type ReadResult = Result<Option<KeyAt>, RequestError>;
 
 struct PendingRead {
     key: String,
@@ -149,7 +150,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
         let reading = READS.run(move || {
-            let read = state_machine.read(Query::Keys(&keys[..asked]));
+            let read = without_row_check(|| state_machine.read(Query::Keys(&keys[..asked])));
             (keys, read)
         });
         let Ok((returned_keys, read)) = reading.await else {
@@ -159,16 +160,21 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         keys = returned_keys;
         // `send` fails only if the client has gone away, so its result is ignored.
         match read {
-            Ok(QueryResult {
+            Ok(Some(QueryResult {
                 index,
                 values,
                 ttls,
                 ..
-            }) => {
+            })) => {
                 keys.drain(..values.len());
                 for ((answer, value), ttl) in answers.drain(..values.len()).zip(values).zip(ttls) {
-                    let _ = answer.send(Ok(KeyAt { index, value, ttl }));
+                    let _ = answer.send(Ok(Some(KeyAt { index, value, ttl })));
                 }
+            }
+            Ok(None) if asked > 1 => most = 1,
+            Ok(None) => {
+                keys.remove(0);
+                let _ = answers.remove(0).send(Ok(None));
             }
             // A damaged page fails only the keys that it holds.
             Err(error)

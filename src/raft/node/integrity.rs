@@ -83,6 +83,33 @@ impl Node {
             .ok_or(error)
     }
 
+    /// Answers a confirmed read that has met a page with a wrong checksum: from another member, or from this
+    /// node's copy once its rows are checked, whichever comes first.
+    pub(super) async fn read_during_row_check(
+        &self,
+        wanted: Wanted,
+        consistency: Consistency,
+    ) -> Result<QueryResult, RequestError> {
+        let context = &self.0.context;
+        let here = self.if_servable(consistency, async {
+            let read = wanted.clone().read_after_row_check(context).await;
+            read.map_err(request_error)
+        });
+        let read = tokio::select! {
+            // The check must begin, however soon a member answers.
+            biased;
+            read = here => read,
+            Some(found) = forwarded_read::ask(context, wanted.clone(), consistency) => Ok(found),
+        };
+        match read {
+            Err(error) => {
+                self.read_elsewhere(error, wanted.clone(), consistency)
+                    .await
+            }
+            found => found,
+        }
+    }
+
     /// Fails if this node must not answer from its own copy.
     pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
         match self.0.context.condition.damage.refusal_of_read(consistency) {

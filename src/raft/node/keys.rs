@@ -6,7 +6,9 @@ use crate::os::blocking_pool::SCANS;
 use crate::raft::damage::actions::forwarded_read::Wanted;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
-use crate::storage::{PairPage, Query, QueryResult, Range, StateMachine, StorageError};
+use crate::storage::{
+    PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
+};
 
 /// A count reads so many keys or bytes at a time, which takes a few milliseconds.
 const COUNTED_KEYS: usize = 10_000;
@@ -42,13 +44,12 @@ impl Node {
         consistency: Consistency,
     ) -> Result<KeyAt, RequestError> {
         let read = self.0.reads.get(key.clone(), consistency);
-        let error = match self.if_servable(consistency, read).await {
-            Ok(found) => return Ok(found),
-            Err(error) => error,
+        let wanted = Wanted::Key(key);
+        let mut found = match self.if_servable(consistency, read).await {
+            Ok(Some(found)) => return Ok(found),
+            Ok(None) => Box::pin(self.read_during_row_check(wanted, consistency)).await?,
+            Err(error) => self.read_elsewhere(error, wanted, consistency).await?,
         };
-        let mut found = self
-            .read_elsewhere(error, Wanted::Key(key), consistency)
-            .await?;
         Ok(KeyAt {
             index: found.index,
             value: found.values.pop().flatten(),
@@ -129,12 +130,15 @@ impl Node {
                     .confirm(confirmation, LEADER_WAIT_LIMIT)
                     .await?;
             }
-            self.run_on(&SCANS, move |machine| scan(machine, &range))
-                .await
+            self.run_on(&SCANS, move |machine| {
+                without_row_check(|| scan(machine, &range))
+            })
+            .await
         });
         match self.if_servable(consistency, read).await {
+            Ok(Some(found)) => Ok(found),
+            Ok(None) => Box::pin(self.read_during_row_check(wanted, consistency)).await,
             Err(error) => self.read_elsewhere(error, wanted, consistency).await,
-            found => found,
         }
     }
 

@@ -1,4 +1,5 @@
-//! A member with corrupt data has an intact member answer its reads of keys.
+//! A member with corrupt data has an intact member answer its reads of keys. So does one that is still
+//! checking its rows, for the reads that would wait for that check.
 //!
 //! That member confirms the read as it does for its own clients, so the read is as fresh as the client has
 //! asked. It never forwards the read again. A member of a release before 0.7.0 answers `UNIMPLEMENTED`.
@@ -15,23 +16,47 @@ use tonic::{Status, Streaming};
 
 use super::members::other_members;
 use crate::format::wire::peer::{decode, encode};
-use crate::os::blocking_pool::{READS, SCANS};
+use crate::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
 use crate::raft::client::LeaderClient;
 use crate::raft::context::Context;
 use crate::raft::network::snapshot::{internal_error, next_message};
 use crate::raft::network::{CONNECT_TIME, grpc};
 use crate::raft::requests::Consistency;
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
-use crate::storage::{PairPage, Query, QueryResult, Range};
+use crate::storage::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
 /// After this time without an answer, the next member is asked too: the first may be down.
 const ASK_NEXT_AFTER: Duration = Duration::from_millis(100);
 
 /// What to read. The number of a variant is on the wire, here and below.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Wanted {
     Key(String),
     Page(#[serde(with = "RangeMessage")] Range),
+}
+
+impl Wanted {
+    fn query(&self) -> Query<'_> {
+        match self {
+            Self::Key(key) => Query::Keys(std::slice::from_ref(key)),
+            Self::Page(range) => Query::Page(range),
+        }
+    }
+
+    /// Reads this node's own copy, where [`without_row_check`] had no answer. It holds nothing that other
+    /// reads need. A check that has begun goes on if the caller stops waiting, and reports what it finds.
+    pub(crate) async fn read_after_row_check(
+        self,
+        context: &Context,
+    ) -> Result<QueryResult, StorageError> {
+        let machine = Arc::clone(&context.state_machine);
+        let damage = Arc::clone(&context.condition.damage);
+        let reading = ROW_CHECKS.run(move || {
+            let read = machine.read(self.query());
+            read.inspect_err(|error| _ = damage.note(error))
+        });
+        reading.await.unwrap_or(Err(StorageError::Closed))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -127,11 +152,17 @@ pub(in crate::raft) async fn answer(
         confirmed.map_err(internal_error)?;
     }
     let machine = Arc::clone(&leader.context.state_machine);
-    let read = match question.wanted {
-        Wanted::Key(key) => READS.run(move || machine.read(Query::Keys(&[key]))).await,
-        Wanted::Page(range) => SCANS.run(move || machine.read(Query::Page(&range))).await,
+    let wanted = question.wanted.clone();
+    let lane = match wanted {
+        Wanted::Key(_) => &READS,
+        Wanted::Page(_) => &SCANS,
     };
-    let found = read.map_err(internal_error)?.map_err(|error| {
+    let reading = lane.run(move || without_row_check(|| machine.read(wanted.query())));
+    let read = match reading.await.map_err(internal_error)?.transpose() {
+        Some(read) => read,
+        None => question.wanted.read_after_row_check(&leader.context).await,
+    };
+    let found = read.map_err(|error| {
         damage.note(&error);
         internal_error(error)
     })?;
