@@ -3,6 +3,9 @@
 mod accepted_rows;
 mod at_the_start;
 mod disk_errors;
+#[cfg(debug_assertions)] // release builds cannot be held
+mod during_the_check;
+mod lost_wal;
 mod members;
 mod other_writers;
 mod repair_command;
