@@ -82,11 +82,9 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let (dir, store) = fixture(LARGE_THRESHOLD);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
-    let outside = |sql: &str| {
-        // With page checksums, or the transaction would fail before its first change.
-        let connection = sqlite::open(&dir.path().join("state-machine.db"), Access::Write).unwrap();
-        connection.execute_batch(sql).unwrap();
-    };
+    // With page checksums, or the transaction would fail before its first change.
+    let other = sqlite::open(&dir.path().join("state-machine.db"), Access::Write).unwrap();
+    let outside = |sql: &str| other.execute_batch(sql).unwrap();
     for table in [sqlite::KV, sqlite::META] {
         outside(&format!("ALTER TABLE {table} RENAME TO away"));
         assert!(store.apply(&[entry(2, "b", "2")]).is_err(), "{table}");
