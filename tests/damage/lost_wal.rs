@@ -61,11 +61,12 @@ impl Writer {
     /// Writes all keys, and empties the write-ahead log.
     fn new(address: SocketAddr) -> Self {
         let versions = [0; KEYS];
-        let writer = Self { address, versions };
+        let mut writer = Self { address, versions };
         writer.post(&json!({"set": writer.pairs()}));
         // A start compares the last plain writes with the rows, and would notice the fault by that.
         (0..70).for_each(|_| _ = put(address, "other", ""));
-        value(address, "other");
+        // The first one adds a metadata row, and SQLite itself would notice that its index differs.
+        writer.conditional_batches(1);
         assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
         writer
     }
