@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::happy_eyeballs::connect_to_any;
 use crate::os::blocking_pool::NAMES;
 
 /// A connection.
@@ -139,7 +140,7 @@ impl Transport for Tcp {
     fn connect(&self, to: Vec<SocketAddr>) -> BoxFuture<'_, io::Result<Box<dyn Connection>>> {
         async move {
             let to: Vec<_> = to.into_iter().map(address_to_dial).collect();
-            configure(TcpStream::connect(to.as_slice()).await?)
+            configure(connect_to_any(to, TcpStream::connect).await?)
         }
         .boxed()
     }
