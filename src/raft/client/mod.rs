@@ -259,9 +259,10 @@ impl LeaderClient {
     /// that it can neither write nor lead.
     pub(super) fn disk_state(&self) -> Answer {
         let keeps_running = !self.context.condition.run.is_about_to_stop();
+        let can_replicate = self.context.peers.replication_stall().is_none();
         Answer::Disk {
             writes: keeps_running && self.context.gate.can_follow(),
-            leads: keeps_running && self.context.gate.can_lead(),
+            leads: keeps_running && can_replicate && self.context.gate.can_lead(),
         }
     }
 

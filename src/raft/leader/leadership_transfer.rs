@@ -207,6 +207,8 @@ async fn wait_for_successor(
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
     let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (began, mut excluded) = (Instant::now(), BTreeSet::new());
+    // A voter that stores writes, but does not offer to lead.
+    let mut last_resort = None;
     loop {
         let metrics = leader_metrics(raft)?;
         if to == Some(metrics.id) {
@@ -215,25 +217,29 @@ async fn wait_for_successor(
         match choose_successor(&metrics, to, &excluded, election_timeout) {
             // Ask the successor first: it may have died since its last answer. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
-            Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
+            Ok(successor) => {
+                let mut asked = addresses(&metrics.membership_config);
+                asked.retain(|member, _| *member == successor);
+                if let Some((_, leads)) = writable_nodes(context, asked).await.pop() {
+                    if leads || to.is_some() {
+                        return Ok((successor, metrics));
+                    }
+                    last_resort.get_or_insert(successor);
+                }
                 excluded.insert(successor);
             }
-            Ok(successor) => return Ok((successor, metrics)),
-            Err(Refusal::NotYet(why))
-                if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) =>
-            {
-                return Err(Refusal::Refused(why));
+            Err(Refusal::NotYet(why)) => {
+                if let Some(successor) = last_resort {
+                    return Ok((successor, metrics));
+                }
+                if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) {
+                    return Err(Refusal::Refused(why));
+                }
+                sleep(POLL_INTERVAL).await;
             }
-            Err(Refusal::NotYet(_)) => sleep(POLL_INTERVAL).await,
             Err(refusal) => return Err(refusal),
         }
     }
-}
-
-async fn accepts_writes(context: &Context, metrics: &RaftMetrics<Types>, id: u64) -> bool {
-    let mut asked = addresses(&metrics.membership_config);
-    asked.retain(|member, _| *member == id);
-    !writable_nodes(context, asked).await.is_empty()
 }
 
 /// Asks `nodes` about their disks, and waits for half an election timeout at most. Returns a pair
@@ -262,25 +268,41 @@ pub(crate) async fn try_transfer(context: &Context) -> bool {
         *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election_timeout).is_none()
     });
     let writable = writable_nodes(context, available).await;
+    try_transfer_among(context, &metrics, &writable).await
+}
+
+/// Whether `nodes` are a majority of the voters; of both sets while the voters change.
+pub(crate) fn is_quorum(metrics: &RaftMetrics<Types>, nodes: &BTreeSet<u64>) -> bool {
+    let mut sets = metrics.membership_config.get_joint_config().iter();
+    sets.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+}
+
+/// [`try_transfer`] for a caller that has asked the other voters. `writable` has those whose disks accept
+/// writes, and whether each could lead.
+pub(crate) async fn try_transfer_among(
+    context: &Context,
+    metrics: &RaftMetrics<Types>,
+    writable: &[(u64, bool)],
+) -> bool {
+    let mut storing: BTreeSet<u64> = writable.iter().map(|(id, _)| *id).collect();
     // A node with a damaged state machine still stores entries.
-    let follows = context.condition.damage.now().is_some() && context.gate.can_follow();
-    let is_majority = |voters: &BTreeSet<u64>| {
-        let writable = writable.iter().filter(|(id, _)| voters.contains(id));
-        writable.count() + usize::from(follows && voters.contains(&metrics.id)) > voters.len() / 2
-    };
-    if !membership.get_joint_config().iter().all(is_majority) {
+    if context.condition.damage.now().is_some() && context.gate.can_follow() {
+        storing.insert(metrics.id);
+    }
+    if !is_quorum(metrics, &storing) {
         return false;
     }
     let candidates = writable.iter().filter(|(_, leads)| *leads);
     let candidates = candidates.map(|(id, _)| *id);
-    let Some(successor) = candidates.max_by_key(|id| matched(&metrics, *id)) else {
+    let Some(successor) = candidates.max_by_key(|id| matched(metrics, *id)) else {
         return false;
     };
     tracing::info!(
         target: "aspen::raft::leadership_transfer",
         "Handing leadership over to node {successor}, whose disk accepts writes"
     );
-    raft.trigger().transfer_leader(successor).await.is_ok()
+    let trigger = context.raft.trigger();
+    trigger.transfer_leader(successor).await.is_ok()
 }
 
 /// Hands leadership over to node `to`, or else to the available voter with the most entries.

@@ -37,7 +37,8 @@ pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 pub(crate) const COPY: &str = "/aspen.Peer/Copy";
 /// A read of keys that a damaged member forwards, with one answer.
 pub(crate) const READ: &str = "/aspen.Peer/Read";
-/// The question for a member's settings: an empty message, with one answer.
+/// The question for a member's settings, with one answer. The member reads the whole message and ignores
+/// it, which `probe` relies on.
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
 /// The question for the fingerprints of a member's tokens: the key for them, with one answer.
 pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";

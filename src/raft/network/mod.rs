@@ -27,6 +27,7 @@
 //! - A peer is stopped without closing its connections: pings detect it.
 //! - A link is slow: timeouts wait for a large message ([`traffic`]), and heartbeats overtake it
 //!   ([`heartbeat_link`]).
+//! - A link drops only large packets: pings close the shared connection, and a [`probe`] finds the cause.
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
@@ -39,6 +40,7 @@ mod local_node;
 pub(super) mod message_checks;
 mod peer_connections;
 mod peer_error;
+pub(super) mod probe;
 mod reachability;
 mod refusal_log;
 pub(super) mod snapshot;

@@ -100,6 +100,10 @@ impl Link {
         self.id
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.http.0.is_closed()
+    }
+
     /// The version of the peer protocol that both ends speak. Messages that are new in a version
     /// are sent only to peers that speak it: see `docs/reference/compatibility.md`.
     pub(crate) fn protocol(&self) -> u32 {
@@ -142,6 +146,7 @@ struct PeerConnections {
     lost_entries: Mutex<BTreeSet<u64>>,
     /// The last entry that each follower has acknowledged, and this node's vote at that time.
     acknowledged: Mutex<BTreeMap<u64, (Vote, LogId)>>,
+    replication_stall: Mutex<Option<String>>,
 }
 
 /// The shared connection to one peer. It is locked during a connection attempt.
@@ -171,6 +176,7 @@ impl Peers {
             traffic: Traffic::default(),
             lost_entries: Mutex::default(),
             acknowledged: Mutex::default(),
+            replication_stall: Mutex::default(),
         }))
     }
 
@@ -180,6 +186,16 @@ impl Peers {
 
     pub(crate) fn traffic(&self) -> &Traffic {
         &self.0.traffic
+    }
+
+    /// Why this node's entries cannot reach a quorum, if `tasks::replication_stall` has found that.
+    pub(crate) fn replication_stall(&self) -> Option<String> {
+        self.0.replication_stall.lock().clone()
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn replace_replication_stall(&self, why: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.0.replication_stall.lock(), why)
     }
 
     /// The error of the last connection attempt, for each member that is unreachable. Former
@@ -511,7 +527,7 @@ impl Slot {
 impl OpenConnection {
     /// `None` if the connection has closed, or leads to another address.
     pub(super) fn link_to(&self, address: &str) -> Option<Link> {
-        let is_closed = self.closed.load(Ordering::Relaxed) || self.link.http.0.is_closed();
+        let is_closed = self.closed.load(Ordering::Relaxed) || self.link.is_closed();
         (self.address == address && !is_closed).then(|| self.link.clone())
     }
 }

@@ -271,12 +271,15 @@ impl Node {
     /// Checks that this node can serve a linearizable read now, and that its disk keeps up.
     ///
     /// # Errors
-    /// When the disk has stalled or is slow, or a read cannot be confirmed.
+    /// When the disk has stalled or is slow, the node cannot replicate, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
         self.require_servable(Consistency::Linearizable)?;
         let gate = &self.0.context.gate;
         if let Some(why) = gate.health().unresponsive() {
             return Err(RequestError::Stalled(gate.with_node_id(why)));
+        }
+        if let Some(why) = self.0.context.peers.replication_stall() {
+            return Err(RequestError::Stalled(why));
         }
         let majority = Confirmation::Majority;
         self.0.client.confirm(majority, Duration::ZERO).await

@@ -25,11 +25,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
+use super::replication_stall::{self, ElectionHold};
 use crate::raft::context::Context;
 use crate::raft::disk::health::{DiskHealth, SlowDisk, Stall};
 use crate::raft::disk::vote_durability::Votes;
@@ -93,7 +95,8 @@ struct Observation {
     is_stalled: bool,
 }
 
-/// Two tasks: one observes a node's disk, the other acts on elections and leadership.
+/// Two tasks: one observes a node's disk, the other acts on elections and leadership. The second
+/// also runs [`replication_stall`].
 pub(crate) struct StallMonitor {
     observing: AbortHandle,
     acting: AbortHandle,
@@ -123,9 +126,13 @@ pub(crate) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> S
         votes,
     });
     let (observed, observations) = watch::channel(Observation::default());
+    let acting = join(
+        Arc::clone(&monitor).act(observations),
+        replication_stall::watch(context.clone()),
+    );
     StallMonitor {
-        observing: tokio::spawn(Arc::clone(&monitor).observe(observed)).abort_handle(),
-        acting: tokio::spawn(monitor.act(observations)).abort_handle(),
+        observing: tokio::spawn(monitor.observe(observed)).abort_handle(),
+        acting: tokio::spawn(acting).abort_handle(),
     }
 }
 
@@ -186,10 +193,12 @@ impl Monitor {
         let context = &self.context;
         let earliest_election = self.vote_lease.earliest_election(context.election_timeout);
         let (condition, mut next_transfer) = (&context.condition, Instant::now());
+        let mut election_hold = ElectionHold::default();
         while observations.changed().await.is_ok() {
             let Observation { hangs, is_stalled } = *observations.borrow_and_update();
             let now = Instant::now();
-            let must_not_campaign = earliest_election.is_some_and(|end| now < end)
+            let must_not_campaign = election_hold.applies(context)
+                || earliest_election.is_some_and(|end| now < end)
                 || condition.run.forming_cluster.load(Ordering::Relaxed);
             let may_campaign = !hangs && !must_not_campaign;
             context.raft.runtime_config().elect(may_campaign);

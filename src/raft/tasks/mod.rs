@@ -11,4 +11,5 @@ pub(crate) mod log_compaction;
 pub(crate) mod membership_watcher;
 pub(crate) mod own_lag;
 pub(crate) mod periodic_comparison;
+mod replication_stall;
 pub(crate) mod report_cluster_changes;

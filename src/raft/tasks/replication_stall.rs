@@ -1,0 +1,186 @@
+//! Detects a leader whose heartbeats arrive while its entries do not, so that another node can lead. The
+//! usual cause is a wrong MTU, which drops only full-size packets.
+//!
+//! Replication has *stalled* if all of these hold:
+//!
+//! 1. Entries wait, and none is committed, although a quorum answers heartbeats.
+//! 2. Meanwhile, so many shared connections have broken that the rest is no quorum. A connection breaks
+//!    when its keep-alive ping is stuck behind a lost packet. Pings pass a slow link, and need no disk.
+//! 3. On new connections, small messages arrive, but large ones reach no quorum.
+//!
+//! The leader then gives way under the same conditions as for a stalled disk. Its successor lacks the
+//! waiting entries, so the transfer itself fails. But a transfer ends heartbeats and lease reads for good,
+//! and the other voters hold an ordinary election.
+//!
+//! The stall lasts until large messages reach a quorum again. Until then the node is not ready and does not
+//! offer to lead, so leadership does not go round in circles if all links are bad.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{LogIdOptionExt as _, RaftMetrics, ServerState};
+use tokio::time::{Instant, sleep};
+
+use crate::raft::context::Context;
+use crate::raft::leader::leadership_transfer::{
+    is_quorum, known_leader, time_without_majority, try_transfer_among,
+};
+use crate::raft::network::Link;
+use crate::raft::network::probe::{Probed, probe};
+use crate::raft::types::Types;
+use crate::telemetry::events;
+
+const TARGET: &str = "aspen::raft::network";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// For how many election timeouts without a leader a stalled node leaves the election to the others. That
+/// is enough for several rounds of votes.
+const HOLD_BACK_TIMEOUTS: u32 = 6;
+
+/// Entries that wait for a quorum.
+struct Backlog {
+    /// The leader's term, and the index of the first waiting entry.
+    position: (u64, u64),
+    /// The shared connections to the other voters when the wait was first seen.
+    links: Vec<Link>,
+}
+
+impl Backlog {
+    /// `None` unless entries wait on a leader that hears from a quorum.
+    fn of(context: &Context, metrics: &RaftMetrics<Types>) -> Option<Self> {
+        let (peers, first) = (&context.peers, metrics.local_committed.next_index());
+        if metrics.state != ServerState::Leader
+            || metrics.last_log_index < Some(first)
+            || time_without_majority(metrics, peers.local(), context.election_timeout).is_some()
+        {
+            return None;
+        }
+        let voters = metrics.membership_config.voter_ids();
+        Some(Self {
+            position: (metrics.current_term, first),
+            links: voters.filter_map(|id| peers.existing_link(id)).collect(),
+        })
+    }
+}
+
+struct Monitor {
+    context: Context,
+    backlog: Option<Backlog>,
+}
+
+/// Runs until it is dropped.
+pub(super) async fn watch(context: Context) {
+    let mut monitor = Monitor {
+        context,
+        backlog: None,
+    };
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if monitor.suspects_stall() || monitor.context.peers.replication_stall().is_some() {
+            monitor.probe_voters().await;
+        }
+    }
+}
+
+impl Monitor {
+    fn metrics(&self) -> RaftMetrics<Types> {
+        self.context.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Updates the backlog, and checks the first two conditions of a stall.
+    fn suspects_stall(&mut self) -> bool {
+        let metrics = self.metrics();
+        match (&self.backlog, Backlog::of(&self.context, &metrics)) {
+            (Some(earlier), Some(now)) if earlier.position == now.position => {
+                let open = earlier.links.iter().filter(|link| !link.is_closed());
+                !is_quorum(&metrics, &open.map(Link::id).chain([metrics.id]).collect())
+            }
+            (_, now) => {
+                self.backlog = now;
+                false
+            }
+        }
+    }
+
+    async fn probe_voters(&mut self) {
+        let (metrics, peers) = (self.metrics(), self.context.peers.clone());
+        let mut others: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        others.remove(&metrics.id);
+        let probes = join_all(others.into_iter().map(|id| probe(&peers, id))).await;
+        let probes: Vec<Probed> = probes.into_iter().flatten().collect();
+        let (mut reached, mut missed) = (BTreeSet::from([metrics.id]), Vec::new());
+        let mut writable = Vec::new();
+        for peer in probes {
+            if peer.gets_large_packets {
+                reached.insert(peer.id);
+            } else {
+                missed.push(format!("node {}", peer.id));
+            }
+            if peer.can_write {
+                writable.push((peer.id, peer.can_lead));
+            }
+        }
+        if is_quorum(&metrics, &reached) {
+            self.backlog = None;
+            self.report_recovery();
+        } else if peers.local().cluster.is_removed() {
+            peers.replace_replication_stall(None);
+        } else if !missed.is_empty() && self.suspects_stall() {
+            self.report_stall(&missed.join(" and "));
+            if try_transfer_among(&self.context, &self.metrics(), &writable).await {
+                self.backlog = None;
+            }
+        }
+    }
+
+    fn report_stall(&self, missed: &str) {
+        let Context { id, peers, .. } = &self.context;
+        let why = format!(
+            "node {id} cannot replicate: its small packets reach {missed}, but its large ones do \
+             not. Check the MTU and the firewalls between the nodes"
+        );
+        if peers.replace_replication_stall(Some(why.clone())).is_none() {
+            tracing::warn!(
+                target: TARGET, MESSAGE_ID = events::REPLICATION_STALLED,
+                ASPEN_TERM = self.metrics().current_term,
+                "Writes are blocked, and another node leads if one can: {why}"
+            );
+        }
+    }
+
+    fn report_recovery(&self) {
+        if self.context.peers.replace_replication_stall(None).is_some() {
+            tracing::info!(
+                target: TARGET, MESSAGE_ID = events::REPLICATION_RECOVERED,
+                ASPEN_TERM = self.metrics().current_term,
+                "Large packets reach a quorum again, so this node may lead"
+            );
+        }
+    }
+}
+
+/// Keeps a stalled node from standing for election: it has the longest log, and would win. If the others
+/// elect nobody, the node stands after all, because a stalled leader is better than none.
+#[derive(Default)]
+pub(super) struct ElectionHold {
+    leaderless_since: Option<Instant>,
+}
+
+impl ElectionHold {
+    /// Must be called several times in each election timeout.
+    pub(super) fn applies(&mut self, context: &Context) -> bool {
+        let (peers, election_timeout) = (&context.peers, context.election_timeout);
+        let is_stalled = peers.replication_stall().is_some();
+        let metrics = context.raft.metrics();
+        let leader = || known_leader(&metrics.borrow_watched(), peers.local(), election_timeout);
+        if !is_stalled || leader().is_some() {
+            self.leaderless_since = None;
+            return is_stalled;
+        }
+        let since = self.leaderless_since.get_or_insert_with(Instant::now);
+        since.elapsed() < HOLD_BACK_TIMEOUTS * election_timeout
+    }
+}
