@@ -1,7 +1,7 @@
-//! A limit on the bandwidth between two machines, which turmoil does not have.
+//! Limits on the bandwidth and the packet size, which turmoil does not have.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -17,6 +17,11 @@ use crate::machine::address;
 /// Connections take turns on a link, with so many bytes each.
 const PACKET_BYTES: usize = 8 << 10;
 
+/// A larger write needs a full-size packet.
+const SMALL_PACKET_BYTES: usize = 1400;
+pub(crate) const LARGE_VALUE_BYTES: usize = 2 * SMALL_PACKET_BYTES;
+const RETRANSMISSION: Duration = Duration::from_millis(200);
+
 /// One direction between two machines.
 struct Link {
     bits_per_second: u32,
@@ -26,6 +31,20 @@ struct Link {
 
 thread_local! {
     static LINKS: RefCell<BTreeMap<(IpAddr, IpAddr), Link>> = RefCell::default();
+    static WRONG_MTU: RefCell<BTreeSet<IpAddr>> = RefCell::default();
+}
+
+/// Whether the full-size packets that node `id` sends are lost. As in TCP, the rest of their connection
+/// waits behind them.
+pub(crate) fn drop_large_packets(id: u64, drops: bool) {
+    let sender = IpAddr::from(address(id));
+    WRONG_MTU.with_borrow_mut(|senders| {
+        if drops {
+            senders.insert(sender)
+        } else {
+            senders.remove(&sender)
+        }
+    });
 }
 
 /// Limits both directions between two nodes.
@@ -46,6 +65,7 @@ pub(crate) struct Limited {
     ends: (IpAddr, IpAddr),
     /// The length of the next packet, and the wait until it has crossed the link.
     packet: Option<(usize, Pin<Box<Sleep>>)>,
+    retransmission: Option<Pin<Box<Sleep>>>,
 }
 
 impl Limited {
@@ -55,6 +75,7 @@ impl Limited {
             stream,
             ends,
             packet: None,
+            retransmission: None,
         })
     }
 
@@ -76,6 +97,15 @@ impl AsyncWrite for Limited {
         cx: &mut Context<'_>,
         mut data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        while data.len() > SMALL_PACKET_BYTES
+            && WRONG_MTU.with_borrow(|senders| senders.contains(&self.ends.0))
+        {
+            let wait = self
+                .retransmission
+                .get_or_insert_with(|| Box::pin(sleep(RETRANSMISSION)));
+            ready!(wait.as_mut().poll(cx));
+            self.retransmission = None;
+        }
         if self.packet.is_none() {
             let bytes = data.len().min(PACKET_BYTES);
             self.packet = self

@@ -10,6 +10,7 @@ use aspen::raft::MAX_VOTERS;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
+use crate::bandwidth::{LARGE_VALUE_BYTES, drop_large_packets};
 use crate::disk::QUICK;
 use crate::machine::{Command, address};
 use crate::run::{LATENCY, TICK, World};
@@ -30,7 +31,7 @@ pub(crate) struct Fault {
     pub(crate) inject: fn(&mut World),
 }
 
-pub(crate) const FAULTS: [Fault; 17] = [
+pub(crate) const FAULTS: [Fault; 18] = [
     Fault {
         name: "killed",
         inject: |world| {
@@ -211,6 +212,17 @@ pub(crate) const FAULTS: [Fault; 17] = [
     Fault {
         name: "live migration",
         inject: migrate_live,
+    },
+    // The link heals before, while or after the leader gives way.
+    Fault {
+        name: "wrong MTU",
+        inject: |world| {
+            let victim = world.leader().unwrap_or_else(|| random_node(world));
+            drop_large_packets(victim, true);
+            world.machines[&victim].enqueue(Command::BeginWrite(LARGE_VALUE_BYTES));
+            pass(world, AWAY);
+            drop_large_packets(victim, false);
+        },
     },
 ];
 

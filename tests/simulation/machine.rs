@@ -64,6 +64,10 @@ pub(crate) enum Command {
     WriteEvenly,
     /// Write a value of so many bytes. The first attempt must succeed.
     Write(usize),
+    /// Begin such a write, which may fail.
+    BeginWrite(usize),
+    /// Check what `/readyz` checks.
+    CheckReadiness,
 }
 
 pub(crate) struct Machine {
@@ -87,6 +91,7 @@ struct State {
     contents: Option<StateDigests>,
     times: Vec<Duration>,
     acknowledged: u64,
+    why_not_ready: Option<String>,
 }
 
 pub(crate) fn address(id: u64) -> Ipv4Addr {
@@ -162,6 +167,11 @@ impl Machine {
     /// The highest log index that a write of [`Command::WriteEvenly`] was answered with.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.state().acknowledged
+    }
+
+    /// The result of the last [`Command::CheckReadiness`].
+    pub(crate) fn why_not_ready(&self) -> Option<String> {
+        self.state().why_not_ready.clone()
     }
 
     /// Marks the machine as off: it serves no clients, and its queued commands are dropped.
@@ -283,11 +293,15 @@ impl Machine {
             }
             Command::WriteEvenly => drop(tokio::spawn(Arc::clone(self).write_evenly())),
             Command::Write(bytes) => {
-                let request = Request::Set {
-                    key: "large".to_owned(),
-                    value: "v".repeat(bytes),
-                };
-                node.write(request).await.unwrap();
+                node.write(large_write(bytes)).await.unwrap();
+            }
+            Command::BeginWrite(bytes) => {
+                let node = node.clone();
+                tokio::spawn(async move { node.write(large_write(bytes)).await });
+            }
+            Command::CheckReadiness => {
+                let error = node.ready().await.err();
+                self.state().why_not_ready = error.map(|error| error.to_string());
             }
             Command::Stop | Command::Copy | Command::Switch => {}
         }
@@ -306,6 +320,13 @@ impl Machine {
             });
             ticks.tick().await;
         }
+    }
+}
+
+fn large_write(bytes: usize) -> Request {
+    Request::Set {
+        key: "large".to_owned(),
+        value: "v".repeat(bytes),
     }
 }
 

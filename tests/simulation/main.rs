@@ -34,6 +34,7 @@ mod random;
 mod run;
 mod slow_link;
 mod slow_member;
+mod wrong_mtu;
 
 use std::process::{Command, ExitCode, Output};
 use std::sync::Mutex;
