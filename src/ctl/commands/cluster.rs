@@ -1,7 +1,7 @@
 //! Commands for the cluster's members and leader.
 
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::Survey;
@@ -14,6 +14,19 @@ use crate::format::wire::api::requests::{Lead, NewMember, Role};
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
     let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, HttpRequest::get("/readyz"));
     ready.is_ok()
+}
+
+/// Says that a node is not ready, with the node's own reason if it gives one.
+pub(super) fn not_ready(client: &Client, endpoint: &str) -> String {
+    let answer = client.send(endpoint, HttpRequest::get("/readyz?verbose"));
+    let body = answer
+        .ok()
+        .and_then(|answer| answer.into_body().read_to_vec().ok());
+    let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+    match body["checks"]["raft"]["message"].as_str() {
+        Some(why) => format!("is not ready: {why}"),
+        None => "is not ready; see /readyz?verbose".to_owned(),
+    }
 }
 
 pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {

@@ -7,7 +7,7 @@ use indicatif::HumanCount;
 use serde::Serialize;
 use serde_json::json;
 
-use super::cluster::{differences, is_ready, or_dash};
+use super::cluster::{differences, is_ready, not_ready, or_dash};
 use super::restore::{MEMBER_FILE, join_command};
 use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
 use crate::ctl::connection::discover_members::{ReachableNode, Survey};
@@ -145,7 +145,7 @@ pub(crate) fn status(
         let member = member_list.members.iter().find(|member| member.id == id);
         let node_problems = match node {
             Some((node, ready)) => {
-                problems_of_node(node, ready, member.is_some(), member_list.leader)
+                problems_of_node(client, node, ready, member.is_some(), member_list.leader)
             }
             None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
@@ -372,6 +372,7 @@ fn row(
 
 /// What is wrong with a node that answers.
 fn problems_of_node(
+    client: &Client,
     node: &ReachableNode,
     ready: bool,
     is_member: bool,
@@ -405,7 +406,8 @@ fn problems_of_node(
         }
         // These causes have lines of their own.
         _ if status.integrity.damage.is_some() || leader.is_none() => {}
-        _ if !ready => problems.push("is not ready; see /readyz?verbose".to_owned()),
+        _ if status.disk_stalled.is_some() || status.storage_locked.is_some() => {}
+        _ if !ready => problems.push(not_ready(client, &node.endpoint)),
         _ => {}
     }
     if let Some(signs) = &status.signs_of_data {
