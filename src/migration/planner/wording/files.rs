@@ -32,7 +32,8 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         StartRefusal::Conflict => format!(
             "there are two state machines, and SQLite's was not made from the other as it is now: \
              {}, and {}. \
-             Nothing was changed. Decide which one holds the data, then start again. \
+             Nothing was changed. Decide which one holds the data, then start this release again, or \
+             repeat aspenctl upgrade. Do not start the legacy program. \
              To go on with SQLite: mv {redb_arg} {new_redb_name} # \
              To migrate redb again: {move_sqlite}",
             describe(&redb),
@@ -107,7 +108,8 @@ pub(super) fn explain_misnamed(
         ),
         StartRefusal::Conflict => format!(
             "there are two state machines: {}, which is SQLite despite its name, and {}. \
-             Nothing was changed. Decide which one holds the data, then start again. \
+             Nothing was changed. Decide which one holds the data, then start this release again, or \
+             repeat aspenctl upgrade. Do not start the legacy program. \
              To go on with the first: {} # To go on with the second: {}",
             describe(&redb),
             describe(&sqlite),
