@@ -14,5 +14,6 @@ mod proxies;
 mod reads;
 pub(super) mod rights;
 mod schemathesis;
+mod shared_lock;
 mod tls_and_auth;
 mod watch;

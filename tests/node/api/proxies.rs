@@ -33,12 +33,12 @@ use common::{find, has};
 /// stops.
 const TRIES: usize = 5;
 
-const TOKEN: &str = "the-token-of-clients";
+pub(super) const TOKEN: &str = "the-token-of-clients";
 
 /// A proxy; it ends with the test.
-struct Proxy {
+pub(super) struct Proxy {
     child: Child,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     _dir: Scratch,
 }
 
@@ -63,8 +63,7 @@ impl Proxy {
         std::fs::write(dir.join("proxy.conf"), config).unwrap();
         let mut command = Command::new(find(example.program).unwrap());
         (example.set_up)(&mut command, &dir);
-        let log = Stdio::null;
-        let child = command.stdin(log()).stdout(log()).stderr(log()).spawn();
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let mut proxy = Self {
             child: child.unwrap(),
             address,
@@ -78,6 +77,13 @@ impl Proxy {
             std::thread::sleep(Duration::from_millis(20));
         }
         proxy
+    }
+
+    /// The example as it is shipped, for nodes with certificates of `ca`.
+    pub(super) fn trusting(example: &Example, ca: &Authority, cluster: &Cluster) -> Self {
+        let file = ca.ca_file().display().to_string();
+        let config = example.config.replace("/etc/aspen-api/ca.crt", &file);
+        Self::start(example, &config, cluster)
     }
 
     fn wait_until_ready(&self) {
@@ -95,7 +101,7 @@ fn replaced(config: &str, from: &str, to: &str) -> String {
 }
 
 /// A configuration in `packaging/examples`.
-struct Example {
+pub(super) struct Example {
     program: &'static str,
     config: &'static str,
     /// Makes the change that its comment describes for a cluster without TLS.
@@ -122,7 +128,7 @@ const NGINX: Example = Example {
     },
 };
 
-const HAPROXY: Example = Example {
+pub(super) const HAPROXY: Example = Example {
     program: "haproxy",
     config: include_str!("../../../packaging/examples/haproxy.cfg"),
     without_tls: |config| without_lines(config, "default-server ssl"),
@@ -166,7 +172,7 @@ fn behind_proxy(example: &Example, check: Check) {
 }
 
 /// Starts a node with a token, and with a certificate for the names that `aspenctl join` puts in.
-fn start_with_tls(cluster: &mut Cluster, ca: &Authority, id: u64) {
+pub(super) fn start_with_tls(cluster: &mut Cluster, ca: &Authority, id: u64) {
     let host = cluster.peer_address(id).replace(":7000", "");
     let names = ["localhost", "127.0.0.1", "::1", &host].map(str::to_owned);
     let [certificate, key] = ca.sign_for(&host, names.into(), &[ServerAuth], 2100);
@@ -178,7 +184,7 @@ fn start_with_tls(cluster: &mut Cluster, ca: &Authority, id: u64) {
     cluster.start(id);
 }
 
-fn wait_until_ready_with_tls(node: SocketAddr, ca: &Authority) {
+pub(super) fn wait_until_ready_with_tls(node: SocketAddr, ca: &Authority) {
     let root = CertificateDer::from_pem_file(ca.ca_file()).unwrap();
     eventually("a ready node", || {
         let mut stream = secured(node, &root);
@@ -197,11 +203,7 @@ fn check_with_tls_and_tokens(example: &Example) {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     (1..=3).for_each(|id| start_with_tls(&mut cluster, &ca, id));
     (1..=3).for_each(|id| wait_until_ready_with_tls(cluster.address(id), &ca));
-    let trusting = |ca: &Authority| {
-        let file = ca.ca_file().display().to_string();
-        let config = example.config.replace("/etc/aspen-api/ca.crt", &file);
-        Proxy::start(example, &config, &cluster)
-    };
+    let trusting = |ca: &Authority| Proxy::trusting(example, ca, &cluster);
 
     let other_ca = Authority::new();
     let refused = ask(trusting(&other_ca).address, "GET", "/livez", None);
