@@ -28,6 +28,7 @@
 //! and then buffers answers without a limit.
 
 mod activity;
+pub(super) mod turns;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -52,6 +53,7 @@ use tokio::time::Instant;
 use tower_service::Service as _;
 
 use self::activity::{Activity, Stage};
+use self::turns::Turns;
 use crate::format::wire::api::watch;
 use crate::http::messages::build_answer::HoldsMemory;
 use crate::http::messages::error::Code;
@@ -110,6 +112,7 @@ pub(super) async fn drive<S>(
     router: Router,
     guard: Arc<RequestGuard>,
     timeouts: Timeouts,
+    turns: Turns,
     stop: impl Future<Output = ()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -132,19 +135,11 @@ pub(super) async fn drive<S>(
             timeouts,
         )
     });
-    let mut connection = pin!(
-        http1::Builder::new()
-            .header_read_timeout(None)
-            // A client that has sent everything may close its side and still read.
-            .half_close(true)
-            .max_header_size(MAX_HEAD)
-            .max_buf_size(MAX_BUFFER)
-            .serve_connection(io, service)
-    );
+    let mut connection = pin!(http1_options().serve_connection(io, service));
     let mut stop = pin!(stop);
     let mut timer = pin!(tokio::time::sleep(timeouts.head));
     let mut stopping = false;
-    poll_fn(|cx| {
+    let serving = poll_fn(|cx| {
         loop {
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
                 if let Err(error) = ended {
@@ -181,8 +176,19 @@ pub(super) async fn drive<S>(
                 return Poll::Ready(());
             }
         }
-    })
-    .await;
+    });
+    turns.run(pin!(serving), &activity).await;
+}
+
+fn http1_options() -> http1::Builder {
+    let mut options = http1::Builder::new();
+    options
+        .header_read_timeout(None)
+        // A client that has sent everything may close its side and still read.
+        .half_close(true)
+        .max_header_size(MAX_HEAD)
+        .max_buf_size(MAX_BUFFER);
+    options
 }
 
 /// Counts the answers that hyper gives by itself to bytes that are not a valid request: 431 and
@@ -224,6 +230,8 @@ fn answer(
         Err(refusal) => Err(refusal_for(request.uri().path(), refusal)),
     };
     async move {
+        // A watch may have much to read and to encode before its first byte.
+        poll_fn(|_| activity.lock().poll_may_send()).await;
         let mut response = match routed {
             Ok(future) => future.await.unwrap_or_else(|never| match never {}),
             Err(refused) => refused,
@@ -311,6 +319,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.activity.lock().poll_may_send());
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.activity.lock().record_write(&polled);
         polled
@@ -321,6 +330,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.activity.lock().poll_may_send());
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.activity.lock().record_write(&polled);
         polled
@@ -427,6 +437,8 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        // Otherwise each connection would wait for its turn with a full buffer.
+        ready!(self.activity.lock().poll_may_send());
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let (Some(timeouts), Poll::Ready(Some(Ok(frame)))) = (&self.timeouts, &polled) {
             let bytes = frame.data_ref().map_or(0, Bytes::len);

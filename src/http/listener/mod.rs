@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::connection::turns::Turns;
 use self::connection::{Timeouts, drive};
 use super::access::reload_tls_and_tokens::ListenerAccess;
 use super::messages::error::Code;
@@ -72,6 +73,7 @@ pub(super) async fn serve(
         router,
         access,
         timeouts,
+        turns: Turns::new(),
     };
     // Each connection holds a receiver. So the sender counts the connections, signals them to stop,
     // and detects when the last one has closed.
@@ -118,6 +120,7 @@ struct ConnectionHandler {
     guard: Arc<RequestGuard>,
     access: ListenerAccess,
     timeouts: Timeouts,
+    turns: Turns,
 }
 
 impl ConnectionHandler {
@@ -129,7 +132,7 @@ impl ConnectionHandler {
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         let Some(tls) = self.access.tls() else {
-            return drive(stream, router, guard, timeouts, stop).await;
+            return drive(stream, router, guard, timeouts, self.turns, stop).await;
         };
         let handshake = tls.acceptor().accept(stream);
         let stream = tokio::select! {
@@ -152,7 +155,7 @@ impl ConnectionHandler {
                 }
             },
         };
-        drive(stream, router, guard, timeouts, stop).await;
+        drive(stream, router, guard, timeouts, self.turns, stop).await;
     }
 }
 

@@ -8,6 +8,18 @@ use tokio::time::Instant;
 
 use super::Timeouts;
 
+/// A poll ends with the write that brings it to this size, which takes a fraction of a millisecond
+/// to encode and to encrypt.
+pub(super) const TURN_BYTES: usize = 64 << 10;
+
+/// What a connection has done in its current poll.
+#[derive(Debug, Default)]
+pub(super) struct CurrentPoll {
+    pub(super) sent: usize,
+    pub(super) has_turn: bool,
+    pub(super) wants_turn: bool,
+}
+
 /// What the connection waits for the client to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -48,6 +60,7 @@ pub(super) struct Activity {
     pub(super) has_unread_input: bool,
     /// The request is a watch, which ends when the client closes its side.
     pub(super) is_watch: bool,
+    pub(super) poll: CurrentPoll,
 }
 
 impl Activity {
@@ -61,11 +74,21 @@ impl Activity {
             delivery_deadline: None,
             has_unread_input: false,
             is_watch: false,
+            poll: CurrentPoll::default(),
         }
     }
 
     pub(super) fn enter(&mut self, stage: Stage) {
         (self.stage, self.since) = (stage, Instant::now());
+    }
+
+    /// Pending if the connection has to wait for a turn. `Turns::run` then polls it again.
+    pub(super) fn poll_may_send(&mut self) -> Poll<()> {
+        if self.poll.sent < TURN_BYTES && (self.poll.has_turn || !self.is_watch) {
+            return Poll::Ready(());
+        }
+        self.poll.wants_turn = true;
+        Poll::Pending
     }
 
     /// Records that bytes have arrived.
@@ -118,6 +141,9 @@ impl Activity {
     /// each write.
     pub(super) fn record_write(&mut self, polled: &Poll<io::Result<usize>>) {
         self.record_progress(polled);
+        if let Poll::Ready(Ok(bytes)) = polled {
+            self.poll.sent += bytes;
+        }
         if self.stage == Stage::Idle && polled.is_ready() {
             self.since = Instant::now();
         }

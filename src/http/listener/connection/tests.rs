@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::http::StatusCode;
 use axum::routing::{get, post};
@@ -16,13 +17,19 @@ use crate::http::messages::build_answer;
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/// Serves `client` with `router` and a node's limits, and returns the client's result.
-async fn served<F: Future>(router: Router, client: impl FnOnce(DuplexStream) -> F) -> F::Output {
+/// Serves `stream` with `router` and a node's limits.
+async fn serve(stream: DuplexStream, router: Router, turns: Turns) {
     let settings = r#"{"listen": "127.0.0.1:0", "insecure": false, "max_connections": 1}"#;
     let (access, _) = ListenerAccess::new(&serde_json::from_str(settings).unwrap()).unwrap();
     let guard = RequestGuard::new("127.0.0.1:0".parse().unwrap(), access);
+    let timeouts = Timeouts::default();
+    drive(stream, router, Arc::new(guard), timeouts, turns, pending()).await;
+}
+
+/// Serves `client`, and returns its result.
+async fn served<F: Future>(router: Router, client: impl FnOnce(DuplexStream) -> F) -> F::Output {
     let (near, far) = duplex(1 << 10);
-    let serving = drive(far, router, Arc::new(guard), Timeouts::default(), pending());
+    let serving = serve(far, router, Turns::new());
     tokio::join!(serving, client(near)).1
 }
 
@@ -118,4 +125,40 @@ async fn answer_to(client: &mut DuplexStream) -> String {
     let mut bytes = [0; 1 << 10];
     let length = client.read(&mut bytes).await.unwrap();
     String::from_utf8_lossy(&bytes[..length]).into_owned()
+}
+
+/// The clients never read, so this also shows that a blocked connection holds no turn.
+#[tokio::test]
+async fn other_tasks_run_while_many_connections_have_much_to_send() {
+    const PIECE: &[u8] = &[b'x'; 16 << 10];
+    for (path, clients, pieces_each) in [(watch::PATH, 1000, 2), ("/", 20, 100)] {
+        let encoded = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&encoded);
+        let endless = move || async move {
+            Body::from_stream(futures_util::stream::repeat_with(move || {
+                counter.fetch_add(1, Ordering::Relaxed);
+                io::Result::Ok(PIECE)
+            }))
+        };
+        let (router, turns) = (Router::new().route(path, get(endless)), Turns::new());
+        let mut connections = Vec::new();
+        for _ in 0..clients {
+            let (mut near, far) = duplex(pieces_each * PIECE.len());
+            let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+            near.write_all(request.as_bytes()).await.unwrap();
+            connections.push((near, far));
+        }
+        let _open = Vec::from_iter(connections.into_iter().map(|(near, far)| {
+            tokio::spawn(serve(far, router.clone(), turns.clone()));
+            near
+        }));
+        let mut before = 0;
+        while before < clients * pieces_each {
+            // Like a heartbeat, this task waits behind all that are ready.
+            tokio::spawn(async {}).await.unwrap();
+            let now = encoded.load(Ordering::Relaxed);
+            assert!(now - before < 1000, "{path}: from {before} to {now}");
+            before = now;
+        }
+    }
 }
