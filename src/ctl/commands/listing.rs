@@ -89,6 +89,7 @@ fn keys_of(page: Page<'_>) -> KeyPage {
     KeyPage {
         keys: page.pairs.into_iter().map(|pair| pair.key.into()).collect(),
         next: page.next.map(String::from),
+        index: page.index,
     }
 }
 

@@ -28,7 +28,7 @@ use crate::storage::QueryResult;
     responses(
         (status = 200, description = "The page; all its keys are read at the same moment", body = KeyPage,
             headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch")),
-            example = json!({"keys": ["user/18"], "next": null})),
+            example = json!({"keys": ["user/18"], "next": null, "index": 1237})),
         ListErrors,
     ))]
 pub(super) async fn list_keys(
@@ -48,7 +48,8 @@ pub(super) async fn list_keys(
         None
     };
     let bytes = keys.iter().map(String::len).sum();
-    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, KeyPage { keys, next }).await?;
+    let page = KeyPage { keys, next, index };
+    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
     Ok(response)
 }

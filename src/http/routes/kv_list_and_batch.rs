@@ -33,7 +33,7 @@ use crate::storage::QueryResult;
     responses(
         (status = 200, description = "The page; all its pairs are read at the same moment", body = Page,
             headers(("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch")),
-            example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
+            example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null, "index": 1237})),
         ListErrors,
     ))]
 pub(super) async fn list(
@@ -62,7 +62,8 @@ pub(super) async fn list(
     let pairs: Vec<_> = pairs.collect();
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
-    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, Page { pairs, next }).await?;
+    let page = Page { pairs, next, index };
+    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
     Ok(response)
 }

@@ -127,7 +127,7 @@ fn a_batch_is_applied_completely_or_not_at_all() {
         let pairs = json!([{"key": "a", "value": "1"}, {"key": "b/c", "value": "2"}]);
         assert_eq!(
             get(address, "/api/kv").json(),
-            json!({"pairs": pairs, "next": null})
+            json!({"pairs": pairs, "next": null, "index": done.json()["index"]})
         );
         node.stop().with(0);
     }
@@ -299,4 +299,22 @@ fn many_writers_are_all_answered_with_indices_of_their_own() {
     let page = get(address, "/api/kv?limit=1000&consistency=stale");
     assert_eq!(page.json()["pairs"].as_array().unwrap().len(), 160);
     node.stop().with(0);
+}
+
+#[test(slow)]
+fn aspenctl_of_the_previous_release_reads_a_listing() {
+    let Some(previous) = common::previous_release::previous_release() else {
+        return;
+    };
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    common::client::put(address, "greeting", "hello");
+    for command in [&["list"][..], &["list", "--keys-only"]] {
+        let mut ctl = std::process::Command::new(previous.with_file_name("aspenctl"));
+        ctl.args(["--endpoint", &format!("http://{address}")])
+            .args(command);
+        let run = common::finished(&ctl.output().unwrap());
+        assert!(run.code == 0 && run.out.contains("greeting"), "{run:?}");
+    }
 }

@@ -34,6 +34,7 @@ fn keys_are_listed_and_counted_across_pages_without_a_value() {
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();
         fill_and_list(address, 11);
+        let index = put(address, "k", "last");
         for (target, expected) in [
             ("/api/count", json!({"count": 11_002})),
             ("/api/count?prefix=k/0", json!({"count": 10_000})),
@@ -41,10 +42,13 @@ fn keys_are_listed_and_counted_across_pages_without_a_value() {
                 "/api/count?prefix=none&consistency=stale",
                 json!({"count": 0}),
             ),
-            ("/api/keys?limit=1", json!({"keys": ["k"], "next": "k"})),
+            (
+                "/api/keys?limit=1",
+                json!({"keys": ["k"], "next": "k", "index": index}),
+            ),
             (
                 "/api/keys?after=k/10999",
-                json!({"keys": ["k0"], "next": null}),
+                json!({"keys": ["k0"], "next": null, "index": index}),
             ),
         ] {
             assert_eq!(get(address, target).json(), expected, "{target}");

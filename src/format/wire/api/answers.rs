@@ -59,6 +59,10 @@ pub(crate) struct Page<'a> {
     /// The `after` parameter for the next page; null on the last page.
     #[schema(required)]
     pub(crate) next: Option<Cow<'a, str>>,
+    /// The last entry of the Raft log that the read saw: the `after` of a watch.
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) index: u64,
 }
 
 /// Keys in their byte order.
@@ -68,6 +72,10 @@ pub(crate) struct KeyPage {
     /// The `after` parameter for the next page; null on the last page.
     #[schema(required)]
     pub(crate) next: Option<String>,
+    /// The last entry of the Raft log that the read saw: the `after` of a watch.
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) index: u64,
 }
 
 /// The number of keys with a prefix.
