@@ -208,7 +208,12 @@ pub(crate) fn put(client: &Client, options: &PutOptions, json: bool) -> Result<b
     let expected = expected_value(options.expect.as_deref(), options.expect_file.as_deref())?;
     let expect = Some(expected.clone()).filter(|old| old.is_some() || options.expect_absent);
     let (key, ttl) = (&options.key, options.ttl);
-    let body = json!(Set { value, expect, ttl });
+    let body = json!(Set {
+        value,
+        expect,
+        absent: None,
+        ttl
+    });
     let written: Written = match client.write(HttpRequest::post(&key_path(key), Some(&body))) {
         Err(error) if error.has_code("conflict") => {
             return report_conflict(client, key, expected.as_deref(), json);
@@ -279,7 +284,8 @@ fn delete_if(client: &Client, key: &str, value: &str) -> Result<Removed, CtlErro
         delete: vec![key.clone()],
         expect: vec![Expectation {
             key: key.clone(),
-            value,
+            value: Some(value),
+            absent: None,
         }],
     };
     let BatchDone { index, .. } =

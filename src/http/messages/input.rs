@@ -104,7 +104,13 @@ pub fn key(path: &str) -> Result<String, ApiError> {
 pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
     let to_error = |invalid| invalid_write(invalid, Code::PathTooLong);
     limits::check_key(&key).map_err(to_error)?;
-    let requests::Set { value, expect, ttl } = body(bytes)?;
+    let requests::Set {
+        value,
+        expect,
+        absent,
+        ttl,
+    } = body(bytes)?;
+    let expect = expected(expect, absent)?;
     let change = match expect {
         _ if ttl.is_some() => Plain::Transaction(Transaction {
             expect: Vec::from_iter(expect.map(|expect| (key.clone(), expect))),
@@ -151,13 +157,38 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
             delete,
         },
         false => Plain::Transaction(Transaction {
-            expect: expect.map(|Object(it)| (it.key, it.value)).collect(),
+            expect: expect.map(condition).collect::<Result<_, _>>()?,
             set: set.map(|Object(it)| (it.key, it.value, it.ttl)).collect(),
             delete,
         }),
     };
     limits::check_plain(&change).map_err(to_error)?;
     Ok(change)
+}
+
+/// Joins the two spellings of a condition. `Some(None)` means that the key must not exist.
+fn expected(
+    value: Option<Option<String>>,
+    absent: Option<bool>,
+) -> Result<Option<Option<String>>, ApiError> {
+    match (value, absent) {
+        (Some(Some(_)), Some(true)) => Err(ApiError::bad_request(
+            "a condition has both an expected value and \"absent\": true; give only one",
+        )),
+        (_, Some(true)) => Ok(Some(None)),
+        (value, _) => Ok(value),
+    }
+}
+
+fn condition(
+    Object(given): Object<requests::Expectation>,
+) -> Result<(String, Option<String>), ApiError> {
+    match expected(given.value, given.absent)? {
+        Some(value) => Ok((given.key, value)),
+        None => Err(ApiError::bad_request(
+            "expect: each condition needs a \"value\", or \"absent\": true",
+        )),
+    }
 }
 
 /// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or

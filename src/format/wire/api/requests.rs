@@ -18,15 +18,18 @@ pub(crate) struct Set {
     /// The new value, at most 8 MiB of UTF-8.
     #[schema(example = "hello")]
     pub(crate) value: String,
-    /// The value that the key must have for the write to happen, at most 8 MiB; null if
-    /// the key must not exist. Without this field the write is unconditional.
+    /// The value that the key must have for the write to happen, at most 8 MiB. Null means the
+    /// same as `absent`, but some clients leave nulls out. Without either field the write is unconditional.
     #[serde(
         default,
-        deserialize_with = "present",
+        deserialize_with = "present_expect",
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(value_type = Option<String>)]
     pub(crate) expect: Option<Option<String>>,
+    /// True if the key must not exist. False is the same as leaving this field out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) absent: Option<bool>,
     /// Seconds after which the key is removed, unless it is written again. Without it, the key stays.
     #[serde(
         default,
@@ -104,7 +107,7 @@ pub(crate) struct Pair {
     pub(crate) ttl: Option<u32>,
 }
 
-/// What a key must hold for a batch to be written.
+/// What a key must hold for a batch to be written: give either `value` or `absent`.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expectation {
@@ -116,11 +119,17 @@ pub(crate) struct Expectation {
         example = "greeting"
     )]
     pub(crate) key: String,
-    /// Null if the key must not exist.
-    // With `deserialize_with`, a missing field is an error.
-    #[serde(deserialize_with = "Option::deserialize")]
-    #[schema(required)]
-    pub(crate) value: Option<String>,
+    /// The value that the key must have. Null means the same as `absent`.
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    #[schema(value_type = Option<String>)]
+    pub(crate) value: Option<Option<String>>,
+    /// True if the key must not exist. False is the same as leaving this field out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) absent: Option<bool>,
 }
 
 /// The node that is to become the leader.
@@ -165,6 +174,10 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
 
 /// Distinguishes a null field from a missing one.
 fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(from).map(Some)
+}
+
+fn present_expect<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
     expect(from).map(Some)
 }
 
@@ -248,6 +261,7 @@ mod tests {
         let body = serde_json::to_string(&Set {
             value,
             expect,
+            absent: None,
             ttl: None,
         })
         .unwrap();

@@ -26,6 +26,30 @@ fn the_guides_write_is_accepted() {
 }
 
 #[test]
+fn absent_means_an_expected_value_of_null() {
+    let in_put = |fields: &str| put(&format!(r#"{{"value":"v",{fields}}}"#));
+    let in_batch = |fields: &str| {
+        let fields = fields.replace("expect", "value");
+        batch(format!(r#"{{"expect":[{{"key":"k",{fields}}}]}}"#).as_bytes())
+    };
+    for (fields, same) in [
+        (r#""absent":true"#, r#""expect":null"#),
+        (r#""absent":true,"expect":null"#, r#""expect":null"#),
+        (r#""absent":false,"expect":"e""#, r#""expect":"e""#),
+        (r#""absent":null,"expect":"e""#, r#""expect":"e""#),
+    ] {
+        assert_eq!(in_put(fields).unwrap(), in_put(same).unwrap());
+        assert_eq!(in_batch(fields).unwrap(), in_batch(same).unwrap());
+    }
+    for fields in [r#""absent":true,"expect":"""#, r#""absent":"true""#] {
+        assert_eq!(code(in_put(fields)), Code::BadRequest);
+        assert_eq!(code(in_batch(fields)), Code::BadRequest);
+    }
+    assert_eq!(in_put(r#""absent":false"#), put(r#"{"value":"v"}"#));
+    assert_eq!(code(in_batch(r#""absent":false"#)), Code::BadRequest);
+}
+
+#[test]
 fn an_expectation_is_a_value_or_null_and_its_absence_is_neither() {
     let cas = |expect: Option<&str>| Plain::CompareAndSet {
         key: "k".to_owned(),
