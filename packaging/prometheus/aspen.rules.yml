@@ -220,8 +220,8 @@ groups:
 
       - alert: AspenErrors
         expr: >
-          sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*|/read|/write", status=~"5.."}[10m]))
-          / sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/kv.*|/read|/write"}[10m])) > 0.05
+          sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/(kv|raw).*|/read|/write", status=~"5.."}[10m]))
+          / sum by (instance) (rate(aspen_http_requests_total{job="aspen", route=~"/api/(kv|raw).*|/read|/write"}[10m])) > 0.05
         for: 10m
         labels:
           severity: critical

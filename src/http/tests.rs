@@ -305,8 +305,11 @@ fn the_openapi_description_is_consistent() {
             assert!(operations.insert(id), "{method} {path}");
             for (status, response) in operation["responses"].as_object().unwrap() {
                 let content = response["content"].as_object();
-                assert!(
+                let is_raw_write = path == "/api/raw/{key}" && method != "get";
+                let has_body = status != "304" && !(is_raw_write && status == "200");
+                assert_eq!(
                     content.is_some_and(|c| !c.is_empty()),
+                    has_body,
                     "{method} {path} {status}"
                 );
             }

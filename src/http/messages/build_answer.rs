@@ -13,6 +13,8 @@ pub(crate) type Share = OwnedSemaphorePermit;
 
 /// The content type of most answers.
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+/// The content type of a raw value.
+pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// Initial buffer size: most answers fit, and need only one allocation.
 const INITIAL_CAPACITY: usize = 256;
@@ -52,6 +54,13 @@ pub(crate) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share
             response
         }
     }
+}
+
+/// Like `with_share`, for plain text.
+pub(crate) fn text(status: StatusCode, text: String, share: Option<Share>) -> Response {
+    let mut response = with_share(status, text.into_bytes(), share);
+    response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
+    response
 }
 
 /// An answer with any content type.

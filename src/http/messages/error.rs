@@ -130,6 +130,7 @@ codes! { public {
     UpgradeNeeded = UNPROCESSABLE_ENTITY "upgrade_needed" "A member, which the message names, is not known to run a release with ttls and conditions on batches; nothing was done.";
     TooManyWatchers = TOO_MANY_REQUESTS "too_many_watchers" "Watchers hold half of the node's connections.";
 } private {
+    PreconditionFailed = PRECONDITION_FAILED "precondition_failed" "The key does not meet If-Match or If-None-Match; nothing was changed.";
     DataCorrupt = INTERNAL_SERVER_ERROR "data_corrupt" "The request needs data that is corrupt on this node, and no other member can answer it; nothing was done.";
     CorruptNode = SERVICE_UNAVAILABLE "data_corrupt" "This node does not serve its own data, which is corrupt; nothing was done. Ask another node.";
     CorruptLeader = SERVICE_UNAVAILABLE "data_corrupt" "The leader takes no such write until its corrupt data is repaired; nothing was done.";

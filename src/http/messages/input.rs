@@ -26,6 +26,10 @@ use crate::storage::Range;
 
 /// The part of a path before the key.
 const PREFIX: &str = "/api/kv/";
+/// The same for a raw value.
+pub(crate) const RAW_PREFIX: &str = "/api/raw/";
+/// OpenTofu appends this parameter to the address of a raw value. It is ignored.
+const LOCK_ID: &str = "ID";
 
 /// Whether an `Accept` header names `media_type`, which must be in lower case.
 pub(crate) fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
@@ -81,7 +85,15 @@ fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 /// # Errors
 /// When the key is not UTF-8, or a percent sign begins no valid escape.
 pub fn key(path: &str) -> Result<String, ApiError> {
-    let encoded = path.strip_prefix(PREFIX).unwrap_or_default();
+    decode_key(path.strip_prefix(PREFIX).unwrap_or_default())
+}
+
+/// Like [`key`], for a raw value.
+pub(crate) fn raw_key(path: &str) -> Result<String, ApiError> {
+    decode_key(path.strip_prefix(RAW_PREFIX).unwrap_or_default())
+}
+
+fn decode_key(encoded: &str) -> Result<String, ApiError> {
     let is_escape = |rest: &str| {
         let digits = rest.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
@@ -189,6 +201,43 @@ fn condition(
             "expect: each condition needs a \"value\", or \"absent\": true",
         )),
     }
+}
+
+/// The body of a raw PUT.
+pub(crate) fn raw_value(bytes: &[u8]) -> Result<String, ApiError> {
+    let value = str::from_utf8(bytes).map_err(|error| {
+        ApiError::bad_request(format!(
+            "a value is text, and byte {} of the body is not UTF-8; pass binary data through \
+             base64, and UTF-16 or Windows-1252 through iconv",
+            error.valid_up_to() + 1
+        ))
+    })?;
+    limits::check_value(value).map_err(|invalid| invalid_write(invalid, Code::PathTooLong))?;
+    Ok(value.to_owned())
+}
+
+/// The query of a raw GET.
+pub(crate) fn raw_get(query: Option<&str>) -> Result<Consistency, ApiError> {
+    let [consistency, max_lag, _] = parameters(query, ["consistency", "max_lag", LOCK_ID])?;
+    parse_consistency(consistency.as_deref(), max_lag.as_deref())
+}
+
+/// The query of a raw PUT: the TTL, and the flag `absent`.
+pub(crate) fn raw_put(query: Option<&str>) -> Result<(Option<u32>, bool), ApiError> {
+    let [ttl, absent, _] = parameters(query, ["ttl", "absent", LOCK_ID])?;
+    let ttl = ttl.map(|text| {
+        text.parse()
+            .map_or(Err(InvalidWrite::Ttl), limits::check_ttl)
+    });
+    match ttl.transpose() {
+        Ok(ttl) => Ok((ttl, flag("absent", absent.as_deref())?)),
+        Err(invalid) => Err(ApiError::bad_request(invalid.to_string())),
+    }
+}
+
+/// Checks the query of a raw DELETE.
+pub(crate) fn raw_delete(query: Option<&str>) -> Result<(), ApiError> {
+    parameters(query, [LOCK_ID]).map(drop)
 }
 
 /// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or

@@ -7,3 +7,4 @@ pub(crate) mod error;
 pub(crate) mod event_stream;
 pub mod input;
 pub mod limits;
+pub(crate) mod preconditions;

@@ -5,6 +5,7 @@
 
 use crate::format::wire::api::watch;
 use crate::http::access::rights::Need;
+use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::paths as legacy_paths;
 
 /// `None` if the path is open to all.
@@ -15,6 +16,7 @@ pub(super) fn need_of(path: &str) -> Option<Need<'static>> {
         "/api/kv" | "/api/keys" | "/api/count" | watch::PATH | "/openapi.json" => Need::SomeKeys,
         "/admin" => Need::Admin,
         _ if path.starts_with("/api/kv/") || legacy_paths::is_for_keys(path) => Need::SomeKeys,
+        _ if path.starts_with(RAW_PREFIX) => Need::SomeKeys,
         _ if path.starts_with("/admin/") || legacy_paths::is_for_admins(path) => Need::Admin,
         _ => Need::OtherPath,
     })

@@ -25,8 +25,8 @@ use crate::telemetry::counters::DurationHistogram;
 const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];
 /// The range of statuses that have a counter.
 const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
-/// The common prefix of the key routes.
-const KEYS: &str = "/api/kv";
+/// The prefixes of the key routes.
+const KEYS: [&str; 2] = ["/api/kv", "/api/raw"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct AnswerLabels {
@@ -103,7 +103,8 @@ impl RequestMetrics {
             counters: STATUSES.map(|_| OnceLock::new()).collect(),
             seconds: OnceLock::new(),
         });
-        let is_for_keys = template.starts_with(KEYS) || legacy_paths::is_for_keys(template);
+        let is_for_keys = KEYS.iter().any(|prefix| template.starts_with(prefix))
+            || legacy_paths::is_for_keys(template);
         let recent = is_for_keys.then(|| Arc::clone(&self.recent));
         Series { methods, recent }
     }

@@ -240,7 +240,7 @@ pub(super) async fn conflict(
 }
 
 /// The idempotency key, if there is one. Also refuses conditional headers such as `If-Match`: the
-/// node does not support them, and must not write as if the condition were true.
+/// JSON routes do not support them, and must not write as if the condition were true.
 pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let conditions = [
         header::IF_MATCH,
@@ -249,10 +249,14 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Api
     ];
     if let Some(condition) = conditions.iter().find(|name| headers.contains_key(*name)) {
         return Err(ApiError::bad_request(format!(
-            "{condition} is not supported, and nothing was done; \"expect\" in the body of a PUT \
-             writes only if the key has that value, or with null if there is no such key"
+            "{condition} is not supported here, and nothing was done; put \"expect\" or \"absent\" \
+             into the body, or use If-Match or If-None-Match on /api/raw/KEY"
         )));
     }
+    idempotency_header(headers)
+}
+
+pub(super) fn idempotency_header(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let mut fields = headers.get_all(IDEMPOTENCY_KEY).iter();
     match (fields.next(), fields.next()) {
         (None, _) => Ok(None),

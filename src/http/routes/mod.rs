@@ -11,6 +11,7 @@ pub(crate) mod kv_list_and_batch;
 pub(crate) mod legacy;
 pub(crate) mod metrics;
 pub(crate) mod openapi;
+mod raw;
 pub(crate) mod status;
 pub(crate) mod status_page;
 mod watch;
@@ -52,6 +53,7 @@ pub(super) fn router(app: AppState) -> Router {
             routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
             false,
         ))
+        .routes(route(routes!(raw::get, raw::put, raw::delete), false))
         .routes(route(routes!(keys_and_count::list_keys), false))
         .routes(route(routes!(keys_and_count::count_keys), false))
         .routes(route(routes!(watch::watch), true))

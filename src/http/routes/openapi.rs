@@ -44,6 +44,7 @@ use crate::http::middleware::version_prefix;
     components(schemas(Failure)),
     tags(
         (name = "keys", description = "Keys and values"),
+        (name = "raw", description = "A value as a plain HTTP resource"),
         (name = "health", description = "For load balancers and supervisors"),
         (name = "node", description = "What this node is doing"),
         (name = "members", description = "Who belongs to the cluster, and who leads it"),
@@ -136,6 +137,33 @@ impl IntoParams for IdempotencyKeyHeader {
             .schema(Some(schema))
             .build();
         vec![header]
+    }
+}
+
+/// The parameters of every request for a raw value.
+pub(super) struct RawParams;
+
+impl IntoParams for RawParams {
+    fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+        let text = |name: &str, place, description: &str| {
+            ParameterBuilder::new()
+                .name(name)
+                .parameter_in(place)
+                .required(Required::False)
+                .description(Some(description))
+                .schema(Some(ObjectBuilder::new().schema_type(Type::String)))
+        };
+        let key = "The key. Percent-encode it; slashes may stay";
+        let if_match = "Only if the value has one of these ETags; `*`: only if the key exists";
+        let if_none_match =
+            "Only if the value has none of these ETags; `*`: only if the key is absent";
+        let all = [
+            text("key", ParameterIn::Path, key).required(Required::True),
+            text("If-Match", ParameterIn::Header, if_match),
+            text("If-None-Match", ParameterIn::Header, if_none_match),
+            text("ID", ParameterIn::Query, "Ignored; OpenTofu appends it"),
+        ];
+        all.map(ParameterBuilder::build).into()
     }
 }
 
@@ -240,6 +268,14 @@ failures! {
     /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
         NotJson Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptLeader;
+    /// Errors of a read of a raw value.
+    ReadRawErrors = BadRequest KeyNotFound PreconditionFailed NoLeader NotMember Timeout DiskStalled Storage DataCorrupt CorruptNode;
+    /// Errors of a write of a raw value, except the conflict, which has a body of its own.
+    WriteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow PreconditionFailed BodyTooLarge ValueTooLarge PathTooLong
+        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
+    /// Errors of a removal of a raw value.
+    DeleteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey KeyNotFound PreconditionFailed PathTooLong
+        IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
     /// Errors of a watch.
     WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt CorruptNode;
     /// Errors of a compaction.

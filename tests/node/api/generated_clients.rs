@@ -73,6 +73,8 @@ assert keys.get("greeting", consistency="stale").value == "hello"
 lock = aspen.Batch(set=[aspen.Pair(key="lock", value="me", ttl=600)], expect=[aspen.Expectation(key="lock", value=None)])
 assert keys.watch(key="lock", after=keys.batch(lock).index - 1).changes[0].value == "me"
 assert keys.get("lock").ttl == 600
+assert keys.put("new", aspen.Set(value="v", absent=True)).index == keys.list().index
+assert aspen.RawApi(client).get_raw("greeting") == "hello"
 assert aspen.HealthApi(client).readyz(verbose=True).checks.raft.status == "healthy"
 assert bytes(aspen.StorageApi(client).backup()).startswith(b"SQLite format 3\0")
 "#;
@@ -138,6 +140,7 @@ func main() {
 		Set:    []aspen.Pair{{Key: "lock", Value: "me"}},
 		Expect: []aspen.Expectation{{Key: "lock"}},
 	}
+	lock.Expect[0].SetAbsent(true)
 	lock.Set[0].SetTtl(600)
 	if _, _, err = client.KeysAPI.Batch(background).Batch(lock).Execute(); err != nil {
 		panic(err)

@@ -11,6 +11,8 @@ mod keys_and_count;
 mod legacy;
 mod legacy_members;
 mod proxies;
+mod raw;
+mod raw_clients;
 mod reads;
 pub(super) mod rights;
 mod schemathesis;

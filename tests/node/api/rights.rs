@@ -63,12 +63,14 @@ fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
     match (method, path) {
         (_, "/" | "/health" | "/livez" | "/readyz") => (EVERYBODY, "", Value::Null),
         (_, "/metrics" | "/status") => ("monitor all admin", "", Value::Null),
-        ("GET", "/api/kv/{key}") => (readers, "", Value::Null),
+        ("GET", "/api/kv/{key}" | "/api/raw/{key}") => (readers, "", Value::Null),
         ("GET", "/api/kv" | "/api/keys" | "/api/count") => (readers, "?prefix=shop/", Value::Null),
         ("GET", "/api/watch") => (readers, "?key=shop/k&wait=0", Value::Null),
         ("POST", "/read") => (readers, "", pair),
-        ("POST" | "PUT", "/api/kv/{key}") => (writers, "", json!({"value": "v"})),
-        ("DELETE", "/api/kv/{key}") => (writers, "", Value::Null),
+        ("POST" | "PUT", "/api/kv/{key}" | "/api/raw/{key}") => {
+            (writers, "", json!({"value": "v"}))
+        }
+        ("DELETE", "/api/kv/{key}" | "/api/raw/{key}") => (writers, "", Value::Null),
         ("POST", "/api/kv") => (writers, "", json!({"set": [pair]})),
         ("POST", "/write") => (writers, "", json!({"command": {"Set": pair}})),
         (_, "/openapi.json") => ("other reader shop all admin", "", Value::Null),
