@@ -32,6 +32,9 @@ const NANOS_PER_SECOND: f64 = 1e9;
 pub(crate) enum Request {
     Put,
     Get,
+    /// Aspen only: on `/api/raw`.
+    RawPut,
+    RawGet,
 }
 
 /// Latencies and failures.
@@ -345,16 +348,24 @@ impl Connection {
 
     async fn one(&mut self, id: u64, put: u64) -> (Duration, std::result::Result<(), Failure>) {
         match self.request {
-            Request::Put => {
+            Request::Put | Request::RawPut => {
                 let pair = self.shape.pair(id, put);
                 let began = Instant::now();
-                let result = self.client.put(&pair).await;
+                let result = match (self.request, &mut self.client) {
+                    (Request::RawPut, Client::Aspen(client)) => client.put_raw(&pair).await,
+                    (_, client) => client.put(&pair).await,
+                };
                 (began.elapsed(), result)
             }
-            Request::Get => {
+            Request::Get | Request::RawGet => {
                 let key = self.shape.key(id);
                 let began = Instant::now();
-                let found = self.client.get(&key).await;
+                let found = match (self.request, &mut self.client) {
+                    (Request::RawGet, Client::Aspen(client)) => {
+                        client.get_raw(&key).await.map(Some)
+                    }
+                    (_, client) => client.get(&key).await,
+                };
                 let took = began.elapsed();
                 let right = found.and_then(|value| self.shape.check(id, value.as_deref()));
                 (took, right)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
-//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import | watch     may be repeated, default all
+//!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace | import | watch | raw     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
@@ -41,6 +41,7 @@ mod little_memory;
 mod live;
 mod load;
 mod pairs;
+mod raw;
 mod scrub;
 mod server;
 mod setting;
@@ -74,6 +75,7 @@ enum Scenario {
     Live,
     Stalls,
     Watch,
+    Raw,
     Scrub,
     Baseline,
 }
@@ -176,6 +178,7 @@ fn run() -> Result<()> {
             Scenario::Trace,
             Scenario::Import,
             Scenario::Watch,
+            Scenario::Raw,
         ],
         false => arguments.scenario,
     };
@@ -235,6 +238,7 @@ fn run() -> Result<()> {
             Scenario::Live => runtime.block_on(live::run(&bench))?,
             Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Watch => runtime.block_on(watch::run(&bench))?,
+            Scenario::Raw => runtime.block_on(raw::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
             Scenario::Baseline => runtime.block_on(baseline::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,

@@ -69,6 +69,18 @@ pub(crate) async fn compare_load(
     request: Request,
     connections: u64,
 ) -> Result<()> {
+    let sides = sides.map(|servers| (servers, request));
+    compare_requests(bench, what, sides, shape, connections).await
+}
+
+/// The same, with a kind of request for each side.
+pub(crate) async fn compare_requests(
+    bench: &Bench,
+    what: &str,
+    sides: [(Vec<&Server>, Request); 2],
+    shape: Shape,
+    connections: u64,
+) -> Result<()> {
     let rows = [
         Row {
             what,
@@ -80,8 +92,8 @@ pub(crate) async fn compare_load(
         },
     ];
     compare(bench, rows, async |side| {
-        let servers = &sides[side];
-        let outcome = measure(servers, shape, request, connections, LOAD_TIME).await?;
+        let (servers, request) = &sides[side];
+        let outcome = measure(servers, shape, *request, connections, LOAD_TIME).await?;
         if outcome.latencies.failures > 0 {
             return Err(servers[0].with_output("requests have failed").into());
         }

@@ -127,6 +127,21 @@ impl Client {
         Ok(Some(read.value))
     }
 
+    pub(crate) async fn put_raw(&mut self, pair: &Pair) -> Result<(), Failure> {
+        let (path, body) = (
+            format!("/api/raw/{}", pair.key),
+            pair.value.as_bytes().to_vec(),
+        );
+        let response = self.call(Method::PUT, &path, body).await?;
+        succeeded(response).await.map(drop)
+    }
+
+    pub(crate) async fn get_raw(&mut self, key: &str) -> Result<String, Failure> {
+        let path = format!("/api/raw/{key}");
+        let response = self.call(Method::GET, &path, Vec::new()).await?;
+        Ok(String::from_utf8(succeeded(response).await?.to_vec())?)
+    }
+
     /// Sends a request, then reads and discards the response body.
     ///
     /// Returns the body's length and its first chunk.
