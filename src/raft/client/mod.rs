@@ -37,14 +37,14 @@ use futures_util::FutureExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::linearizable_read::Linearizer;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
 use super::context::Context;
 use super::leader::leadership_transfer::is_established_leader;
 use super::network::{CONNECT_TIME, PeerError};
-use super::timing::REQUEST_TIME;
+use super::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use super::types::from_log_id;
 use super::{AppliedWrite, Consistency, RequestError};
 use crate::format::entry::Request;
@@ -54,6 +54,10 @@ use crate::format::wire::write_result::WriteResult;
 
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// Rounds for listings and watches at a time. Each may call every voter, and a thousand at once
+/// would delay the heartbeats.
+const MAX_SHARED_ROUNDS: usize = 16;
 
 /// How a read is confirmed; see the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +82,8 @@ pub(super) struct LeaderClient {
     membership_change: Arc<tokio::sync::Mutex<()>>,
     /// The start time of the last round that a majority confirmed and whose index is applied here.
     last_confirmed_round: Arc<Mutex<Option<Instant>>>,
+    /// See [`Self::confirm_shared`].
+    shared_rounds: Arc<Semaphore>,
     /// How long this node, as the leader, last waited for a majority to confirm a read.
     round_trip: Arc<Mutex<Duration>>,
 }
@@ -98,6 +104,7 @@ impl LeaderClient {
             forwarded_writes: Arc::default(),
             membership_change: Arc::default(),
             last_confirmed_round: Arc::default(),
+            shared_rounds: Arc::new(Semaphore::new(MAX_SHARED_ROUNDS)),
             round_trip: Arc::default(),
         };
         // The batcher's task must end when the last `LeaderClient` of the callers is dropped. So
@@ -253,6 +260,26 @@ impl LeaderClient {
                 None => self.wait_for_leader_change(remaining(time_limit)).await?,
             }
         }
+    }
+
+    /// Like [`Self::confirm`], for the requests of clients that `read_batcher` does not group. Those
+    /// that have to wait are all confirmed by the first round that begins after them.
+    pub(super) async fn confirm_shared(
+        &self,
+        confirmation: Confirmation,
+    ) -> Result<(), RequestError> {
+        if let Ok(_slot) = self.shared_rounds.try_acquire() {
+            return self.confirm(confirmation, LEADER_WAIT_LIMIT).await;
+        }
+        let began = Instant::now();
+        let slot = timeout(REQUEST_TIME, self.shared_rounds.acquire()).await;
+        let _slot = slot.map_err(|_| RequestError::Timeout)?;
+        if *self.last_confirmed_round.lock() > Some(began) {
+            return Ok(());
+        }
+        // A lease would not count as a round for the others.
+        let time_left = LEADER_WAIT_LIMIT.saturating_sub(began.elapsed());
+        self.confirm(Confirmation::Majority, time_left).await
     }
 
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports

@@ -125,10 +125,7 @@ impl Node {
         let wanted = Wanted::Page(range.clone());
         let read = Box::pin(async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {
-                self.0
-                    .client
-                    .confirm(confirmation, LEADER_WAIT_LIMIT)
-                    .await?;
+                self.0.client.confirm_shared(confirmation).await?;
             }
             self.run_on(&SCANS, move |machine| {
                 without_row_check(|| scan(machine, &range))

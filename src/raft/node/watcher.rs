@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::Node;
 use crate::raft::client::Confirmation;
 use crate::raft::store::watch_history::{HistoryFloor, WatchCursor};
-use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{ChangeBatch, Consistency, KeyFilter, RequestError};
 
 /// "Nothing has changed" may be this much out of date.
@@ -45,10 +44,7 @@ impl Node {
         self.require_servable(Consistency::Linearizable)?;
         let history = Arc::clone(&self.0.context.history);
         if after.is_none_or(|after| after > history.span().1) {
-            self.0
-                .client
-                .confirm(Confirmation::Majority, LEADER_WAIT_LIMIT)
-                .await?;
+            self.0.client.confirm_shared(Confirmation::Majority).await?;
         }
         let (floor, last) = history.span();
         if after.is_some_and(|after| after < floor) {

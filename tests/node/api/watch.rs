@@ -246,3 +246,27 @@ fn a_watcher_that_does_not_read_holds_up_nobody_and_gets_no_gap() {
     assert_eq!(seen, written[..seen.len()]);
     assert_eq!(watch(address, &format!("after={}", written[0])).status, 410);
 }
+
+/// More clients ask at once than there are rounds to confirm them.
+#[test(slow)]
+fn many_concurrent_listings_and_watches_on_a_follower_miss_no_earlier_write() {
+    let cluster = common::cluster::Cluster::slow_to_elect(&["sqlite"; 3]).started();
+    let [leader, follower] =
+        [cluster.leader(), cluster.followers()[0]].map(|id| cluster.address(id));
+    let client = || {
+        for target in [
+            "/api/kv",
+            "/api/keys?consistency=lease",
+            "/api/watch?wait=0",
+        ] {
+            let written = put(leader, "k", "v");
+            let read = ask_with_retry(follower, "GET", target, None);
+            assert!(read.json()["index"].as_u64() >= Some(written), "{read:?}");
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..100 {
+            scope.spawn(client);
+        }
+    });
+}
