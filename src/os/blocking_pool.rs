@@ -78,9 +78,9 @@ static COMPUTE: Lane = Lane::new(c"compute", 4);
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
 pub(crate) const MAX_THREADS: usize = 64 + 8 + 1 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
-/// Up to this size, [`compute`] works on the event loop. Encoding or decoding this many bytes takes
-/// about a millisecond at most.
-const SMALL_BYTES: usize = 256 << 10;
+/// Up to this size, [`compute`] works on the event loop. A thousand requests may do that at once,
+/// and together they must take much less than an election timeout.
+const SMALL_BYTES: usize = 32 << 10;
 
 impl Lane {
     const fn new(name: &'static CStr, permits: usize) -> Self {
