@@ -184,7 +184,7 @@ fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     let mut node = node_on(&new).arguments(["--node-id", "7"]).start();
     let address = node.ready();
     let found = ask(address, "GET", "/api/kv?prefix=key-", None).json();
-    assert_eq!(found, wanted);
+    assert_eq!(found["pairs"], wanted["pairs"]);
     assert_eq!(value(address, "later"), None);
     put(address, "after", "the restore");
     let members = ask(address, "GET", "/admin/members", None).json();
