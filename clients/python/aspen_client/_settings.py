@@ -42,6 +42,9 @@ def _parse_url(endpoint: str, has_ca: bool, has_token: bool) -> SplitResult:
         raise ValueError
     if url.username or url.query or not VISIBLE_ASCII.fullmatch(endpoint):
         raise ValueError
+    # A proxy may need a path, but with one of these it would become part of each key.
+    if re.search("/api/(kv|raw)(/|$)", url.path):
+        raise ValueError
     return url
 
 

@@ -24,6 +24,7 @@ class Settings(TestCase):
         ]:
             self.assertRaises(ValueError, Client, endpoints)
         self.assertRaises(ValueError, Client, "a", token="two\nlines")
+        self.assertRaises(ValueError, Client, "http://a/api/kv/")
         self.assertRaises(ValueError, Client, "a", timeout=0)
         self.assertRaisesRegex(OSError, "no-file", Client, "a", cacert="no-file")
 

@@ -191,6 +191,11 @@ pub fn is_url(text: &str) -> bool {
     let Ok(url) = text.parse::<Uri>() else {
         return false;
     };
+    // A proxy may need a path, but with one of these it would become part of each key.
+    let path = format!("{}/", url.path());
+    if path.contains("/api/kv/") || path.contains("/api/raw/") {
+        return false;
+    }
     let authority = url.authority().map_or("", |authority| authority.as_str());
     let has_port = url.host().is_none_or(|host| !authority.ends_with(host));
     matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
@@ -284,5 +289,12 @@ mod tests {
     fn debug_output_hides_the_token() {
         let builder = Client::builder().token("secret");
         assert!(!format!("{:?} {builder:?}", builder.clone().build()).contains("secret"));
+    }
+
+    #[test]
+    fn the_path_of_a_proxy_is_accepted_but_not_that_of_the_keys() {
+        assert!(is_url("http://a/api/kv-store"));
+        assert!(!is_url("http://a/api/kv"));
+        assert!(!is_url("http://a/v1/api/raw/shop"));
     }
 }
