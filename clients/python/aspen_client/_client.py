@@ -92,7 +92,7 @@ class Client(AbstractContextManager["Client"]):
 
     def get(self, key: str) -> str | None:
         """Returns the value, or None if the key does not exist."""
-        return self._cluster.request("GET", key_path(key)).body.get("value")
+        return self._cluster.request("GET", key_path(_text(key))).body.get("value")
 
     def put(
         self,
@@ -111,14 +111,16 @@ class Client(AbstractContextManager["Client"]):
         body = {"value": value, "ttl": ttl}
         if expect is not Expect.ANYTHING:
             body["expect"] = expect
-        return int(self._cluster.request("PUT", key_path(key), body).body["index"])
+        return int(
+            self._cluster.request("PUT", key_path(_text(key)), body).body["index"]
+        )
 
     def delete(
         self, key: str, *, expect: str | Expect | None = Expect.ANYTHING
     ) -> bool:
         """Deletes a key, and says whether it existed. `expect` is as for `put`."""
         if expect is Expect.ANYTHING:
-            return "index" in self._cluster.request("DELETE", key_path(key)).body
+            return "index" in self._cluster.request("DELETE", key_path(_text(key))).body
         self.commit(Batch().expect(key, expect).delete(key))
         return expect is not None
 
@@ -137,7 +139,7 @@ class Client(AbstractContextManager["Client"]):
         deadline = self._cluster.deadline()
         backoff = FIRST_BACKOFF
         while True:
-            old = self._cluster.request("GET", key_path(key)).body
+            old = self._cluster.request("GET", key_path(_text(key))).body
             new = change(old.get("value"))
             try:
                 self.put(key, new, ttl=old.get("ttl"), expect=old.get("value"))
@@ -150,7 +152,7 @@ class Client(AbstractContextManager["Client"]):
 
     def count(self, prefix: str = "") -> int:
         """Returns the number of keys with this prefix."""
-        target = "/api/count?" + urlencode({"prefix": prefix})
+        target = "/api/count?" + urlencode({"prefix": _text(prefix)})
         return int(self._cluster.request("GET", target).body["count"])
 
     def list(self, prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -158,24 +160,24 @@ class Client(AbstractContextManager["Client"]):
 
         The pages are of different moments. Use `snapshot` if keys belong together.
         """
-        for page in pages(self._cluster, prefix):
+        for page in pages(self._cluster, _text(prefix)):
             yield from pairs(page)
 
     def snapshot(self, prefix: str = "") -> Snapshot:
         """Returns all keys with this prefix, as they were at one moment."""
-        return snapshot(self._cluster, prefix)
+        return snapshot(self._cluster, _text(prefix))
 
     def watch(self, prefix: str = "", *, after: int | None = None) -> Watch:
         """Follows the keys with this prefix, from the index `after` or from now on."""
-        return Watch(self._cluster, {"prefix": prefix}, after)
+        return Watch(self._cluster, {"prefix": _text(prefix)}, after)
 
     def watch_key(self, key: str, *, after: int | None = None) -> Watch:
         """Like `watch`, for a single key."""
-        return Watch(self._cluster, {"key": key}, after)
+        return Watch(self._cluster, {"key": _text(key)}, after)
 
     def mirror(self, prefix: str = "") -> Mirror:
         """Reads the keys with this prefix, and keeps that copy up to date."""
-        return Mirror(self._cluster, prefix)
+        return Mirror(self._cluster, _text(prefix))
 
     def lock(self, key: str, *, ttl: int = 15) -> Lock:
         """Acquires a lock, waiting for as long as someone else holds it.
@@ -190,3 +192,10 @@ class Client(AbstractContextManager["Client"]):
             return acquire(self._cluster, key, ttl, wait)
         except Conflict:
             return None
+
+
+def _text(key: object) -> str:
+    """In a URL, None would silently become the text "None"."""
+    if not isinstance(key, str):
+        raise TypeError(f"a key or a prefix must be a str, not {key!r}")
+    return key

@@ -10,7 +10,7 @@ import ssl
 import time
 import uuid
 from dataclasses import dataclass, replace
-from http.client import HTTPException
+from http.client import BadStatusLine, HTTPException
 from typing import Any
 
 from ._clock import Deadline
@@ -26,6 +26,9 @@ PAUSE = 0.25
 # A large write gets the time that it needs on a link of 2 Mbit/s. A retry would only
 # queue behind it.
 SLOW_LINK_BYTES_PER_SECOND = 250_000
+# How a wrong scheme shows: OpenSSL's reasons, and the first bytes of a response.
+NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+TLS_ALERT = "\x15\x03"
 
 
 @dataclass(frozen=True)
@@ -147,10 +150,14 @@ def _attempt(
         advice = "check the host name, and give the cluster's CA as cacert"
         raise Refused(f"{endpoint.url}: {cause.verify_message}; {advice}") from cause
     except OSError as cause:
+        if isinstance(cause, ssl.SSLError) and cause.reason in NOT_TLS:
+            raise Refused(f"{endpoint.url} has no TLS; use http://") from cause
         raise Unavailable(f"{endpoint.url}: {cause}") from cause
     try:
         raw = endpoint.exchange(connection, request, lambda: limit(patience + wait))
     except (OSError, HTTPException) as cause:
+        if isinstance(cause, BadStatusLine) and str(cause).startswith(TLS_ALERT):
+            raise Refused(f"{endpoint.url} requires TLS; use https://") from cause
         error = Unavailable(f"{endpoint.url}: {cause!r}")
         error.may_have_happened = True
         raise error from cause
@@ -213,9 +220,10 @@ def _may_be_temporary(errors: list[AspenError]) -> bool:
 
 
 def _combine(errors: list[AspenError], is_in_doubt: bool) -> AspenError:
-    """The most specific error, with the message of each node."""
+    """The most specific error, with the messages of the unavailable nodes."""
     errors.sort(key=lambda error: (isinstance(error, Unavailable), error.code is None))
     combined = errors[0]
-    combined.args = ("; ".join(error.args[0] for error in errors),)
+    others = [error for error in errors[1:] if isinstance(error, Unavailable)]
+    combined.args = ("; ".join(error.args[0] for error in [combined, *others]),)
     combined.may_have_happened = is_in_doubt
     return combined

@@ -90,6 +90,19 @@ class Keys(TestCase):
             self.client.put("k", "v" * (17 << 20))
         self.assertEqual(raised.exception.code, "body_too_large")
 
+    def test_none_is_no_prefix(self):
+        for call in (self.client.count, self.client.snapshot, self.client.watch):
+            self.assertRaises(TypeError, call, None)
+
+    def test_a_wrong_scheme_is_named_and_not_retried(self):
+        def send_tls_alert(request, forward):
+            request.wfile.write(b"\x15\x03\x03\x00\x02\x022")
+
+        with_tls = Client(f"https://{self.node.address}", timeout=LONG)
+        self.assertRaisesRegex(Refused, "use http://$", with_tls.put, "k", "v")
+        plain = Proxy(self, self.node, send_tls_alert).client
+        self.assertRaisesRegex(Refused, "use https://$", plain.put, "k", "v")
+
     def test_a_connection_is_kept(self):
         proxy = Proxy(self, self.node, lambda *_: (200, {}, b'{"count": 3}'))
         self.assertEqual([proxy.client.count() for _ in range(3)], [3, 3, 3])
