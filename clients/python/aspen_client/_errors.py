@@ -2,14 +2,17 @@
 
 
 class AspenError(Exception):
-    """The base of all errors that a request can end with."""
+    """The base of all errors that a request can end with.
+
+    may_have_happened: whether the write may have been applied, or may still be. False
+        for a read.
+    status: the HTTP status, if there was a response.
+    code: the API's error code, such as "disk_full", if the response had one.
+    """
 
     may_have_happened: bool = False
-    """Whether the write may have been applied, or may still be. False for a read."""
     status: int | None = None
-    """The HTTP status, if there was a response."""
     code: str | None = None
-    """The API's error code, such as "disk_full", if the response had one."""
 
     def __str__(self) -> str:
         doubt = "; the write may have happened" if self.may_have_happened else ""
@@ -29,12 +32,14 @@ class Refused(AspenError):
 
 
 class Conflict(AspenError):
-    """A condition failed, so nothing was written."""
+    """A condition failed, so nothing was written.
+
+    key: the first key that was not as expected.
+    current: the value of that key, or None if the key does not exist.
+    """
 
     key: str = ""
-    """The first key that was not as expected."""
     current: str | None = None
-    """The value of that key, or None if the key does not exist."""
 
 
 class HistoryGone(AspenError):

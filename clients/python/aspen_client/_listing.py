@@ -15,10 +15,12 @@ CATCH_UP_PAUSE = 0.02
 
 
 class Snapshot(Mapping[str, str]):
-    """The keys with a prefix, as they were at one moment: a read-only dictionary."""
+    """The keys with a prefix, as they were at one moment: a read-only dictionary.
+
+    index: the position of that moment in the Raft log. A watch can begin `after` it.
+    """
 
     index: int
-    """The position of that moment in the Raft log. A watch can begin `after` it."""
 
     def __init__(self, values: dict[str, str], index: int) -> None:
         self._values = values

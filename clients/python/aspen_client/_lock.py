@@ -38,11 +38,12 @@ class Lock(AbstractContextManager["Lock"]):
 
     Leaving its `with` block releases the lock, and raises `LockLost` if the lock was
     lost within the block.
+
+    fencing_token: larger than that of every earlier holder.
     """
 
     key: str
     fencing_token: int
-    """Larger than that of every earlier holder."""
 
     def __init__(self, cluster: Cluster, key: str, ttl: int) -> None:
         """Raises Conflict if someone else holds the lock."""

@@ -23,12 +23,13 @@ class Mirror(AbstractContextManager["Mirror"]):
 
     In an outage, the mirror keeps its last keys, logs a warning and keeps trying.
     Iterating yields the current keys, and then the latest ones after each change.
+
+    current: the latest keys. Reading this makes no request.
+    error: why `current` may be out of date, or None while the mirror follows.
     """
 
     current: Snapshot
-    """The latest keys. Reading this makes no request."""
     error: AspenError | None
-    """Why `current` may be out of date, or None while the mirror follows."""
 
     def __init__(self, cluster: Cluster, prefix: str) -> None:
         self._cluster = cluster

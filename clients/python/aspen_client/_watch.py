@@ -19,12 +19,14 @@ POLL_SECONDS = 1
 
 @dataclass(frozen=True)
 class Write:
-    """What one write, or one expiry, has done to the watched keys."""
+    """What one write, or one expiry, has done to the watched keys.
+
+    index: the position in the Raft log. A watch can resume `after` it.
+    changes: the new values. None means that the key was deleted or has expired.
+    """
 
     index: int
-    """The position in the Raft log. A watch can resume `after` it."""
     changes: dict[str, str | None]
-    """The new values. None means that the key was deleted or has expired."""
 
     def _apply_to(self, values: dict[str, str]) -> None:
         for key, value in self.changes.items():
