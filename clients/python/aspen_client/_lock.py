@@ -88,8 +88,10 @@ class Lock(AbstractContextManager["Lock"]):
         """Like `Client.commit`, but only while the cluster sees this lock as held."""
         if not self.is_held():
             raise self._lost()
+        # The caller must be free to stop its work when the lock is lost.
+        seconds = min(self._cluster.timeout, self._seconds_until(LOST_AFTER))
         try:
-            return self._commit(batch, self._cluster.deadline())
+            return self._commit(batch, Deadline(seconds))
         except Conflict as conflict:
             if conflict.key != self.key or conflict.current == self._holder:
                 raise

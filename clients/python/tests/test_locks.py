@@ -4,7 +4,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase, mock
 
-from aspen_client import Batch, Conflict, LockLost
+from aspen_client import Batch, Client, Conflict, LockLost, Unavailable
 from servers import LONG, Node, Proxy
 
 TTL = 10_000
@@ -57,6 +57,14 @@ class Locks(TestCase):
         self.skipped = 0.8 * TTL
         self.assertFalse(lock.is_held())
         self.assertTrue(lock.release())
+
+    def test_a_commit_gives_up_when_the_lock_is_about_to_be_lost(self):
+        proxy = Proxy(self, self.node)
+        lock = Client(proxy.address, timeout=TTL).lock("l", ttl=TTL)
+        proxy.rule = lambda *_: None
+        self.skipped = 0.75 * TTL - 1
+        self.assertRaises((Unavailable, LockLost), lock.commit, Batch().put("k", "v"))
+        self.assertTrue(lock.wait_lost(LONG))
 
     def test_a_lock_that_was_acknowledged_late_is_renewed_before_it_is_returned(self):
         def delay(request, forward):

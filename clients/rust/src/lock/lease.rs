@@ -91,7 +91,7 @@ impl Lease {
     }
 
     /// The time that is left until `part` of the TTL has passed.
-    fn until(&self, part: f64, since: Instant) -> Duration {
+    pub(super) fn until(&self, part: f64, since: Instant) -> Duration {
         self.claim.part_of_ttl(part).saturating_sub(since.elapsed())
     }
 

@@ -101,7 +101,9 @@ impl Lock {
         if let Some(loss) = self.loss() {
             return Err(Error::local(ErrorKind::LockLost, loss.to_string()));
         }
-        self.write(&self.lease.claim.client.timed(), batch.clone())
+        // The caller must be free to stop its work when the lock is lost.
+        let left = self.lease.until(LOST_AT, self.renewed_at());
+        self.write(&self.lease.claim.client.timed().within(left), batch.clone())
     }
 
     /// Stops the renewals, and deletes the key if this is still its holder. Otherwise the error is
