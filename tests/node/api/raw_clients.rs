@@ -131,6 +131,7 @@ fn curl_uploads_downloads_and_compares_tags() {
     assert!(site.ok("kv $url") == text);
     site.ok("echo chunked | kv -T - $url");
     site.assert_refused(r#"kv -T app.conf -H "If-Match: $(cat etag)" $url"#, 412);
+    site.assert_refused("kv -T app.conf -H 'If-Match: ,' $url", 412);
     site.assert_refused(r"printf '\377' | kv -T - $url", 400);
     assert_eq!(site.ok("kv --etag-compare etag $url"), "chunked\n");
     site.assert_refused("kv $raw/other", 403);
