@@ -24,6 +24,9 @@ use crate::migration::summary::{DataSummary, stored_identity};
 use crate::os::exit::Exit;
 use crate::telemetry::Chain;
 
+/// systemd's own exit code, for example if a directory in `BindPaths=` is missing.
+const SANDBOX_FAILED: u8 = 226;
+
 pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, CtlError> {
     let service = environment::local_service().filter(|_| Endpoints::are_local(connection));
     let local = service.as_ref().map(local_facts).unwrap_or_default();
@@ -208,7 +211,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
     } else if unit.has_ended() && !is_root() {
         // Only root can tell whether a start is safe.
         lines.push("For the next step, run this command as root.".into());
-    } else if unit.exit_code == Exit::NoInput.code()
+    } else if [Exit::NoInput.code(), SANDBOX_FAILED].contains(&unit.exit_code)
         // A node that has refused to start empty names its data, or the right restore, itself.
         && !reason.contains(names::START_EMPTY)
         && dir.is_some_and(|dir| has_lost_all(&dir))
@@ -216,7 +219,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
         let instance = PackagedService::named(&unit.name).and_then(|service| service.instance);
         let backups = Path::new(NIGHTLY_BACKUPS).join(instance.unwrap_or_default());
         lines.push(format!(
-            "No data is left there, so a start could begin empty. If the data is gone for good, see \"Lost \
+            "No data is left there. Check that its disk is mounted. If the data is gone for good, see \"Lost \
              disk\" in operate/disaster-recovery.md; on a single node, run: aspenctl restore --from \
              {} --replace --unit {}",
             shell_quote::path(&backups),

@@ -25,6 +25,11 @@ fn a_configuration_that_is_put_back_after_an_upgrade_is_refused_with_the_place_o
         host.dpkg("-i /root/this");
         node.ctl("upgrade");
         node.write("later");
+        host.ok("systemctl stop aspen-node; mv /srv/kv /root/disk");
+        refused(host, "systemctl start aspen-node", 1);
+        host.wait_until("aspenctl status 2>&1 | grep -q 'disk is mounted.*aspenctl restore'");
+        host.ok("systemctl stop aspen-node; mv /root/disk /srv/kv");
+
         host.write("/etc/aspen/config.toml", "node_id = 1\n");
         assert!(refusal(host, "aspen-node").contains("data is in /srv/kv"));
         assert!(refused(host, "aspen-node --dry-run", 65).contains("data is in /srv/kv"));
