@@ -386,7 +386,7 @@ fn problems_of_node(
             "is empty and waits to be added, but no leader is known. If it had data, check that its disk \
              is mounted. If its cluster runs, name a member with --endpoint; a legacy member needs the \
              others' cluster.initial_members. If all nodes were emptied, restore a backup on one of \
-             them. To begin without data instead, remove cluster.join, create the file start-empty in \
+             them. To begin without data instead, remove any cluster.join, create the file start-empty in \
              each data directory, and restart them"
                 .to_owned(),
         ),

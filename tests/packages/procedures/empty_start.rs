@@ -80,3 +80,17 @@ fn only_its_own_nightly_backups_stop_an_empty_node_and_the_printed_command_resto
     host.wait_until("journalctl -u aspen-node | grep -q '/mnt/disk/aspen belongs on another disk'");
     println!("{}", host.ok("journalctl -u aspen-node -o cat -n 9"));
 }
+
+#[test]
+fn join_founds_no_cluster_on_a_machine_with_backups_until_the_operator_says_so() {
+    let Some(host) = Host::running() else { return };
+    host.ok(
+        "aspenctl put key value; systemctl start aspen-backup; systemctl stop aspen-node
+             rm -r /var/lib/aspen/*; aspenctl cluster-file /root/cluster.toml 1=127.0.0.1",
+    );
+    let join = "aspenctl join /root/cluster.toml --yes";
+    assert!(refused(&host, join, 65).contains("/var/lib/aspen/start-empty"));
+    host.ok(&format!(
+        "touch /var/lib/aspen/start-empty; {join}; aspenctl put key new"
+    ));
+}

@@ -40,6 +40,7 @@ use crate::ctl::commands::restore::join_command;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
+use crate::migration::planner::wording::missing_state::against_founding;
 use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
 use crate::typed::words;
 
@@ -110,6 +111,11 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
         },
     };
     let decision = JoinFacts::read(file, line, &own, request, intended)?.decide(request)?;
+    if decision.action == JoinAction::Found
+        && let Some(why) = own.loaded.as_ref().and_then(against_founding)
+    {
+        return Err(CtlError::Data(why));
+    }
     let config = config::read(line, &own, &decision)?;
     let plan = plan::plan(&own, line, &decision, config);
     // On a full disk, neither the new node nor the one of an undo would start.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::commands::{peer_of, restore_in};
 use super::{CORRUPTION, between_clusters, damage, listed, members_of, own_log};
+use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
@@ -92,6 +93,25 @@ pub(super) fn founds_nothing(dir: &DataDir, machine: &MachineSigns) -> String {
         dir.start_empty().display(),
         where_to_look(&dir, machine)
     )
+}
+
+/// Why the node of `config`, whose directory is empty, would form no cluster. `None` if it would, or has files.
+pub(crate) fn against_founding(config: &LoadedConfig) -> Option<String> {
+    let dir = DataDir::new(&config.settings.node.data_dir);
+    if durable::has_node_data(dir.path()) || durable::exists(&dir.start_empty()) {
+        return None;
+    }
+    let machine = MachineSigns::read(config);
+    if machine.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "this machine had data: see {}. {}. If the data is lost, restore a backup (`aspenctl restore`). \
+         To begin a new cluster without it, create the file {}, and run this command again",
+        described(&machine).join(", "),
+        where_to_look(&dir, &machine),
+        dir.start_empty().display()
+    ))
 }
 
 fn described(machine: &MachineSigns) -> Vec<String> {

@@ -12,7 +12,7 @@ mod commands;
 pub(crate) mod damage;
 mod files;
 pub(crate) mod misfit;
-mod missing_state;
+pub(crate) mod missing_state;
 pub(crate) mod report;
 pub(crate) mod settings;
 
