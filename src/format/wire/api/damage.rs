@@ -76,7 +76,7 @@ impl fmt::Display for Damage {
                 let limits = match (self.blocks_writes, self.lacks_writes) {
                     (false, _) => "what it can read, and takes no conditional writes",
                     (true, false) => "what it can read, and takes no writes",
-                    (true, true) => "only stale reads, and takes no writes",
+                    (true, true) => "stale reads at most, and takes no writes",
                 };
                 if self.obstacle.is_some() {
                     write!(f, "No member has an intact copy{why}. ")?;
