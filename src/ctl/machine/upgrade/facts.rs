@@ -146,7 +146,10 @@ impl UpgradeFacts {
     /// these checks: it has nothing to lose by trying.
     pub(super) fn read_checks(&mut self, machine: &MachineFacts) -> Result<(), CtlError> {
         let is_kept = self.process_with_program.is_some();
-        self.rollback_problem = rollback::problem(&self.note, machine, is_kept);
+        // A file that has come back is not set aside yet, although the note is complete.
+        let mut note = self.note.clone();
+        note.is_complete &= self.stage != UpgradeStage::Disturbed;
+        self.rollback_problem = rollback::problem(&note, machine, is_kept);
         let is_unmounted = self.note.keeps_unit() && !self.is_new() && self.data.is_none();
         if self.is_service_up || is_unmounted {
             return Ok(());
