@@ -85,11 +85,19 @@ pub(in crate::ctl::machine) fn serves_other_certificate(service: &PackagedServic
         // No reload succeeds with such a configuration.
         return true;
     };
+    let is_active =
+        || UnitFacts::of(&service.unit()).is_ok_and(|unit| unit.active_state == "active");
+    let was_active = is_active();
     // This client takes only the certificate that is in the node's file now.
     let answer = Client::of_node(&loaded.settings)
         .and_then(|client| client.send(&client.endpoints()[0], HttpRequest::get("/livez")));
-    // Silence counts too: while a new `http.listen` waits for a restart, a reload loads no certificate.
-    answer.is_err()
+    match answer {
+        Ok(_) => false,
+        Err(CtlError::Protocol { .. }) => true,
+        // While a new `http.listen` waits for a restart, a reload loads no certificate. But a node that is
+        // silent because it starts or stops loads the file by itself.
+        Err(_) => was_active && is_active(),
+    }
 }
 
 /// The tokens, the secret and the certificate that a node must have.
