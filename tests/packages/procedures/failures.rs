@@ -99,7 +99,7 @@ fn a_node_that_is_not_the_planned_one_is_not_done() {
         // No plan can know what a program does.
         host.write(
             "/opt/run",
-            format!("#!/bin/sh\nexec /usr/bin/aspen-node {option}\n"),
+            format!("#!/bin/sh\nmkdir /tmp/empty; touch /tmp/empty/start-empty\nexec /usr/bin/aspen-node {option}\n"),
         );
         host.write(&drop_in, "[Service]\nExecStart=\nExecStart=/opt/run\n");
         host.ok("chmod +x /opt/run; systemctl daemon-reload");
