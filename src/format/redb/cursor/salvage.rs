@@ -1,5 +1,6 @@
 //! Reads a table around its damaged pages.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::{BytesSink, CheckedPage, CheckedTable};
@@ -52,6 +53,8 @@ impl CheckedTable {
 struct GapSearch {
     gap: Gap,
     has_met_damage: bool,
+    /// The offsets of the branches so far. Branches that share their children would make the search endless.
+    branches: BTreeSet<u64>,
 }
 
 impl GapSearch {
@@ -68,6 +71,9 @@ impl GapSearch {
         };
         let key = |n| page.key(n).ok().map(<[u8]>::to_vec);
         if page.is_branch() {
+            if !self.branches.insert(page.at) {
+                return ControlFlow::Break(());
+            }
             for n in page.first_from(first).unwrap_or(0)..page.slots() {
                 if n > 0 && !self.has_met_damage {
                     self.gap.after = key(n - 1);
