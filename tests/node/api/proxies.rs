@@ -206,8 +206,11 @@ fn check_with_tls_and_tokens(example: &Example) {
     let trusting = |ca: &Authority| Proxy::trusting(example, ca, &cluster);
 
     let other_ca = Authority::new();
-    let refused = ask(trusting(&other_ca).address, "GET", "/livez", None);
-    assert!([502, 503].contains(&refused.status), "{refused:?}");
+    let refused = Client::new(trusting(&other_ca).address).ask("GET", "/livez", None);
+    // HAProxy closes the request instead, if a health check fails meanwhile.
+    if let Ok(refused) = refused {
+        assert!([502, 503].contains(&refused.status), "{refused:?}");
+    }
 
     let proxy = trusting(&ca);
     proxy.wait_until_ready();
