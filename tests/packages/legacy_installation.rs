@@ -17,6 +17,9 @@ const CLONE: &str = "/root/aspen";
 const DATA: &str = "/var/lib/aspen/data/node-1";
 const UNIT: &str = "/etc/systemd/system/aspen-node.service";
 const RECORDING: &str = "restarted";
+/// Can replace the conversion to redb, because the node replays the later writes from its Raft log.
+const COPY_BACKUP: &str =
+    "runuser -u aspen -- install -m 600 state-machine.redb.backup-TIME state-machine.redb";
 
 /// Stands in for the legacy program: it locks the same files, and records the backend of each start.
 const LEGACY_PROGRAM: &str = r#"#!/bin/sh -e
@@ -150,7 +153,7 @@ fn both_ways_to_this_release_on_redb_keep_the_new_writes() {
     host.ok("aspenctl put later kept");
     let by_conversion = steps(BY_HAND, "Going back to redb on this release");
     let mut from_backup = by_conversion.clone();
-    from_backup[1] = steps(BY_HAND, "From the backup")[0];
+    from_backup[1] = COPY_BACKUP;
     let forward = vec![
         steps(BY_HAND, "Migrating, step by step")[4],
         "systemctl restart aspen-node",

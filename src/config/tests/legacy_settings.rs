@@ -201,16 +201,21 @@ fn a_rewritten_legacy_file_keeps_its_lines_and_loads_on_sqlite() {
 }
 
 #[test]
-fn the_manual_has_a_row_with_the_names_of_each_legacy_setting() {
+fn the_manual_names_each_legacy_setting() {
     let page = include_str!("../../../docs/migrate/legacy-reference.md");
     let (_, section) = page.split_once("### All settings\n").unwrap();
     let section = section.split("\n#").next().unwrap();
-    let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
-    assert_eq!(rows.len(), LEGACY_KEYS.len());
-    for (row, key) in rows.iter().zip(LEGACY_KEYS) {
+    for key in LEGACY_KEYS {
+        let key_or_table = key.path.split('.').next().unwrap();
+        let quoted = format!("`{key_or_table}`");
+        assert!(section.contains(&quoted), "{quoted}");
+    }
+    for row in section.lines().filter(|line| line.starts_with("| `")) {
+        let path = row.split('`').nth(1).unwrap();
+        let key = LEGACY_KEYS.iter().find(|key| key.path == path).expect(path);
         let variable = key.variable();
         let names = key.flags.iter().copied().chain(variable.as_deref());
-        for name in names.chain([key.path]) {
+        for name in names {
             assert!(row.contains(&format!("`{name}`")), "{name}: {row}");
         }
     }
