@@ -15,7 +15,7 @@ static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 static LINES: Mutex<ReasonLimit> = Mutex::new(ReasonLimit::new(Duration::from_secs(60)));
 
 /// Prometheus sees the first increase of a counter only if it has seen the zero.
-pub(super) fn register(client: &str) {
+pub(crate) fn register(client: &str) {
     COUNTS.lock().entry(client.to_owned()).or_default();
 }
 

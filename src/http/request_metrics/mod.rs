@@ -69,9 +69,9 @@ impl RequestMetrics {
         let build = Info::new([("version", version)]);
         aspen.register("build", "The program that runs", build);
         let http = aspen.sub_registry_with_prefix("http");
-        let help = "Requests that were answered";
+        let help = "Requests by the template of their route, or by none if no route matches";
         http.register("requests", help, requests.clone());
-        let help = "Time from a request's head to the head of its answer";
+        let help = "Time from a request's headers to the headers of its response";
         let name = "request_duration";
         http.register_with_unit(name, help, Unit::Seconds, seconds.clone());
         let help = "Requests under way";

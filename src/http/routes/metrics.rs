@@ -87,10 +87,93 @@ mod tests {
     use std::time::Duration;
 
     use axum::http::Method;
+    use prometheus_client::registry::Registry;
 
     use super::*;
+    use crate::format::wire::api::answers::LiveMigration;
+    use crate::format::wire::api::damage::{Repaired, Scrubbed};
+    use crate::http::access::refusals;
     use crate::http::request_metrics::method_index;
     use crate::http::tests::status;
+    use crate::migration::history::Seconds;
+    use crate::migration::live_state::LiveHandle;
+    use crate::telemetry::counters::{CERTIFICATE_EXPIRY, LAST_BACKUP};
+
+    /// A scrape in which every value is known, so that no metric is left out.
+    fn complete_scrape() -> String {
+        let app = AppState::default();
+        let record = serde_json::json!({
+            "id": "1", "program": "p", "uid": 0, "host": "h",
+            "started_at": "2026-01-01T00:00:00Z", "completed_at": "2026-01-01T00:00:01Z",
+            "from": "redb", "to": "sqlite", "source": "R", "source_bytes": 0,
+            "source_fingerprint": "f", "source_closed_cleanly": true, "target": "S",
+            "keys": 0, "checksum": "0", "verified": "full", "last_applied": null,
+            "seconds": Seconds::default(),
+        });
+        app.set_migration(serde_json::from_value(record).unwrap());
+        let live = LiveMigration {
+            seconds_left: Some(1),
+            ..LiveMigration::default()
+        };
+        app.live_handle().get_or_init(|| LiveHandle {
+            state: tokio::sync::watch::channel(Some(live)).1,
+            commands: std::sync::mpsc::channel().0,
+        });
+        let mut status = status();
+        (status.last_purged, status.snapshot) = (Some(1), Some(1));
+        status.integrity.last_scrub = Some(Scrubbed {
+            ended_at: 1,
+            milliseconds: 1,
+            keys: 1,
+            damage: None,
+        });
+        status.integrity.history.last_repair = Some(Repaired {
+            ended_at: 1,
+            cause: String::new(),
+            how: String::new(),
+        });
+        LAST_BACKUP.set(1);
+        CERTIFICATE_EXPIRY.set(1);
+        refusals::register("client");
+        let series = app.metrics().route("/");
+        series.record_answer(0, StatusCode::OK, Duration::ZERO);
+        let mut text = app.metrics().text(&app, Some(&status)).unwrap();
+        let mut of_running_node = Registry::with_prefix("aspen");
+        node::watch_and_expiry(&mut of_running_node, 0, 0);
+        encode_registry(&mut text, &of_running_node).unwrap();
+        format::to_text(&text)
+    }
+
+    /// The manual's row for a metric, from its help, its type and its first sample.
+    fn row(family: &str) -> String {
+        let lines: Vec<_> = family.lines().collect();
+        let (name, help) = lines[0].split_once(' ').unwrap();
+        let (_, kind) = lines[1].rsplit_once(' ').unwrap();
+        let labels: Vec<_> = lines[2]
+            .split(['{', ','])
+            .filter_map(|pair| pair.split_once('='))
+            .filter(|(label, _)| *label != "le")
+            .map(|(label, _)| format!("`{label}`"))
+            .collect();
+        format!("| `{name}` | {kind} | {} | {help} |", labels.join(", ")).replace("|  ", "| ")
+    }
+
+    #[test]
+    fn the_manual_lists_every_metric() {
+        let scrape = complete_scrape();
+        let mut rows: Vec<_> = scrape.split("# HELP ").skip(1).map(row).collect();
+        rows.retain(|row| !row.contains("| Deprecated"));
+        rows.sort_unstable();
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/metrics.md");
+        let old = std::fs::read_to_string(path).unwrap();
+        let (before, table) = old.split_once("-|\n").unwrap();
+        let (_, after) = table.split_once("\n\n").unwrap();
+        let new = format!("{before}-|\n{}\n\n{after}", rows.join("\n"));
+        match std::env::var_os("ASPEN_TEST_GENERATE") {
+            Some(_) => std::fs::write(path, new).unwrap(),
+            None => assert!(new == old, "{path} is out of date: run `just generate`"),
+        }
+    }
 
     #[test]
     fn every_answer_is_counted_by_route_method_and_status() {

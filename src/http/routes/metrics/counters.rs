@@ -64,7 +64,7 @@ pub(super) fn registry() -> Registry {
     let counters: [(&str, &str, &Count); 3] = [
         (
             "logging_lost_lines",
-            "Lines of the text log that an output did not accept",
+            "Log lines that an output did not accept",
             &counters::LOG_LINES_LOST,
         ),
         (
@@ -107,7 +107,7 @@ fn http(http: &mut Registry) {
         let labels = [("code", code.name().to_owned()), ("status", status)];
         errors.get_or_create_owned(&labels).inc_by(code.total());
     }
-    let help = "Error answers, including those to requests that were not admitted";
+    let help = "Error responses, including those to requests that reach no route";
     http.register("errors", help, errors);
     let denied = Family::<[(&str, String); 1], Counter>::default();
     for (client, count) in refusals::counts() {
@@ -115,7 +115,11 @@ fn http(http: &mut Registry) {
             .get_or_create_owned(&[("client", client)])
             .inc_by(count);
     }
-    http.register("denied", "Requests that lacked a token or a right", denied);
+    http.register(
+        "denied",
+        "Requests that lacked a permission; (unknown) is a missing or wrong token",
+        denied,
+    );
 }
 
 /// When certificates expire.

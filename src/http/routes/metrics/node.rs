@@ -14,7 +14,6 @@ use crate::format::wire::api::damage::Integrity;
 use crate::http::routes::watcher_slots;
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
-use crate::raft::Node;
 use crate::raft::RaftStatus;
 use crate::telemetry::counters;
 
@@ -57,17 +56,17 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
             ("node_id", status.node_id.to_string()),
             ("cluster_id", status.cluster_id.clone()),
         ];
-        aspen.register("node", "The node id and the cluster id", Info::new(ids));
+        aspen.register("node", "The node ID and the cluster ID", Info::new(ids));
         raft(aspen.sub_registry_with_prefix("raft"), status);
         storage(aspen, status);
     }
     if let Ok(node) = app.node() {
-        watch_and_expiry(aspen, &node);
+        watch_and_expiry(aspen, node.oldest_watchable(), node.expiring_keys() as u64);
     }
     registry
 }
 
-fn watch_and_expiry(aspen: &mut Registry, node: &Node) {
+pub(super) fn watch_and_expiry(aspen: &mut Registry, oldest_index: u64, expiring_keys: u64) {
     for (name, help, value) in [
         (
             "watchers",
@@ -81,14 +80,10 @@ fn watch_and_expiry(aspen: &mut Registry, node: &Node) {
         ),
         (
             "watch_oldest_index",
-            "The lowest index after which a watch can begin",
-            node.oldest_watchable(),
+            "The index after which the history of changes is in memory",
+            oldest_index,
         ),
-        (
-            "expiring_keys",
-            "Keys that have a ttl",
-            node.expiring_keys() as u64,
-        ),
+        ("expiring_keys", "Keys that have a TTL", expiring_keys),
     ] {
         aspen.register(name, help, ConstGauge::new(value));
     }
@@ -178,7 +173,7 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
         raft.register_with_unit("quorum_age", help, Unit::Seconds, seconds);
     }
     let behind = ConstGauge::new(u64::from(status.behind.is_some()));
-    let help = "Whether this node applies committed entries seconds late";
+    let help = "Whether this node applies committed entries at least 5 s late";
     raft.register("behind", help, behind);
     members(raft, status);
 }
@@ -217,7 +212,7 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
     let help =
         "Entries in the leader's Raft log that a member does not have yet; only the leader knows";
     raft.register("member_lag_entries", help, lags);
-    let help = "Whether a member answers the leader; only the leader knows";
+    let help = "Whether a member has answered within the election timeout; only the leader knows";
     raft.register("member_reachable", help, reachable);
     let help = "Time since a member last answered the leader; only the leader knows";
     raft.register_with_unit("member_last_heard", help, Unit::Seconds, heard);
@@ -228,7 +223,7 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
 /// Metrics of the storage and the disk.
 fn storage(aspen: &mut Registry, status: &RaftStatus) {
     let engine = Info::new([("backend", status.backend)]);
-    aspen.register("storage", "The engine of the state machine", engine);
+    aspen.register("storage", "The backend of the state machine", engine);
     let (database, wal) = (Some(status.sizes.database), status.sizes.wal);
     let log = Some(status.log_bytes);
     let disk = status.disk;
@@ -280,31 +275,31 @@ fn integrity(aspen: &mut Registry, integrity: &Integrity) {
     let damaged = ConstGauge::new(u64::from(integrity.damage.is_some()));
     aspen.register(
         "storage_damaged",
-        "Whether the state machine is known to be damaged",
+        "Whether the state machine is known to be corrupt",
         damaged,
     );
     let history = &integrity.history;
-    let help = "How often damage was found in this node's data";
+    let help = "How often corruption was found; kept across restarts";
     aspen.register(
         "storage_damage_found",
         help,
         ConstCounter::new(history.findings),
     );
-    let help = "How often that damage has ended";
+    let help = "How often corruption was repaired or otherwise cleared; kept across restarts";
     aspen.register("storage_repairs", help, ConstCounter::new(history.repairs));
-    let help = "Accesses that the disk has failed, and whose next attempt has succeeded";
+    let help = "Disk accesses that failed, and succeeded when retried; kept across restarts";
     aspen.register(
         "storage_disk_errors",
         help,
         ConstCounter::new(history.disk_errors),
     );
     if let Some(last) = &history.last_repair {
-        let help = "When damage last ended, in seconds since 1970";
+        let help = "When corruption was last cleared, in seconds since 1970";
         let ended = ConstGauge::new(last.ended_at);
         aspen.register_with_unit("last_repair_timestamp", help, Unit::Seconds, ended);
     }
     let meets = ConstGauge::new(u64::from(integrity.log_meets_backup == Some(true)));
-    let help = "Whether the Raft log has all entries, or reaches back to the last backup";
+    let help = "Whether a repair is possible: the Raft log is complete, or reaches the last backup";
     aspen.register("raft_log_meets_backup", help, meets);
     if let Some(last) = &integrity.last_scrub {
         let help = "When the last scrub ended, in seconds since 1970";
@@ -313,11 +308,15 @@ fn integrity(aspen: &mut Registry, integrity: &Integrity) {
         let took = ConstGauge::new(last.milliseconds as f64 / 1000.0);
         aspen.register_with_unit(
             "last_scrub_duration",
-            "How long it took",
+            "Duration of the last scrub",
             Unit::Seconds,
             took,
         );
         let failed = ConstGauge::new(u64::from(last.damage.is_some()));
-        aspen.register("last_scrub_found_damage", "Whether it found damage", failed);
+        aspen.register(
+            "last_scrub_found_damage",
+            "Whether the last scrub found corruption",
+            failed,
+        );
     }
 }
