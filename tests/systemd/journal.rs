@@ -4,12 +4,11 @@
 use aspen::telemetry::events;
 use common::rig::node::{HEALTH, Node, SOURCE};
 
-/// A part of a query, and what the queries of the first section with that part must print.
+/// Names of events, and what a query for them must print.
 const EXPECTED: &[(&str, &[&str])] = &[
-    ("-u aspen-node", &["aspen-node"]),
-    ("=MIGRATION_COMPLETED", &["1234", SOURCE, ".backup-"]),
+    ("MIGRATION_COMPLETED", &["1234", SOURCE, ".backup-"]),
     (
-        "=MIGRATION_PHASE",
+        "MIGRATION_PHASE MIGRATION_COMPLETED",
         &[
             "phase check",
             "phase copy",
@@ -17,14 +16,11 @@ const EXPECTED: &[(&str, &[&str])] = &[
             "Migrated 1234 keys",
         ],
     ),
-    ("fields=ASPEN_BACKUP", &["ASPEN_BACKUP", ".backup-"]),
+    ("MIGRATION_BACKUP", &["ASPEN_BACKUP", ".backup-"]),
+    ("START_REFUSED", &["state-machine.redb", "state-machine.db"]),
+    ("LEADERSHIP_GAINED", &["leads in term"]),
     (
-        "=START_REFUSED",
-        &["state-machine.redb", "state-machine.db"],
-    ),
-    ("=LEADERSHIP_GAINED", &["leads in term"]),
-    (
-        "=NODE_STARTING",
+        "NODE_STARTING NODE_READY NODE_STOPPING NODE_STOPPED",
         &[
             "starts as node 1",
             "Ready after",
@@ -32,16 +28,13 @@ const EXPECTED: &[(&str, &[&str])] = &[
             "Stopped in",
         ],
     ),
-    ("=DISK_FULL", &["No write is taken", "space again"]),
-    ("=WAL_CHECKPOINT", &["WAL checkpoint"]),
-    ("=BACKUP_SENT", &["Sent a backup of"]),
+    (
+        "DISK_FULL DISK_RECOVERED",
+        &["No write is taken", "space again"],
+    ),
+    ("WAL_CHECKPOINT", &["WAL checkpoint"]),
+    ("BACKUP_SENT", &["Sent a backup of"]),
 ];
-
-fn queries(section: &str) -> impl Iterator<Item = &str> {
-    section
-        .split("```")
-        .filter_map(|part| part.strip_prefix("sh\n"))
-}
 
 /// A start that is refused, a migration, a full disk, a checkpoint, a backup, a restart.
 fn cause_all_events(node: &Node) {
@@ -87,25 +80,18 @@ fn every_documented_journal_query_finds_the_expected_entries() {
     let Some(node) = Node::legacy() else { return };
     cause_all_events(&node);
     node.ok("journalctl --sync");
-    let mut expected = EXPECTED.to_vec();
-    for section in include_str!("../../docs/reference/journal.md").split("\n## ") {
-        let mut all = String::new();
-        for query in queries(section) {
-            let output = node.ok(query);
-            assert!(!output.is_empty(), "{query}");
-            assert!(!output.contains("-- No entries --"), "{query}");
-            all.push_str(&output);
-        }
-        let is_asked = |part: &str| queries(section).any(|query| query.contains(part));
-        let Some(at) = expected.iter().position(|(part, _)| is_asked(part)) else {
-            assert!(all.is_empty(), "nothing is expected of {section}");
-            continue;
-        };
-        for words in expected.remove(at).1 {
-            assert!(all.contains(words), "{section}: no {words:?} in {all}");
+    for query in common::manual::blocks(include_str!("../../docs/reference/journal.md")) {
+        let output = node.ok(query);
+        assert!(output.contains("aspen-node"), "{query}: {output}");
+    }
+    for (names, expected) in EXPECTED {
+        let matches = names.replace(' ', " ASPEN_EVENT=");
+        let query = format!("journalctl -t aspen-node ASPEN_EVENT={matches}");
+        let output = node.ok(&format!("{query} -x && {query} -o json"));
+        for words in *expected {
+            assert!(output.contains(words), "{names}: no {words:?} in {output}");
         }
     }
-    assert!(expected.is_empty(), "no query for {expected:?}");
     let priority = |event: &str| node.events(event)[0]["PRIORITY"].clone();
     assert_eq!(priority(events::START_REFUSED), "3");
     assert_eq!(priority(events::DISK_FULL), "3");

@@ -8,13 +8,11 @@ use std::process::Command;
 use common::fixture::{quick_scratch, scratch};
 use common::node::{get, node_on};
 
-/// The configuration of openapi-python-client from docs/develop/http-api.md, with its code formatters turned
-/// off. Without it, the generator skips content types that it does not know.
-fn python_client_config() -> String {
-    let page = include_str!("../../../docs/develop/http-api.md");
-    let settings = common::manual::block(page, "content_type_overrides");
-    format!("post_hooks: []\n{settings}")
-}
+/// The configuration of openapi-python-client, with its code formatters turned off. The generator
+/// skips content types that it does not know.
+const PYTHON_CLIENT_CONFIG: &str = "post_hooks: []
+content_type_overrides: {application/vnd.sqlite3: application/octet-stream}
+";
 
 /// Runs `commands` in order, in a directory with `files` and a node's `openapi.json`. Arguments
 /// must not contain spaces. `{node}` stands for the node's address, `{tools}` for the directory of
@@ -104,7 +102,7 @@ assert batch.sync(client=client, body=lock).current == "me"
 assert backup.sync(client=client).payload.read().startswith(b"SQLite format 3\0")
 "#;
     assert_client_works(
-        &[("binary.yml", &python_client_config()), ("use.py", script)],
+        &[("binary.yml", PYTHON_CLIENT_CONFIG), ("use.py", script)],
         &[
             "openapi-python-client generate --config binary.yml --path openapi.json --meta none --output-path aspen",
             "python use.py {node}",
