@@ -184,8 +184,8 @@ fn as_printed(source: &str) -> String {
     words.join(" ").replace("\\\"", "\"")
 }
 
-/// The pages that `text` names, by their path under `docs/`, each with the heading that is quoted
-/// beside it, as in `PAGE, "Heading"` or `"Heading" in PAGE`.
+/// The pages that `text` names, by their path under `docs/`, each with the heading that is named
+/// beside it, as in `PAGE, "Heading"`, `"Heading" in PAGE` or `PAGE#anchor`.
 fn named_pages(text: &str) -> Vec<(&str, Option<&str>)> {
     let is_in_path = |c: char| c.is_ascii_alphanumeric() || "/-_.".contains(c);
     let mut named = Vec::new();
@@ -206,9 +206,20 @@ fn named_pages(text: &str) -> Vec<(&str, Option<&str>)> {
         let following = following.and_then(|rest| rest.split('"').next());
         let preceding = before.strip_suffix("\" in ");
         let preceding = preceding.and_then(|rest| rest.rsplit('"').next());
-        named.push((path, following.or(preceding)));
+        let ends_anchor = |c: char| !c.is_alphanumeric() && !"#-_".contains(c);
+        let linked = after.split(ends_anchor).next();
+        let linked = linked.filter(|word| word.starts_with('#'));
+        named.push((path, linked.or(following).or(preceding)));
     }
     named
+}
+
+/// Whether `name` is the text or the `#anchor` of `heading`.
+fn is_named(heading: &str, name: &str) -> bool {
+    match name.strip_prefix('#') {
+        Some(name) => anchor(heading) == name,
+        None => heading.trim_start_matches(['#', ' ']) == name,
+    }
 }
 
 #[test]
@@ -218,6 +229,7 @@ fn pages_and_quoted_headings_are_found_in_source_text() {
          fails\" in migrate/a.md, or README.md"
         echo "/usr/share/doc/aspen/docs/operate/b.md, \"Downgrading\"." docs/*.md
         // c.md.
+        <a href="../../docs/d.md#lost-quorum">
     "#;
     assert_eq!(
         named_pages(&as_printed(source)),
@@ -225,17 +237,19 @@ fn pages_and_quoted_headings_are_found_in_source_text() {
             ("migrate/a.md", Some("If it fails")),
             ("operate/b.md", Some("Downgrading")),
             ("c.md", None),
+            ("d.md", Some("#lost-quorum")),
         ]
     );
 }
 
 #[test]
 fn every_page_and_heading_that_a_message_alert_or_comment_names_exists() {
-    let dirs = ["src", "packaging", "systemd"];
+    let dirs = ["src", "packaging", "systemd", "clients", "examples"];
     let mut missing = Vec::new();
     for file in dirs.iter().flat_map(|dir| files_below(&root().join(dir))) {
-        let source = std::fs::read(&file).unwrap();
-        let text = as_printed(&String::from_utf8_lossy(&source));
+        // Binary files, such as Python's caches, name no pages.
+        let source = String::from_utf8(std::fs::read(&file).unwrap()).unwrap_or_default();
+        let text = as_printed(&source);
         for (path, heading) in named_pages(&text) {
             let Ok(page) = std::fs::read_to_string(root().join("docs").join(path)) else {
                 missing.push(format!("{}: docs/{path}", file.display()));
@@ -243,7 +257,7 @@ fn every_page_and_heading_that_a_message_alert_or_comment_names_exists() {
             };
             let mut headings = page.lines().filter(|line| line.starts_with('#'));
             if let Some(heading) = heading
-                && !headings.any(|line| line.trim_start_matches(['#', ' ']) == heading)
+                && !headings.any(|line| is_named(line, heading))
             {
                 missing.push(format!("{}: {heading:?} in {path}", file.display()));
             }
@@ -259,27 +273,24 @@ fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
     std::iter::once(command).chain(own).collect()
 }
 
-#[test]
-fn every_option_belongs_to_one_of_the_programs() {
-    let commands = [
+/// Every program and subcommand.
+fn commands() -> Vec<clap::Command> {
+    let programs = [
         aspen::service::NodeArguments::command(),
         aspen::offline::MigrateArguments::command(),
         aspen::ctl::CtlArguments::command(),
     ];
-    let known: BTreeSet<_> = commands
-        .into_iter()
-        .flat_map(with_subcommands)
-        .flat_map(|mut command| {
-            command.build();
-            let options: Vec<_> = command
-                .get_opts()
-                .chain(command.get_arguments())
-                .cloned()
-                .collect();
-            options
-                .into_iter()
-                .filter_map(|option| option.get_long().map(|long| format!("--{long}")))
-        })
+    let mut commands: Vec<_> = programs.into_iter().flat_map(with_subcommands).collect();
+    commands.iter_mut().for_each(clap::Command::build);
+    commands
+}
+
+#[test]
+fn every_option_belongs_to_one_of_the_programs() {
+    let known: BTreeSet<_> = commands()
+        .iter()
+        .flat_map(|command| command.get_arguments())
+        .filter_map(|option| option.get_long().map(|long| format!("--{long}")))
         .collect();
     for (path, text) in pages() {
         for word in words(&text, |c| c.is_ascii_lowercase() || c == '-') {
@@ -289,17 +300,21 @@ fn every_option_belongs_to_one_of_the_programs() {
             }
         }
     }
-    // The changelog does not count: it describes releases, not the programs.
-    let manual: String = pages()
-        .into_iter()
-        .filter(|(path, _)| !path.ends_with("CHANGELOG.md"))
-        .map(|(_, text)| text)
-        .collect();
-    for option in known.iter().filter(|option| *option != "--version") {
-        assert!(
-            manual.contains(option.as_str()),
-            "{option} is not explained"
-        );
+}
+
+/// The manual leaves the options to `--help`.
+#[test]
+fn every_visible_option_has_help_text() {
+    for command in commands().iter().filter(|command| !command.is_hide_set()) {
+        for option in command.get_arguments() {
+            let help = option.get_help().map(ToString::to_string);
+            assert!(
+                option.is_hide_set() || help.is_some_and(|help| !help.is_empty()),
+                "{}: {}",
+                command.get_name(),
+                option.get_id()
+            );
+        }
     }
 }
 
