@@ -45,6 +45,7 @@ mod tests;
 mod timing;
 mod types;
 
+pub(crate) use self::damage::error::{Corruption, ServeError};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;

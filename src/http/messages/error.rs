@@ -15,7 +15,7 @@ use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
 use crate::format::wire::api::damage::DAMAGED;
 use crate::os::exit::Exit;
-use crate::raft::{CommandError, RequestError, WatchError};
+use crate::raft::{CommandError, Corruption, RequestError, ServeError, WatchError};
 use crate::storage::StorageError;
 use crate::telemetry::counters::Count;
 
@@ -220,14 +220,34 @@ impl ApiError {
     }
 }
 
+impl From<Corruption> for ApiError {
+    fn from(corruption: Corruption) -> Self {
+        // Both have the status 503, on which clients and proxies try another member.
+        let code = match corruption {
+            Corruption::Node(_) => Code::CorruptNode,
+            Corruption::Leader(_) => Code::CorruptLeader,
+        };
+        Self::new(code, corruption.to_string())
+    }
+}
+
+impl<E: Into<Self>> From<ServeError<E>> for ApiError {
+    fn from(error: ServeError<E>) -> Self {
+        match error {
+            ServeError::Corrupt(corruption) => corruption.into(),
+            ServeError::Other(error) => error.into(),
+        }
+    }
+}
+
 impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
+        // A leader's refusal of a write arrives in this form, as do the errors of a library's user.
+        if let Some(corruption) = Corruption::parse(&error) {
+            return corruption.into();
+        }
         let code = match error {
             RequestError::NoLeader => Code::NoLeader,
-            // Only the text tells, because it may come from a leader of an earlier release. The status
-            // stays 503, on which clients and proxies try another member.
-            RequestError::NoMember(ref why) if why.contains(DAMAGED) => Code::CorruptNode,
-            RequestError::Stalled(ref why) if why.contains(DAMAGED) => Code::CorruptLeader,
             RequestError::NoMember(_) => Code::NotMember,
             RequestError::DiskFull(_) => Code::DiskFull,
             RequestError::Locked(_) => Code::StorageLocked,
@@ -328,6 +348,27 @@ mod tests {
         let body = axum::body::to_bytes(response.into_body(), 4096).await;
         let body = String::from_utf8(body.unwrap().to_vec()).unwrap();
         (status, retry, body)
+    }
+
+    #[test]
+    fn corruption_has_its_code_whatever_its_message_says() {
+        let error: ServeError = Corruption::Node("any words".into()).into();
+        assert_eq!(
+            ApiError::from(error),
+            ApiError::new(Code::CorruptNode, "any words")
+        );
+    }
+
+    #[test]
+    fn corruption_in_the_form_of_earlier_releases_has_its_code() {
+        let why = "on node 2, the state machine is damaged (a flipped bit)";
+        for (error, code) in [
+            (RequestError::NoMember(why.into()), Code::CorruptNode),
+            (RequestError::Stalled(why.into()), Code::CorruptLeader),
+        ] {
+            let expected = ApiError::new(code, error.to_string());
+            assert_eq!(ApiError::from(error), expected);
+        }
     }
 
     #[tokio::test]

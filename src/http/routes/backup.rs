@@ -26,7 +26,7 @@ use crate::http::AppState;
 use crate::http::messages::build_answer::{self, Share};
 use crate::http::messages::error::ApiError;
 use crate::os::blocking_pool::{DropInBackground, blocking};
-use crate::raft::RequestError;
+use crate::raft::{RequestError, ServeError};
 use crate::telemetry::{counters, events, milliseconds};
 
 /// Bytes that are read and sent at a time: few enough system calls, little memory.
@@ -70,7 +70,10 @@ pub(crate) async fn backup(
     let slot = app.limits().backup_slot()?;
     let node_id = app.status().await?.node_id;
     let began = Instant::now();
-    let backup = node.backup().await.inspect_err(|error| {
+    let backup = node.make_backup().await.inspect_err(|error| {
+        let ServeError::Other(error) = error else {
+            return;
+        };
         if matches!(error, RequestError::NoMember(_)) || error.waits_for_switch() {
             return;
         }

@@ -40,7 +40,7 @@ pub(super) async fn list_keys(
     let (range, consistency) = input::range(uri.query())?;
     caller.require(Need::Read(&range.prefix))?;
     let read = timeout(NODE_TIMEOUT, node.read_keys(range, consistency)).await;
-    let QueryResult { index, page, .. } = read.unwrap_or(Err(RequestError::Timeout))?;
+    let QueryResult { index, page, .. } = read.unwrap_or(Err(RequestError::Timeout.into()))?;
     let keys = Vec::from_iter(page.pairs.into_iter().map(|(key, _)| key));
     let next = if page.more {
         keys.last().cloned()
@@ -74,6 +74,6 @@ pub(super) async fn count_keys(
     let (prefix, consistency) = input::count(uri.query())?;
     caller.require(Need::Read(&prefix))?;
     let counted = timeout(NODE_TIMEOUT, node.count_keys(prefix, consistency)).await;
-    let count = counted.unwrap_or(Err(RequestError::Timeout))?;
+    let count = counted.unwrap_or(Err(RequestError::Timeout.into()))?;
     Ok(build_answer::json(StatusCode::OK, &KeyCount { count }))
 }

@@ -78,7 +78,7 @@ pub(super) async fn read(
 ) -> Result<KeyAt, ApiError> {
     caller.require(Need::Read(key))?;
     let read = timeout(NODE_TIMEOUT, node.read_key(key.to_owned(), consistency)).await;
-    Ok(read.unwrap_or(Err(RequestError::Timeout))?)
+    Ok(read.unwrap_or(Err(RequestError::Timeout.into()))?)
 }
 
 /// Sets a key. With `expect`, only if the key holds that value (compare-and-set).

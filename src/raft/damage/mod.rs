@@ -4,11 +4,13 @@
 //!   of an engine make it so, and `scrubber` looks for damage that no request has met.
 //! - `answers` decides what a damaged node may answer.
 //! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
+//! - `error` is the error of a request that is refused because of damage.
 //! - `actions` has what ends damage. It needs the running node, whose other parts use the rest.
 
 pub(super) mod actions;
 mod answers;
 pub(super) mod backup_reach;
+pub(super) mod error;
 mod history;
 pub(super) mod scrubber;
 pub(super) mod state;

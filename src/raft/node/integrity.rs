@@ -14,7 +14,7 @@ use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
 use crate::raft::store::digest_at_index::Digests;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
-use crate::raft::{CommandError, Consistency, RequestError};
+use crate::raft::{CommandError, Consistency, Corruption, RequestError, ServeError};
 use crate::storage::log::LogError;
 use crate::storage::{QueryResult, StateMachine, StorageError};
 
@@ -65,14 +65,14 @@ impl Node {
     /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
     pub(super) async fn read_elsewhere(
         &self,
-        error: RequestError,
+        error: ServeError,
         wanted: Wanted,
         consistency: Consistency,
-    ) -> Result<QueryResult, RequestError> {
+    ) -> Result<QueryResult, ServeError> {
         let is_corruption = match &error {
-            RequestError::Storage(error) => error.damage().is_some(),
-            RequestError::NoMember(_) => self.0.client.why_not_member().is_none(),
-            _ => false,
+            ServeError::Other(RequestError::Storage(error)) => error.damage().is_some(),
+            ServeError::Corrupt(_) => self.0.client.why_not_member().is_none(),
+            ServeError::Other(_) => false,
         };
         if !is_corruption {
             return Err(error);
@@ -89,7 +89,7 @@ impl Node {
         &self,
         wanted: Wanted,
         consistency: Consistency,
-    ) -> Result<QueryResult, RequestError> {
+    ) -> Result<QueryResult, ServeError> {
         let context = &self.0.context;
         let here = self.if_servable(consistency, async {
             let read = wanted.clone().read_after_row_check(context).await;
@@ -111,15 +111,15 @@ impl Node {
     }
 
     /// Fails if this node must not answer from its own copy.
-    pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), RequestError> {
+    pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), Corruption> {
         match self.0.context.condition.damage.refusal_of_read(consistency) {
             Some(damage) => Err(self.refusal_for(&damage)),
             None => Ok(()),
         }
     }
 
-    pub(super) fn refusal_for(&self, damage: &Damage) -> RequestError {
-        RequestError::NoMember(self.0.context.gate.with_node_id(damage))
+    pub(super) fn refusal_for(&self, damage: &Damage) -> Corruption {
+        Corruption::Node(self.0.context.gate.with_node_id(damage))
     }
 
     /// Runs a `read` of keys. It may find the damage itself, so the node is asked afterwards, too.
@@ -127,10 +127,11 @@ impl Node {
         &self,
         consistency: Consistency,
         read: impl Future<Output = Result<T, RequestError>>,
-    ) -> Result<T, RequestError> {
+    ) -> Result<T, ServeError> {
         self.require_servable(consistency)?;
         let result = read.await;
-        self.require_servable(consistency).and(result)
+        self.require_servable(consistency)?;
+        Ok(result?)
     }
 
     pub(super) fn storage_failed(&self, error: StorageError) -> RequestError {

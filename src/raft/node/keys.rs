@@ -5,7 +5,7 @@ use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
 use crate::raft::damage::actions::forwarded_read::Wanted;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
-use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError};
+use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, ServeError};
 use crate::storage::{
     PairPage, Query, QueryResult, Range, StateMachine, StorageError, without_row_check,
 };
@@ -35,14 +35,15 @@ impl Node {
         key: String,
         consistency: Consistency,
     ) -> Result<Option<String>, RequestError> {
-        Ok(self.read_key(key, consistency).await?.value)
+        let read = self.read_key(key, consistency).await;
+        Ok(read.map_err(ServeError::into_public)?.value)
     }
 
     pub(crate) async fn read_key(
         &self,
         key: String,
         consistency: Consistency,
-    ) -> Result<KeyAt, RequestError> {
+    ) -> Result<KeyAt, ServeError> {
         let read = self.0.reads.get(key.clone(), consistency);
         let wanted = Wanted::Key(key);
         let mut found = match self.if_servable(consistency, read).await {
@@ -66,14 +67,15 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<PairPage, RequestError> {
-        Ok(self.read_page(range, consistency).await?.page)
+        let read = self.read_page(range, consistency).await;
+        Ok(read.map_err(ServeError::into_public)?.page)
     }
 
     pub(crate) async fn read_page(
         &self,
         range: Range,
         consistency: Consistency,
-    ) -> Result<QueryResult, RequestError> {
+    ) -> Result<QueryResult, ServeError> {
         self.page_by(range, consistency, |machine, range| {
             machine.read(Query::Page(range))
         })
@@ -85,7 +87,7 @@ impl Node {
         &self,
         range: Range,
         consistency: Consistency,
-    ) -> Result<QueryResult, RequestError> {
+    ) -> Result<QueryResult, ServeError> {
         self.page_by(range, consistency, |machine, range| {
             machine.read_keys(range)
         })
@@ -98,7 +100,7 @@ impl Node {
         &self,
         prefix: String,
         consistency: Consistency,
-    ) -> Result<u64, RequestError> {
+    ) -> Result<u64, ServeError> {
         let mut range = Range {
             prefix,
             after: None,
@@ -121,7 +123,7 @@ impl Node {
         range: Range,
         consistency: Consistency,
         scan: fn(&dyn StateMachine, &Range) -> Result<QueryResult, StorageError>,
-    ) -> Result<QueryResult, RequestError> {
+    ) -> Result<QueryResult, ServeError> {
         let wanted = Wanted::Page(range.clone());
         let read = Box::pin(async {
             if let Some(confirmation) = self.0.client.confirmation(consistency) {

@@ -55,7 +55,9 @@ use super::tasks::{
     accidental_cluster, expire_keys, log_compaction, membership_watcher, report_cluster_changes,
 };
 use super::types::to_log_id;
-use super::{BackupFile, Consistency, RecoveryRecord, RequestError, SnapshotDone};
+use super::{
+    BackupFile, Consistency, Corruption, RecoveryRecord, RequestError, ServeError, SnapshotDone,
+};
 use crate::config::settings::Protection;
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
@@ -231,10 +233,14 @@ impl Node {
     /// # Errors
     /// When this node is not an active member, the state machine fails or the disk is full.
     pub async fn backup(&self) -> Result<BackupFile, RequestError> {
+        self.make_backup().await.map_err(ServeError::into_public)
+    }
+
+    pub(crate) async fn make_backup(&self) -> Result<BackupFile, ServeError> {
         // The data of a node that is not an active member may be empty or outdated. Refuse the
         // backup, because an operator would mistake it for the newest good one.
         if let Some(why) = self.0.client.why_not_member() {
-            return Err(RequestError::NoMember(why));
+            return Err(RequestError::NoMember(why).into());
         }
         self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
@@ -273,7 +279,8 @@ impl Node {
     /// # Errors
     /// When the disk has stalled or is slow, the node cannot replicate, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
-        self.require_servable(Consistency::Linearizable)?;
+        self.require_servable(Consistency::Linearizable)
+            .map_err(Corruption::into_public)?;
         let gate = &self.0.context.gate;
         if let Some(why) = gate.health().unresponsive() {
             return Err(RequestError::Stalled(gate.with_node_id(why)));
