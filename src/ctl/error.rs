@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use aspen_client::internal::cause::BUSY;
 
+use super::connection::refusal_kind::RefusalKind;
 use super::machine::refusal::{self, Refusal};
 use crate::config::ConfigError;
 use crate::config::rewrite::RewriteFailure;
 use crate::format::sqlite::OpenError;
-use crate::format::wire::api::damage::DAMAGED;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
@@ -45,6 +45,8 @@ pub(super) enum CtlError {
         endpoint: String,
         /// What is wrong with it, and what to do.
         why: String,
+        /// Whether its certificate has expired or is not valid yet.
+        is_validity_problem: bool,
     },
     /// The certificate of the node on this machine cannot be read.
     #[error(transparent)]
@@ -53,7 +55,7 @@ pub(super) enum CtlError {
     #[error(transparent)]
     Trust(Arc<dyn std::error::Error + Send + Sync>),
     /// A node, or a proxy in front of it, answered with an error status.
-    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code, message))]
+    #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code, *kind))]
     Refused {
         /// The node.
         endpoint: String,
@@ -63,6 +65,8 @@ pub(super) enum CtlError {
         code: String,
         /// The message in the answer, for people.
         message: String,
+        /// What the code alone does not tell.
+        kind: RefusalKind,
     },
     /// An answer that no node of this release gives.
     #[error(
@@ -168,14 +172,12 @@ impl From<Refusal> for CtlError {
 
 /// Advice to append to a node's error. It names options and commands of `aspenctl`, which the
 /// node's own message cannot do.
-fn hint(status: u16, code: &str, message: &str) -> &'static str {
+fn hint(status: u16, code: &str, kind: RefusalKind) -> &'static str {
     match (status, code) {
         (401, _) => {
             "; name the file that holds the token with --token-file, or correct the token in that file"
         }
-        (400, _) if message.contains("unknown field") => {
-            "; the node is older than aspenctl: upgrade it"
-        }
+        _ if kind == RefusalKind::UnknownField => "; the node is older than aspenctl: upgrade it",
         (_, "no_leader") => "; if this lasts, `aspenctl status` says what to do",
         _ => "",
     }
@@ -239,9 +241,9 @@ impl CtlError {
         format!("the same {command} may be run again")
     }
 
-    /// Whether the request has met damage that the node cannot repair.
-    pub(super) fn is_damage(&self) -> bool {
-        matches!(self, Self::Refused { status: 500, message, .. } if message.starts_with(DAMAGED))
+    /// Whether a node has answered with this kind of error.
+    pub(super) fn has_kind(&self, wanted: RefusalKind) -> bool {
+        matches!(self, Self::Refused { kind, .. } if *kind == wanted)
     }
 
     /// The message for one node that failed while others answer. It omits "no node answers".
@@ -262,7 +264,7 @@ impl CtlError {
                 return UNAVAILABLE;
             }
             Self::Refused { .. } if self.has_code("upgrade_needed") => return UNAVAILABLE,
-            _ if self.is_damage() => Exit::Data,
+            _ if self.has_kind(RefusalKind::DataCorrupt) => Exit::Data,
             Self::Certificate(error) => error.exit(),
             Self::Trust(error) => error.downcast_ref().map_or(Exit::Software, TlsError::exit),
             Self::Refused { status, .. } => match status {

@@ -14,7 +14,7 @@ use super::raft_metadata::{CLUSTER, FEATURE_LEVEL, LAST_MEMBERSHIP, LogId};
 
 /// The name of the record in the metadata.
 pub(crate) const CHECKSUM: &str = "aspen_checksum";
-/// The only complaint that an operator's edit can cause.
+/// The only complaint that an operator's edit can cause. Other releases match these words.
 pub(crate) const WRONG_ROWS: &str = "its rows do not match their checksum";
 
 /// The hashes of some rows, added modulo 2^128.

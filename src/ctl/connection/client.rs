@@ -13,13 +13,14 @@ use ureq::Body;
 use ureq::http::Response;
 
 use super::endpoints::{self, Endpoints};
+use super::refusal_kind::RefusalKind;
 use super::tls::{self, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::ctl::error::CtlError;
 use crate::ctl::{ConnectionOptions, output};
-use crate::format::wire::api::answers::{NEWCOMER_UNREACHABLE, Status};
+use crate::format::wire::api::answers::Status;
 use crate::http::limits::NODE_TIMEOUT;
 use crate::os::threads;
 
@@ -33,7 +34,7 @@ const USER_AGENT: &str = concat!("aspenctl/", env!("CARGO_PKG_VERSION"));
 
 const CALLER: Caller = Caller::Command {
     // A node that is just starting needs no longer than an election.
-    is_hopeless: |error| error.to_string().contains(NEWCOMER_UNREACHABLE),
+    is_hopeless: |error| CtlError::from(error.clone()).has_kind(RefusalKind::NewcomerUnreachable),
     notice: |error, limit| {
         let (seconds, why) = (limit.as_secs(), CtlError::from(error).node_message());
         output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {why}"));
@@ -306,6 +307,7 @@ impl From<aspen_client::Error> for CtlError {
                 mut message,
                 ..
             } => {
+                let kind = RefusalKind::parse(status, &code, &message);
                 // A node that says "nothing was done" speaks only of the attempt that it refuses.
                 if doubt == Doubt::EarlierAttempt && matches!(status, 401 | 403 | 500 | 503 | 507) {
                     message += "; an earlier attempt was not confirmed, and may still take effect";
@@ -315,12 +317,18 @@ impl From<aspen_client::Error> for CtlError {
                     status,
                     code,
                     message,
+                    kind,
                 }
             }
-            Cause::Protocol { endpoint, why } => Self::Protocol { endpoint, why },
+            Cause::Protocol { endpoint, why } => Self::Protocol {
+                endpoint,
+                why,
+                is_validity_problem: false,
+            },
             Cause::Tls { endpoint, source } => Self::Protocol {
                 endpoint,
                 why: tls::explain_error(&source),
+                is_validity_problem: tls::is_validity_problem(&source),
             },
             Cause::Trust(error) => Self::Trust(error),
             Cause::InvalidAnswer { endpoint, why } => Self::InvalidAnswer {

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
 use super::explore::{Answers, Clusters, address_of, explore, statuses};
-use super::tls;
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::answers::{Members, Status};
 
@@ -152,6 +151,7 @@ impl Survey {
             (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
                 endpoint: endpoint.clone(),
                 why: format!("is node {} of another cluster, {id}", status.node_id),
+                is_validity_problem: false,
             }),
             _ => Ok(status),
         });
@@ -223,7 +223,11 @@ impl Survey {
     /// Says so if a member's certificate was refused because it has expired or is not valid yet.
     pub(crate) fn certificate_problem_of(&self, id: u64) -> Option<String> {
         match self.failure_of(id)? {
-            CtlError::Protocol { why, .. } if tls::is_validity_problem(why) => Some(why.clone()),
+            CtlError::Protocol {
+                why,
+                is_validity_problem: true,
+                ..
+            } => Some(why.clone()),
             _ => None,
         }
     }

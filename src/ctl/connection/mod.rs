@@ -5,5 +5,6 @@ pub(crate) mod client;
 pub(crate) mod discover_members;
 pub(crate) mod endpoints;
 pub(crate) mod explore;
+pub(super) mod refusal_kind;
 pub(crate) mod tls;
 mod token;

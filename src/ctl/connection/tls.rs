@@ -262,9 +262,14 @@ impl ServerCertVerifier for PinnedCertificate {
 const EXPIRED: &str = "has a certificate that expired at";
 const NOT_VALID_YET: &str = "has a certificate that is not valid before";
 
-/// Whether this text of [`explain_error`] is about an expired or not yet valid certificate.
-pub(super) fn is_validity_problem(why: &str) -> bool {
-    why.starts_with(EXPIRED) || why.starts_with(NOT_VALID_YET)
+/// Whether `error` is about an expired or not yet valid certificate.
+pub(super) fn is_validity_problem(error: &rustls::Error) -> bool {
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
+        )
+    )
 }
 
 fn explain_validity(problem: &str, limit: UnixTime, now: UnixTime) -> String {

@@ -115,6 +115,7 @@ fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem 
             status,
             code,
             message,
+            ..
         } => Problem::Rejects(format!("{endpoint} answered {status} {code}: {message}")),
         CtlError::NoAnswer(_) => {
             // A node opens its API first. So ask again: it may have started since.

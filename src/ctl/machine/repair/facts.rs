@@ -11,6 +11,7 @@ use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::steps::data;
 use crate::ctl::machine::time_stamp;
 use crate::format::advice::{NodeState, next_step};
+use crate::format::checksum::WRONG_ROWS;
 use crate::format::wire::api::damage::Scrubbed;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
@@ -26,11 +27,26 @@ use crate::telemetry::Chain;
 /// A damaged state machine, and what it can be rebuilt from.
 pub(super) struct DamageFacts {
     pub(super) state: PathBuf,
-    pub(super) cause: String,
+    pub(super) cause: Cause,
     pub(super) last_log_index: Option<u64>,
     pub(super) base: Base,
     /// An unused name for the damaged files.
     pub(super) aside: PathBuf,
+}
+
+/// What is wrong with a state machine.
+pub(super) struct Cause {
+    pub(super) text: String,
+    /// Whether an operator's edit of the rows would have this effect.
+    pub(super) may_be_edit: bool,
+}
+
+impl Cause {
+    /// Nodes of every release record a cause in their Raft log, and report it, only as text.
+    pub(super) fn parse(text: String) -> Self {
+        let may_be_edit = text.contains(WRONG_ROWS);
+        Self { text, may_be_edit }
+    }
 }
 
 /// What the entries of the Raft log are applied to.
@@ -76,7 +92,7 @@ impl DamageFacts {
         let aside = format!("{SET_ASIDE_DAMAGED}-{}", time_stamp());
         Ok(Some(Self {
             state: log.state.clone(),
-            cause,
+            cause: Cause::parse(cause),
             last_log_index: log.last().map(|last| last.index),
             base,
             aside: durable::unused_name(dir.path().join(aside)),

@@ -10,7 +10,6 @@ use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{DataStep, ExpectedNode, UnitStep};
 use crate::ctl::output;
-use crate::format::checksum::WRONG_ROWS;
 use crate::fs::names::DataDir;
 use crate::raft::{Loss, Rebuild, Salvage};
 
@@ -47,7 +46,7 @@ pub(super) fn plan(
     }
     if let Some(damage) = damage {
         let keeps_all = matches!(&damage.base, Base::Salvage(it, _) if it.loss.lost.is_empty());
-        if damage.cause.contains(WRONG_ROWS) && !keeps_all {
+        if damage.cause.may_be_edit && !keeps_all {
             plan.warnings.push(EDIT_UNDONE.to_owned());
         }
         let (backup, salvage) = match damage.base {
@@ -66,7 +65,7 @@ pub(super) fn plan(
             dir: dir.clone(),
             backup,
             salvage,
-            cause: damage.cause,
+            cause: damage.cause.text,
             aside: damage.aside,
         }));
     }
@@ -89,8 +88,8 @@ pub(super) fn plan(
 /// Fails if the space is short.
 fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
     let mut found = FactSheet::new(format!("Found damage in {}.", damage.state.display()));
-    let fields = json!({"damage": damage.cause, "data_dir": dir.path()});
-    found.add("damage", &damage.cause, fields);
+    let fields = json!({"damage": damage.cause.text, "data_dir": dir.path()});
+    found.add("damage", &damage.cause.text, fields);
     if let Base::Salvage(salvage, space) = &damage.base {
         figures::add_space(&mut found, space)?;
         add_loss(&mut found, &salvage.loss);

@@ -1,18 +1,17 @@
 //! The plans of `repair`.
 #![allow(clippy::unwrap_used)]
 
-use super::facts::{Base, ChosenBackup, DamageFacts};
+use super::facts::{Base, Cause, ChosenBackup, DamageFacts};
 use super::plan::plan;
 use crate::ctl::machine::samples;
 use crate::ctl::machine::step_names::assert_steps;
-use crate::format::checksum::WRONG_ROWS;
 use crate::fs::names::DataDir;
 
 /// `free` is the space for the copy of a backup, if one is needed.
 fn damage(free: Option<u64>) -> Option<DamageFacts> {
     Some(DamageFacts {
         state: "/data/state-machine.db".into(),
-        cause: "a flipped bit".to_owned(),
+        cause: Cause::parse("a flipped bit".to_owned()),
         last_log_index: Some(20),
         base: free.map_or(Base::Nothing, |free| {
             Base::Backup(ChosenBackup {
@@ -55,9 +54,10 @@ fn a_service_is_stopped_for_the_rebuild_and_started_even_without_damage() {
 
 #[test]
 fn accepting_is_offered_only_for_what_an_edit_can_cause() {
-    for (cause, is_offered) in [(WRONG_ROWS, true), ("Rowid 7 out of order", false)] {
+    let released = "its rows do not match their checksum";
+    for (cause, is_offered) in [(released, true), ("Rowid 7 out of order", false)] {
         let mut damage = damage(None).unwrap();
-        damage.cause = format!("page 3 has a wrong checksum, and {cause}");
+        damage.cause = Cause::parse(format!("page 3 has a wrong checksum, and {cause}"));
         let plan = plan(&DataDir::new("/data"), None, Some(damage)).unwrap();
         assert_eq!(plan.text().contains("--accept"), is_offered, "{cause}");
     }

@@ -1,0 +1,56 @@
+//! Classifies a node's error response once, when it arrives.
+//!
+//! Released error codes cannot be split, and nodes of earlier releases have fewer of them, so some
+//! cases differ only in their messages. The rest of `aspenctl` decides by [`RefusalKind`].
+
+use crate::format::wire::api::answers::NEWCOMER_UNREACHABLE;
+use crate::format::wire::api::damage::DAMAGED;
+
+/// The cases of an error response that its code alone does not identify in every release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RefusalKind {
+    /// The request needs corrupt data, and no other member can answer it.
+    DataCorrupt,
+    /// The node that is to be added does not answer.
+    NewcomerUnreachable,
+    /// The request has a field that the node's release does not know.
+    UnknownField,
+    Other,
+}
+
+impl RefusalKind {
+    pub(super) fn parse(status: u16, code: &str, message: &str) -> Self {
+        match (status, code) {
+            (500, "data_corrupt") => Self::DataCorrupt,
+            (500, _) if message.starts_with(DAMAGED) => Self::DataCorrupt,
+            (503, _) if message.contains(NEWCOMER_UNREACHABLE) => Self::NewcomerUnreachable,
+            (400, _) if message.contains("unknown field") => Self::UnknownField,
+            _ => Self::Other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RefusalKind::{self, DataCorrupt, NewcomerUnreachable, Other, UnknownField};
+
+    #[test]
+    fn responses_are_classified_by_their_code_or_by_the_words_of_released_nodes() {
+        let damaged = "the state machine is damaged (a flipped bit)";
+        let newcomer = "node 4 cannot be reached. It must run and wait to be added, with";
+        for (status, code, message, kind) in [
+            (500, "data_corrupt", "any words", DataCorrupt),
+            (500, "storage_failed", damaged, DataCorrupt),
+            (500, "storage_failed", "the state machine failed", Other),
+            // Another member may answer this one.
+            (503, "data_corrupt", damaged, Other),
+            (503, "not_yet", newcomer, NewcomerUnreachable),
+            (503, "not_yet", "node 4 is catching up", Other),
+            (400, "bad_request", "unknown field `ttl`", UnknownField),
+            (400, "bad_request", newcomer, Other),
+        ] {
+            let found = RefusalKind::parse(status, code, message);
+            assert_eq!(found, kind, "{status} {code}: {message}");
+        }
+    }
+}
