@@ -123,7 +123,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The data of Aspen on {{ $labels.instance }} is damaged"
+          summary: "The data of Aspen on {{ $labels.instance }} is corrupt"
           description: "A member repairs itself; /health says whether it can. Check the disk. docs/operate/disaster-recovery.md has the ways out for a node without a sound member."
 
       # A repair may be over between two scrapes.
@@ -134,7 +134,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The data of Aspen on {{ $labels.instance }} was damaged or unreadable within the last day"
+          summary: "The data of Aspen on {{ $labels.instance }} was corrupt or unreadable within the last day"
           description: "It is sound again. Unless somebody has edited it, check the disk (journalctl -k, smartctl) and the memory."
 
       - alert: AspenScrubOld
@@ -148,7 +148,7 @@ groups:
           severity: warning
         annotations:
           summary: "The data of Aspen on {{ $labels.instance }} was not checked for {{ $value | humanizeDuration }}"
-          description: "Damage could go unnoticed. Run aspenctl scrub, and check raft.scrub_seconds and raft.compare_seconds."
+          description: "Corruption could go unnoticed. Run aspenctl scrub, and check raft.scrub_seconds and raft.compare_seconds."
 
       - alert: AspenStorageLocked
         expr: aspen_storage_locked{job="aspen"} == 1

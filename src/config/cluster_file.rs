@@ -338,7 +338,7 @@ fn read_base64(name: &str, item: &Item) -> Result<Vec<u8>, String> {
         .split_whitespace()
         .collect();
     let bytes = BASE64.decode(text).ok().filter(|bytes| !bytes.is_empty());
-    bytes.ok_or_else(|| format!("{name} is damaged or cut short; copy the file again"))
+    bytes.ok_or_else(|| format!("{name} is corrupt or cut short; copy the file again"))
 }
 
 fn read_members(item: Option<&Item>) -> Result<BTreeMap<u64, MemberLine>, String> {
@@ -449,7 +449,7 @@ mod tests {
             ("admin_token =", "admin_tokn =", "admin_tokn"),
             (SECRET, "0123456789", "secret must be"),
             ("ca_key =", "# ca_key =", "both"),
-            ("\"AQID\"", "\"AQ!\"", "ca_certificate is damaged"),
+            ("\"AQID\"", "\"AQ!\"", "ca_certificate is corrupt"),
             ("db1:7000", "db1", "peer of member 1"),
             ("[::1]:7000", "DB1:7000", "named twice"),
             ("10.0.0.9", "lb:443", "without a port"),

@@ -250,7 +250,7 @@ enum CtlCommand {
     ///
     /// If the log does not have every entry, aspenctl begins with a backup that the log continues. It
     /// looks for one in the data directory and in /var/backups/aspen. If none fits, it changes nothing,
-    /// unless you give --salvage. The damaged file is kept.
+    /// unless you give --salvage. The corrupt file is kept.
     ///
     /// Run it as root. It prints a plan, asks once, and stops and starts the service.
     Repair(repair::RepairOptions),

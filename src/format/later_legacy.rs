@@ -7,7 +7,7 @@ use super::raft_metadata::LogId;
 
 /// Why such a file is refused.
 pub(crate) const UNSUPPORTED: &str = "an unsupported version of the legacy program wrote it, later \
-    than that of 7 December 2025. The file is not damaged, and was left as it is: \
+    than that of 7 December 2025. The file is not corrupt, and was left as it is: \
     migrate/legacy-reference.md in the manual says how to import its keys";
 
 /// What these versions added to a SQLite state machine.

@@ -50,5 +50,5 @@ pub(crate) struct NodeIdentity {
 /// The message for an identity in `log`, the node's or a peer's, that does not decode.
 pub(crate) fn identity_damaged(log: &Path) -> String {
     let log = log.display();
-    format!("the identity recorded in {log} is damaged")
+    format!("the identity recorded in {log} is corrupt")
 }

@@ -116,7 +116,7 @@ pub struct StoredMembership {
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// Its bytes do not decode, or something follows them.
-    #[error("the record {name:?} ({bytes} bytes) cannot be decoded; the data is damaged")]
+    #[error("the record {name:?} ({bytes} bytes) cannot be decoded; the data is corrupt")]
     Damaged {
         /// Its key, or its kind.
         name: &'static str,

@@ -53,7 +53,7 @@ pub enum LockError {
     #[error(
         "another process ({owner}) uses {} although this one has its lock: the file system does not \
          share locks between the two. Stop that process, and keep the data directory on a local file \
-         system; if a start then finds the data damaged, restore it from a backup",
+         system; if a start then finds the data corrupt, restore it from a backup",
         path.display()
     )]
     NotShared {

@@ -296,7 +296,7 @@ impl Observer for Output<'_> {
                 Chain(*why)
             )),
             MigrationEvent::BookkeepingRebuilt(_) => self.warn(
-                "the source's allocator state is damaged and was rebuilt in memory; \
+                "the source's allocator state is corrupt and was rebuilt in memory; \
                  every row passes its checksum",
             ),
             _ => {}

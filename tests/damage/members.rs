@@ -365,5 +365,5 @@ fn a_scrub_names_the_members_that_it_leaves_out_and_can_check_all() {
     let one = ctl_at(cluster.address(1), &["scrub"]);
     assert!(one.out.contains("Not checked: node 2, node 3"), "{one:?}");
     let all = ctl_at(cluster.address(1), &["scrub", "--all"]);
-    assert_eq!(all.out.matches("no damage").count(), 3, "{all:?}");
+    assert_eq!(all.out.matches("no corruption").count(), 3, "{all:?}");
 }

@@ -111,7 +111,7 @@ fn a_failed_migration_keeps_the_package_installed_and_the_data_unchanged_and_giv
     for part in [
         "aspen-node.service has not started, and is down",
         SOURCE,
-        "damaged",
+        "corrupt",
         "A migration that fails leaves data and configuration as they were",
         "journalctl -x -u aspen-node.service",
     ] {

@@ -248,7 +248,7 @@ fn damaged_data_fails_the_unit_once_and_says_what_is_wrong() {
     node.ok(&format!(
         "perl -pi -e 's/value 1014 /value 1015 /g' {SOURCE}"
     ));
-    assert_refused(&node, &[SOURCE, "damaged"]);
+    assert_refused(&node, &[SOURCE, "corrupt"]);
 }
 
 #[test]

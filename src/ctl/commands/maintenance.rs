@@ -125,10 +125,10 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
         let done: Scrubbed = post_with_progress(client, endpoint, target, &bar, show)?;
         damaged.extend(done.damage.as_ref().map(|_| id));
         let result = match &done.damage {
-            Some(cause) => format!("damaged: {cause}"),
+            Some(cause) => format!("corrupt: {cause}"),
             None if accept => format!("{} accepted", output::keys(done.keys)),
             None => format!(
-                "{} checked in {} ms, no damage",
+                "{} checked in {} ms, no corruption",
                 output::keys(done.keys),
                 done.milliseconds
             ),
@@ -152,12 +152,12 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
         return Ok(true);
     }
     let why = if accept {
-        "only rows can be accepted, not damaged pages. `aspenctl status` says what to do"
+        "only rows can be accepted, not corrupt pages. `aspenctl status` says what to do"
     } else {
         "check its disk. `aspenctl status` says what to do, unless it has repaired itself"
     };
     Err(CtlError::Data(format!(
-        "damage was found on {}; {why}",
+        "corruption was found on {}; {why}",
         output::nodes(&damaged)
     )))
 }

@@ -273,7 +273,7 @@ fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError
     if rows != pairs.rows {
         let (path, found) = (path.display(), pairs.rows);
         return Err(CtlError::Data(format!(
-            "{path} is damaged: it reports {rows} keys, but {found} were read"
+            "{path} is corrupt: it reports {rows} keys, but {found} were read"
         )));
     }
     let contents = metadata.contents(pairs, idempotency_digest);

@@ -181,13 +181,13 @@ fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlErr
     if roots.is_empty() && roots.add(bytes.into()).is_err() {
         return Err(failed(io::Error::other(match damaged {
             0 => "there is no certificate in it",
-            _ => "its certificate is damaged or cut short; copy the file again",
+            _ => "its certificate is corrupt or cut short; copy the file again",
         })));
     }
     if damaged > 0 {
         let path = path.display();
         output::stderr_line(&format!(
-            "aspenctl: {damaged} of the certificates in {path} are damaged, and are not used"
+            "aspenctl: {damaged} of the certificates in {path} are corrupt, and are not used"
         ));
     }
     Ok(())

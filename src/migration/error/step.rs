@@ -44,7 +44,7 @@ impl BackupError {
 #[derive(Debug, thiserror::Error)]
 pub enum RaftLogError {
     /// An entry does not decode.
-    #[error("entry {index} of the Raft log {} is damaged", path.display())]
+    #[error("entry {index} of the Raft log {} is corrupt", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -82,7 +82,7 @@ pub enum RaftLogError {
         next: u64,
     },
     /// A record of the metadata does not decode.
-    #[error("the metadata of the Raft log {} is damaged", path.display())]
+    #[error("the metadata of the Raft log {} is corrupt", path.display())]
     Record {
         /// The log.
         path: PathBuf,

@@ -130,7 +130,7 @@ impl Scrubber {
                 if known.is_some() {
                     damage.clear(match accept {
                         true => "an operator has accepted its rows",
-                        false => "a scrub finds no damage",
+                        false => "a scrub finds no corruption",
                     });
                 }
             }

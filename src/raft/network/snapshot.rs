@@ -333,7 +333,7 @@ async fn install(
             durable::fsync(&file, &path).map_err(internal_error)?;
             check(&path).map_err(|error| match error.damage() {
                 Some(why) => Status::data_loss(format!(
-                    "it is damaged ({why}); run `aspenctl scrub` on node {from}"
+                    "it is corrupt ({why}); run `aspenctl scrub` on node {from}"
                 )),
                 None => internal_error(error),
             })

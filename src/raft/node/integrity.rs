@@ -156,7 +156,7 @@ impl Node {
                 return Ok(scrubbed);
             }
             if scrubbed.damage.is_none() {
-                return Err(refused("this node has no damage"));
+                return Err(refused("this node's data is not corrupt"));
             }
         }
         let checked = accept::require_no_sound_member(context).await;

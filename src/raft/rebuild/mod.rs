@@ -131,7 +131,7 @@ impl Rebuild {
 fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
     loop {
         let entries = log.read(next..u64::MAX, READ_BYTES).map_err(|error| {
-            RebuildError::Misfit(format!("the Raft log is damaged, too: {}", Chain(&error)))
+            RebuildError::Misfit(format!("the Raft log is corrupt, too: {}", Chain(&error)))
         })?;
         match entries.last() {
             Some(last) => next = last.log_id.index + 1,

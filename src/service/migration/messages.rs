@@ -91,7 +91,7 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             target: "aspen::migration",
             MESSAGE_ID = events::SOURCE_REBUILT,
             ASPEN_SOURCE = %path.display(),
-            "{} has a damaged allocator state, which was rebuilt in memory; every row passes its checksum",
+            "{} has a corrupt allocator state, which was rebuilt in memory; every row passes its checksum",
             path.display()
         ),
         MigrationEvent::NotRetired { source, error } => warn_not_retired(source, *error),

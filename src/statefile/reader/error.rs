@@ -61,7 +61,7 @@ pub enum SourceError {
         found: &'static str,
     },
     /// Its redb header is damaged, or does not fit the size of the file.
-    #[error("{} is damaged", path.display())]
+    #[error("{} is corrupt", path.display())]
     Header {
         /// The source.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum SourceError {
         version: u8,
     },
     /// Its content is damaged.
-    #[error("{} is damaged and was left as it is", path.display())]
+    #[error("{} is corrupt and was left as it is", path.display())]
     Damaged {
         /// The source.
         path: PathBuf,
@@ -90,7 +90,7 @@ pub enum SourceError {
     },
     /// Its newest commit is damaged and redb would fall back to the one before.
     #[error(
-        "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and continuing \
+        "{} is corrupt: its last commit (transaction {transaction}) fails its checksum, and continuing \
          would silently lose that commit; the file was left as it is",
         path.display()
     )]
@@ -109,7 +109,7 @@ pub enum SourceError {
         source: Unsortable,
     },
     /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
-    #[error("{} is damaged: {complaint}", path.display())]
+    #[error("{} is corrupt: {complaint}", path.display())]
     SqliteDamaged {
         /// The source.
         path: PathBuf,
@@ -128,7 +128,7 @@ pub enum SourceError {
     },
     /// A record of the metadata or of an idempotent write is damaged, or is of a later release.
     #[error("{} {}", path.display(), match source {
-        RecordError::Damaged { .. } => "is damaged",
+        RecordError::Damaged { .. } => "is corrupt",
         RecordError::Encode { .. } => "cannot be used",
         RecordError::LaterRelease { .. } => "was written by a later release",
     })]

@@ -40,7 +40,7 @@ pub enum TargetError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The copy fails a check of its structure, or a copied Raft log differs from its source.
-    #[error("the copy {} is damaged: {complaint}; check the disk, then try again", path.display())]
+    #[error("the copy {} is corrupt: {complaint}; check the disk, then try again", path.display())]
     Damaged {
         /// The temporary file.
         path: PathBuf,

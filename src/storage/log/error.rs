@@ -46,7 +46,7 @@ pub enum LogError {
         table: &'static str,
     },
     /// The log's content is inconsistent, or its WAL is missing or does not belong to it.
-    #[error("the Raft log {} is damaged: {what}", path.display())]
+    #[error("the Raft log {} is corrupt: {what}", path.display())]
     Damaged {
         /// The log.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum LogError {
         what: String,
     },
     /// An entry cannot be decoded.
-    #[error("entry {index} of the Raft log {} is damaged", path.display())]
+    #[error("entry {index} of the Raft log {} is corrupt", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -64,7 +64,7 @@ pub enum LogError {
         source: Arc<RecordError>,
     },
     /// A metadata record cannot be decoded or encoded.
-    #[error("a record of the Raft log {} is damaged", path.display())]
+    #[error("a record of the Raft log {} is corrupt", path.display())]
     Record {
         /// The log.
         path: PathBuf,

@@ -401,7 +401,7 @@ pub(super) fn unflushed(
         let mut offsets = (0..rest.len()).step_by(PAGE);
         if offsets.any(|at| complete(&rest[at..]).is_some()) {
             return Err(damaged(
-                "confirmed entries are damaged in its write-ahead log",
+                "confirmed entries are corrupt in its write-ahead log",
             ));
         }
     }

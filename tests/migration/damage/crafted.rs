@@ -59,7 +59,7 @@ fn assert_refused(found: [Result<Found, String>; 3], why: &str) {
     for found in found {
         let message = found.unwrap_err();
         assert!(
-            message.contains("is damaged") && message.contains(why),
+            message.contains("is corrupt") && message.contains(why),
             "{message}"
         );
     }
@@ -98,7 +98,7 @@ fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
     let root = shared_branches(20_000, below, &mut |page| pages.append(page));
     pages.set_table(KV, TABLE, root, 1);
     let message = attempt(&pages.0).unwrap_err();
-    assert!(message.contains("is damaged"), "{message}");
+    assert!(message.contains("is corrupt"), "{message}");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_page_that_is_its_own_child_is_refused() {
     assert_eq!(root.number, below.number);
     pages.set_table(KV, TABLE, root, 1);
     let message = attempt(&pages.0).unwrap_err();
-    assert!(message.contains("is damaged"), "{message}");
+    assert!(message.contains("is corrupt"), "{message}");
 }
 
 #[test(slow)]

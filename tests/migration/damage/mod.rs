@@ -272,7 +272,7 @@ fn a_bit_of_a_value_that_flips_is_always_found() {
         }
         assert_ne!(damaged, bytes);
         let refused = attempt(&damaged).expect_err(name);
-        assert!(refused.contains("is damaged"), "{refused}");
+        assert!(refused.contains("is corrupt"), "{refused}");
     }
 }
 

@@ -105,7 +105,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     damage(&dir.join(R), old.as_bytes());
     hold.release();
     change(address);
-    assert_fails(address, "is damaged");
+    assert_fails(address, "is corrupt");
     for target in [&path, &format!("/api/kv?prefix={key}")] {
         let answer = common::client::ask_with_retry(address, "GET", target, None);
         assert_eq!(answer.error_code(), "data_corrupt");

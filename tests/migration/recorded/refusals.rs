@@ -210,7 +210,7 @@ fn later_formats_are_refused_as_an_unsupported_version() {
         for message in messages {
             assert!(message.contains("unsupported version"), "{n}: {message}");
             assert!(
-                !message.contains("is damaged") && !message.contains("DROP"),
+                !message.contains("is corrupt") && !message.contains("DROP"),
                 "{message}"
             );
         }

@@ -329,7 +329,7 @@ fn a_damaged_commit_that_the_other_file_has_relied_on_is_refused_and_no_dd_is_ad
             mishap(&installation.data(1));
             let launch = || installation.node(1).env("ASPEN_MIGRATION__MODE", mode);
             let message = refusal(&installation, 1, launch, 65);
-            assert!(message.contains("is damaged"), "{n}: {message}");
+            assert!(message.contains("is corrupt"), "{n}: {message}");
             assert!(!message.contains("dd if"), "{n}: {message}");
         }
     }
@@ -356,7 +356,7 @@ fn a_log_that_is_read_while_a_node_writes_is_not_checked_and_gets_no_advice() {
         ran.out.contains("Not checked: a part of the data"),
         "{ran:?}"
     );
-    for word in ["damaged", "torn", "dd ", "backup;"] {
+    for word in ["corrupt", "torn", "dd ", "backup;"] {
         assert!(!(ran.out.clone() + &ran.err).contains(word), "{ran:?}");
     }
 }

@@ -218,7 +218,7 @@ fn a_source_with_a_damaged_idempotency_record_is_refused_and_unchanged() {
     for options in [["--full-verify"].as_slice(), &["--verify"], &[]] {
         let run = convert(&sqlite, &redb, options);
         assert_eq!(run.code, 65, "{run:?}");
-        assert!(run.err.contains("is damaged"), "{}", run.err);
+        assert!(run.err.contains("is corrupt"), "{}", run.err);
         assert!(run.err.contains("idempotent write"), "{}", run.err);
         assert!(!redb.exists());
         assert_eq!(read::sha256(&sqlite), before);

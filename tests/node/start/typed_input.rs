@@ -136,7 +136,7 @@ fn certificates_are_read_as_they_are_saved_and_a_damaged_one_is_named() {
         assert_eq!(run.code, 0, "{line}: {run:?}");
     }
     let refused = shell(&dir, &format!("{ask} --cacert damaged.crt"));
-    let named = "damaged.crt: its certificate is damaged";
+    let named = "damaged.crt: its certificate is corrupt";
     assert!(refused.err.contains(named), "{refused:?}");
     node.stop().with(0);
 }

@@ -101,7 +101,7 @@ pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError
         .as_ref()
         .is_some_and(|ca| certificates::key_of(ca).is_err())
     {
-        let why = "ca_key and ca_certificate are damaged, or do not belong together; copy the file again. Only a CA that aspenctl has generated can be used";
+        let why = "ca_key and ca_certificate are corrupt, or do not belong together; copy the file again. Only a CA that aspenctl has generated can be used";
         return Err(invalid(why.to_owned()).into());
     }
     Ok(file)

@@ -32,9 +32,9 @@ pub(super) fn plan(
     let found = match &damage {
         Some(damage) => describe(dir, damage)?,
         None if own.is_some_and(|own| !own.is_up) => {
-            FactSheet::new("Found no damage, but the node does not run.".to_owned())
+            FactSheet::new("Found no corruption, but the node does not run.".to_owned())
         }
-        None => return Ok(Plan::nothing_to_do("the state machine has no damage")),
+        None => return Ok(Plan::nothing_to_do("the state machine is not corrupt")),
     };
     let mut plan = Plan {
         found,
@@ -87,9 +87,9 @@ pub(super) fn plan(
 
 /// Fails if the space is short.
 fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
-    let mut found = FactSheet::new(format!("Found damage in {}.", damage.state.display()));
+    let mut found = FactSheet::new(format!("Found corruption in {}.", damage.state.display()));
     let fields = json!({"damage": damage.cause.text, "data_dir": dir.path()});
-    found.add("damage", &damage.cause.text, fields);
+    found.add("cause", &damage.cause.text, fields);
     if let Base::Salvage(salvage, space) = &damage.base {
         figures::add_space(&mut found, space)?;
         add_loss(&mut found, &salvage.loss);

@@ -170,13 +170,13 @@ impl fmt::Display for DataStep {
             }
             Self::Restore { .. } => f.write_str("Restore the backup, and verify it"),
             Self::Rebuild(Rebuild { backup: None, .. }) => {
-                f.write_str("Check the Raft log, and set the damaged state machine aside")
+                f.write_str("Check the Raft log, and set the corrupt state machine aside")
             }
             Self::Rebuild(Rebuild { salvage: Some(_), .. }) => f.write_str(
-                "Copy the kept keys into a new file, verify it, and set the damaged file aside",
+                "Copy the kept keys into a new file, verify it, and set the corrupt file aside",
             ),
             Self::Rebuild(_) => f.write_str(
-                "Check the Raft log, and put a verified copy of the backup in the damaged file's place",
+                "Check the Raft log, and put a verified copy of the backup in the corrupt file's place",
             ),
         }
     }

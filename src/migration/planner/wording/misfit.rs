@@ -35,7 +35,7 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
     match misfit {
         Misfit::LogBeginsLate { first, expected } => {
             let finding = format!(
-                "the Raft log {log} is damaged: it begins with entry {first}, but should begin with \
+                "the Raft log {log} is corrupt: it begins with entry {first}, but should begin with \
                  entry {expected}"
             );
             damage::with_next_step(&finding, &files.log)

@@ -97,7 +97,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
             dir.raft_log().display()
         ),
         StartWarning::DamagedRows => {
-            "The state machine is damaged, or somebody has edited it. The \
+            "The state machine is corrupt, or somebody has edited it. The \
             node starts degraded: a member repairs itself, and `aspenctl status` says what \
             a single node needs"
                 .to_owned()

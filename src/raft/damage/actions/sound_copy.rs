@@ -44,7 +44,7 @@ pub(crate) enum NoCopy {
 impl fmt::Display for NoCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Damaged => "it is damaged, too",
+            Self::Damaged => "it is corrupt, too",
             Self::Behind => HAS_APPLIED_LESS,
             Self::Failed(why) => why,
         })
@@ -99,7 +99,7 @@ pub(crate) async fn answer(
 ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
     let at_least = number(&next_message(&mut messages).await?)?;
     let refused = |error: StorageError| match damage.note(&error) {
-        true => Status::data_loss("it is damaged, too"),
+        true => Status::data_loss("it is corrupt, too"),
         false => internal_error(error),
     };
     damage.require_sound().map_err(refused)?;

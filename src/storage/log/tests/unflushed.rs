@@ -175,7 +175,7 @@ fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
         .position(|found| found == text.as_bytes());
     bytes[at.unwrap()] ^= 1;
     std::fs::write(names::raft_log_wal(&copy), bytes).unwrap();
-    refused(&copy, "damaged");
+    refused(&copy, "corrupt");
 
     // One of another log.
     let (_other, foreign) = log_path();
