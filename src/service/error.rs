@@ -96,7 +96,7 @@ fn items(errors: &[NodeError]) -> String {
 fn numbered(obstacles: &[NodeError]) -> String {
     let count = obstacles.len();
     let items = items(obstacles);
-    format!("the node cannot start, and no data was changed. There are {count} obstacles:{items}")
+    format!("the node cannot start, and no data was changed. There are {count} problems:{items}")
 }
 
 fn once_stopped(problems: &[NodeError]) -> String {

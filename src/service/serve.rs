@@ -152,7 +152,7 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
         Vec::from_iter(problem_of(&status).map(|problem| format!("Degraded: {problem}")));
     notes.extend(what_it_waits_for(&status));
     if let Some(signs) = app_state.signs_of_data() {
-        notes.push(format!("Empty, although there are signs of data: {signs}"));
+        notes.push(format!("Empty, although data was found in {signs}"));
     }
     let mut serves = format!("{} on {url}{migration}", status.backend);
     if let Some(repaired) = status.integrity.history.recent_repair() {

@@ -110,7 +110,7 @@ fn only_the_end_is_taken_over_if_it_holds_the_last_applied_entry() {
         let original = read::sha256(&dir.join(LOG));
         let log = serve(&dir, backend);
         assert!(
-            log.contains(&format!("Took over {expected} ")),
+            log.contains(&format!("Converted {expected} ")),
             "{applied}: {log}"
         );
         assert_eq!(read::sha256(&backup_of(&dir, LOG)), original);
@@ -125,7 +125,7 @@ fn a_single_node_takes_over_all_that_is_not_applied_and_a_short_tail_before_it()
         let launch = node_on(&dir).env("ASPEN_MIGRATION__MODE", mode);
         let log = launch.start().ready_then_stop().log;
         assert!(
-            log.contains(&format!("Took over {} ", KEPT + unapplied)),
+            log.contains(&format!("Converted {} ", KEPT + unapplied)),
             "{log}"
         );
         serve(&dir, "sqlite");
@@ -139,12 +139,12 @@ fn after_a_migration_by_hand_only_the_end_is_taken_over() {
         convert(&dir.join(R), &dir.join("state-machine.db"), &[]).code,
         0
     );
-    assert!(serve(&dir, "sqlite").contains(&format!("Took over {KEPT} ")));
+    assert!(serve(&dir, "sqlite").contains(&format!("Converted {KEPT} ")));
 }
 
 #[test(slow)]
 fn without_a_state_machine_every_entry_is_taken_over_and_with_anothers_none() {
-    let all = format!("Took over {ALL} ");
+    let all = format!("Converted {ALL} ");
     let dir = legacy(ADDED, 0);
     std::fs::remove_file(dir.join(R)).unwrap();
     assert!(serve(&dir, "sqlite").contains(&all));

@@ -36,7 +36,7 @@ fn a_restart_serves_every_confirmed_write_from_sqlite_and_the_journal_tells_what
     let explained = node.ok("journalctl -x -u aspen-node");
     println!("{}", node.ok("journalctl -u aspen-node -o cat"));
     assert!(
-        explained.contains("no confirmed write is lost"),
+        explained.contains("no acknowledged write is lost"),
         "{explained}"
     );
 }

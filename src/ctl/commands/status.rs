@@ -301,7 +301,7 @@ fn without_leader(survey: &Survey, members: &[Member]) -> String {
         or_dash(best.last_log_index)
     );
     if answering().any(|status| status.barred.is_some()) {
-        text += ", unless a barred node reports that a member has lost confirmed writes";
+        text += ", unless a barred node reports that a member has lost acknowledged writes";
     }
     let voters = members.iter().filter(|member| member.voter).count();
     // With a quorum, this is an election or a network problem, and a new cluster would be a mistake.
@@ -412,7 +412,7 @@ fn problems_of_node(
     }
     if let Some(signs) = &status.signs_of_data {
         problems.push(format!(
-            "has started empty, although there are signs of data: {signs}. If that is its data, \
+            "has started empty, although data was found in {signs}. If that is its data, \
              stop it before it takes writes, and check node.data_dir"
         ));
     }

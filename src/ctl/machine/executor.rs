@@ -68,7 +68,7 @@ impl Plan {
             report["status"] = "planned".into();
             if !json {
                 output::line(
-                    "\nThis was a dry run. No obstacle was found, and nothing was changed.",
+                    "\nThis was a dry run. No problem was found, and nothing was changed.",
                 )?;
             }
         } else {

@@ -457,7 +457,7 @@ pub(in crate::ctl) fn message(obstacles: &[Refusal]) -> String {
     let numbered = (1..).zip(obstacles).map(|(n, it)| format!("\n({n}) {it}"));
     let numbered: String = numbered.collect();
     format!(
-        "there are {} obstacles:{numbered}\nNothing was changed.",
+        "there are {} problems:{numbered}\nNothing was changed.",
         obstacles.len()
     )
 }

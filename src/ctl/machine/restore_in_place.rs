@@ -23,7 +23,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::planner::wording::damage;
 
-const NEW_CLUSTER: &str = "Any write that this file lacks is taken out of service. The node begins a new \
+const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
     cluster, so do not go on while other members serve.";
 
 pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bool, CtlError> {

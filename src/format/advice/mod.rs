@@ -87,7 +87,7 @@ pub(crate) const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do no
 pub(crate) const AFTER_LEGACY_STEP: &str = "Do not start the legacy program. If you migrate manually, start \
     this release. Otherwise, run: aspenctl upgrade";
 
-const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every confirmed write";
+const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every acknowledged write";
 const LOSSLESS: &str = "A repair loses no write";
 const NO_REPAIR: &str =
     "No known backup is recent enough for a repair, so the corrupt keys are lost";
@@ -128,7 +128,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
              readable key, run: {repair} --salvage"
         ),
         CorruptLogOfSingleNode { id, command } => format!(
-            "The state machine has every confirmed write, except perhaps the last ones before a crash. \
+            "The state machine has every acknowledged write, except perhaps the last ones before a crash. \
              To go on without the log, as node {id}, run: {command}"
         ),
         CorruptLog => format!(
@@ -171,7 +171,7 @@ fn recover_stopped_node(repair: &RepairCommand, has_other_members: bool) -> Stri
 fn replace_legacy_member(id: Option<u64>, set_aside: &str) -> String {
     let id = id.map_or("ID".to_owned(), |id| id.to_string());
     format!(
-        "The other members of its cluster have every confirmed write, so do not restore a backup \
+        "The other members of its cluster have every acknowledged write, so do not restore a backup \
          while they serve. Run `aspenctl members remove {id}` on one of them, move this node's files \
          away with the command below, start this release with an ID that was never used and cluster.join = \
          true, and add it with `aspenctl members add`. To move the files away: {set_aside}"

@@ -73,7 +73,7 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
         (
             stopped(none(), true),
             "join cluster-file",
-            "every confirmed write",
+            "every acknowledged write",
         ),
         (single, "", "node 1, run: mv a b"),
         (CorruptLog, "join cluster-file", "If this is the only node"),

@@ -151,7 +151,7 @@ pub enum ForLegacyError {
     Missing(PathBuf),
     /// A Raft log already exists at the path where the log for the legacy release is to be created.
     #[error(
-        "{} is part of a Raft log, which may hold confirmed writes: keep it, make a new directory \
+        "{} is part of a Raft log, which may hold acknowledged writes: keep it, make a new directory \
          (mkdir), and choose a target in that directory",
         .0.display()
     )]

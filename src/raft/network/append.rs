@@ -375,7 +375,7 @@ fn decode_and_check(
     if let Some(applied) = reverted_entry(raft, &append) {
         local.cluster.bar(&format!(
             "node {from} leads without entry {applied}, which node {id} has applied: a member has \
-             lost confirmed writes, for example because it was restored from an older copy. {}",
+             lost acknowledged writes, for example because it was restored from an older copy. {}",
             lost_writes_advice(id)
         ));
         return Err("it would revert an applied entry".to_owned());
@@ -385,7 +385,7 @@ fn decode_and_check(
     {
         local.cluster.bar(&format!(
             "node {from} leads and has written entry {entry} a second time: it was rolled back while it \
-             ran, for example as a virtual machine with its memory, and has lost confirmed writes. {}",
+             ran, for example as a virtual machine with its memory, and has lost acknowledged writes. {}",
             lost_writes_advice(id)
         ));
         return Err("it has a different entry under an existing log id".to_owned());

@@ -233,7 +233,7 @@ fn log_takeover(done: &LogTakenOver) {
         ASPEN_FORMAT_TO = 3_u8,
         ASPEN_ENTRIES = done.entries,
         ASPEN_DURATION_MS = milliseconds,
-        "Took over {} entries of the Raft log from redb format v2 to v3 in {milliseconds} ms; the backup is {}",
+        "Converted {} entries of the Raft log from redb format v2 to v3 in {milliseconds} ms; the backup is {}",
         done.entries,
         done.backup.display()
     );

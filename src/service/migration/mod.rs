@@ -187,7 +187,7 @@ fn log_beginning(beginning: &Beginning, dir: &Path, is_intended: bool) {
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
-            "Starting with an empty store in {dir}, although there are signs of data: {}",
+            "Starting with an empty store in {dir}, although data was found in {}",
             wording::listed(signs)
         ),
     }

@@ -125,7 +125,7 @@ impl Reporter {
         let log = self.dir.raft_log();
         tracing::info!(
             target: "aspen::migration",
-            "Taking over the Raft log {} ({})", log.display(), DecimalBytes(bytes)
+            "Converting the Raft log {} ({})", log.display(), DecimalBytes(bytes)
         );
         let mut progress = self.progress.lock();
         progress.log_bytes = bytes;

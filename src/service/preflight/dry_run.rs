@@ -41,7 +41,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         );
     }
     let heading = match obstacles[..] {
-        [] => Some("No obstacle was found. A start would:"),
+        [] => Some("No problem was found. A start would:"),
         [NodeError::Lock(LockError::Held { .. })] => {
             Some("No problem was found. Once the running node has stopped, a start would:")
         }

@@ -318,7 +318,7 @@ pub(super) fn require_flushed(
         true => Err(error::damaged(
             path,
             format!(
-                "it is an older copy, and confirmed entries are in {}: put back the log file \
+                "it is an older copy, and acknowledged entries are in {}: put back the log file \
                  that belongs to this write-ahead log",
                 wal.display()
             ),
@@ -345,7 +345,7 @@ pub(super) fn unflushed(
     let opened = match durable::open_to_write(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(damaged(
-                "confirmed entries are missing: its write-ahead log does not exist",
+                "acknowledged entries are missing: its write-ahead log does not exist",
             ));
         }
         opened => opened.map_err(open_error)?,
@@ -355,7 +355,7 @@ pub(super) fn unflushed(
     let length = opened.len().map_err(open_error)?;
     if length > MAX_WAL_BYTES || mark.segment_bytes.checked_mul(2) != Some(length) {
         return Err(damaged(
-            "confirmed entries are missing: its write-ahead log has the wrong length",
+            "acknowledged entries are missing: its write-ahead log has the wrong length",
         ));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
@@ -366,12 +366,12 @@ pub(super) fn unflushed(
     for record in [even, odd].into_iter().filter_map(WalRecord::parse) {
         if record.id != mark.id {
             return Err(damaged(
-                "confirmed entries are missing: the write-ahead log is that of another log",
+                "acknowledged entries are missing: the write-ahead log is that of another log",
             ));
         }
         if record.epoch.saturating_sub(mark.epoch) > 1 {
             return Err(damaged(
-                "confirmed entries are missing: it is older than its write-ahead log",
+                "acknowledged entries are missing: it is older than its write-ahead log",
             ));
         }
     }
@@ -401,7 +401,7 @@ pub(super) fn unflushed(
         let mut offsets = (0..rest.len()).step_by(PAGE);
         if offsets.any(|at| complete(&rest[at..]).is_some()) {
             return Err(damaged(
-                "confirmed entries are corrupt in its write-ahead log",
+                "acknowledged entries are corrupt in its write-ahead log",
             ));
         }
     }

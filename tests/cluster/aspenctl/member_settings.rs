@@ -201,7 +201,7 @@ fn a_node_that_starts_empty_beside_signs_of_data_says_so_until_it_has_a_key() {
     old.stop().with(0);
     let mut node = node_on(&root.join("data")).start();
     let address = node.ready();
-    assert!(node.wait_for_notification("STATUS=Empty, although there are signs of data: "));
+    assert!(node.wait_for_notification("STATUS=Empty, although data was found in "));
     let status = || offline(&[&format!("--endpoint=http://{address}"), "status"]);
     let report = printed(&status(), 1);
     assert!(report.contains("! node 1 has started empty"), "{report}");

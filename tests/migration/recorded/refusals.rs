@@ -105,7 +105,7 @@ fn a_wrong_id_and_a_log_that_does_not_fit_are_refused_together_before_the_migrat
         let launch = || installation.node(1).env("ASPEN_MIGRATION__MODE", mode);
         let message = refusal(&installation, 1, launch, 65);
         for part in [
-            "2 obstacles",
+            "2 problems",
             "State machine corruption detected",
             "node.id = 1",
         ] {

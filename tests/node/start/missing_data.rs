@@ -259,7 +259,7 @@ fn a_node_starts_empty_once_if_it_is_told_to() {
         std::fs::write(marker, "").unwrap();
         let log = node_on(&dir).start().ready_then_stop().log;
         assert!(log.contains("Starting with an empty store"), "{log}");
-        assert!(!log.contains("signs of data"), "{log}");
+        assert!(!log.contains("data was found in"), "{log}");
     }
 }
 
@@ -297,7 +297,7 @@ fn a_joining_member_and_a_node_beside_another_start_empty_and_say_what_they_saw(
     let beside = node_on(&dir.with_file_name("node-2"));
     let log = beside.start().ready_then_stop().log;
     assert!(
-        log.contains(&format!("signs of data: {}", dir.display())),
+        log.contains(&format!("data was found in {}", dir.display())),
         "{log}"
     );
 
@@ -322,7 +322,7 @@ fn files_of_other_programs_are_no_signs_of_data() {
         .execute_batch("CREATE TABLE t(a); INSERT INTO t VALUES (1)")
         .unwrap();
     let log = node_on(&dir).start().ready_then_stop().log;
-    assert!(!log.contains("signs of data"), "{log}");
+    assert!(!log.contains("data was found in"), "{log}");
 }
 
 #[test(slow)]

@@ -123,8 +123,7 @@ fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, 
     let text = format!("id {id}, reached by peers at {peer}");
     found.add("node", &text, json!({"node_id": id, "peer": peer}));
 
-    let mut warnings =
-        vec!["All that was written after the backup is taken out of service.".to_owned()];
+    let mut warnings = vec!["All that was written after the backup is lost.".to_owned()];
     if facts.data.as_ref().and_then(|data| data.is_voter(id)) == Some(false) {
         warnings.push("This node is a learner, and becomes a voter.".to_owned());
     }

@@ -57,7 +57,7 @@ impl StoppedMember {
 pub(super) fn most_advanced(members: &BTreeMap<u64, StoppedMember>) -> Result<u64, CtlError> {
     if let Some((id, _)) = members.iter().find(|(_, it)| !it.is_closed) {
         return Err(CtlError::Data(format!(
-            "node {id} has not stopped cleanly, so confirmed writes may be only in its Raft log. \
+            "node {id} has not stopped cleanly, so acknowledged writes may be only in its Raft log. \
              Go forward with aspenctl upgrade --cluster first"
         )));
     }

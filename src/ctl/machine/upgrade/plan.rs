@@ -50,7 +50,10 @@ pub(super) fn plan(
     if has_handed_over(&facts) {
         write_config(&mut plan, &facts);
     } else {
-        let purpose = format!("Save the facts for a rollback in {}", note.file().display());
+        let purpose = format!(
+            "Save the settings for a rollback in {}",
+            note.file().display()
+        );
         plan.add(FileStep::save(&note, false, &purpose));
         plan.add(FileStep::guard(&note.legacy.unit));
         if let Some(pid) = facts.process_with_program {

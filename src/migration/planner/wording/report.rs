@@ -73,7 +73,7 @@ fn opening(decision: &Decision, beginning: &Beginning) -> Option<String> {
             "make the missing state machine again from the Raft log".to_owned()
         }
         (_, Beginning::Empty(signs)) if !signs.is_empty() => format!(
-            "begin with an empty store, although there are signs of data: {}",
+            "begin with an empty store, although data was found in {}",
             listed(signs)
         ),
         (Decision::Memory, _) => "keep the state machine in memory".to_owned(),
@@ -169,7 +169,7 @@ fn torn_commit(path: &Path) -> String {
     };
     format!(
         "The last commit of {} is torn, as a stop during a write can leave it, so the commit before \
-         it is taken. {why}: no confirmed write is lost",
+         it is taken. {why}: no acknowledged write is lost",
         path.display()
     )
 }

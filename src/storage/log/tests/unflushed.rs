@@ -150,7 +150,7 @@ fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
         let error = Log::open(copy, None).err().expect("it opened");
         let text = error.to_string();
         assert_eq!(error.exit(), Exit::Data, "{text}");
-        for word in [word, "confirmed entries", "raft-log.redb"] {
+        for word in [word, "acknowledged entries", "raft-log.redb"] {
             assert!(text.contains(word), "{word} is not in: {text}");
         }
     };
