@@ -76,7 +76,7 @@ pub(super) enum NodeError {
     #[error(transparent)]
     Raft(#[from] StartError),
     #[error(
-        "the disk does not respond, so the node exits without closing its files; no confirmed \
+        "the disk does not respond, so the node exits without closing its files; no acknowledged \
          write is lost"
     )]
     CloseTimeout,
