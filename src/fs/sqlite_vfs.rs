@@ -1,4 +1,5 @@
-//! Replacements for the functions with which SQLite opens, reads, writes and removes files.
+//! Replacements for the functions with which SQLite opens, reads, writes and removes files. They act only
+//! on the connections that this library opens (`own_files`).
 //!
 //! - SQLite opens files by path. The replacements access files as all other code does: through the
 //!   directory that holds them, and never through a link. SQLite no longer changes a file's owner.
@@ -15,16 +16,20 @@ pub(crate) mod arriving_pages;
 pub(crate) mod checked_pages;
 mod large_reads;
 mod large_writes;
+mod own_files;
 pub(crate) mod page_checksum;
 mod queued_writes;
+#[cfg(test)]
+mod tests;
 
 use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
+use std::mem::transmute;
 use std::os::fd::IntoRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::Once;
+use std::sync::{Once, OnceLock};
 
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -38,6 +43,8 @@ use super::directory_handle::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};
 use crate::os::system_resources::Exhausted;
 
+const VFS: &CStr = c"aspen";
+const VFS_WITHOUT_LOCKS: &CStr = c"aspen-none";
 /// Devices that SQLite opens.
 const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
 /// Room for the longest suffix that SQLite appends to a database's path, and for the terminating
@@ -53,51 +60,71 @@ pub(crate) fn take_failed_read() -> bool {
     HAS_FAILED_READ.take()
 }
 
-/// Installs the replacements, once per process. [`LockedDir::take`](super::lock::LockedDir::take)
-/// calls this function. A program that opens a database without the lock must call it first.
+/// The name of the VFS for Aspen's connections. Only they get the replacements.
+pub(crate) fn vfs() -> &'static CStr {
+    install();
+    VFS
+}
+
+/// Like [`vfs`], for a connection that takes no locks.
+pub(crate) fn vfs_without_locks() -> &'static CStr {
+    install();
+    VFS_WITHOUT_LOCKS
+}
+
+/// Installs the replacements, once per process. The library calls this function before it opens a
+/// database. Connections that the program opens itself are not affected.
 pub fn install() {
     static DONE: Once = Once::new();
-    // SAFETY: `sqlite3_vfs_find` initializes SQLite and returns the first of its VFS objects, which
-    // are all static and share one table of system calls. The functions set here have the types
-    // that `os_unix.c` calls them by. Connections that are open already go on with either the old
-    // functions or these.
-    DONE.call_once(|| unsafe {
-        let mut vfs = ffi::sqlite3_vfs_find(std::ptr::null());
-        if let Some(set) = vfs.as_ref().and_then(|vfs| vfs.xSetSystemCall) {
-            type Call = unsafe extern "C" fn();
-            type Open = unsafe extern "C" fn(*const c_char, c_int, c_int) -> c_int;
-            type OpenDirectory = unsafe extern "C" fn(*const c_char, *mut c_int) -> c_int;
-            type Unlink = unsafe extern "C" fn(*const c_char) -> c_int;
-            type ReadAt = unsafe extern "C" fn(c_int, *mut c_void, usize, off_t) -> isize;
-            type Write = unsafe extern "C" fn(c_int, *const c_void, usize) -> isize;
-            type WriteAt = unsafe extern "C" fn(c_int, *const c_void, usize, off_t) -> isize;
-            type Truncate = unsafe extern "C" fn(c_int, off_t) -> c_int;
-            type Chown = unsafe extern "C" fn(c_int, libc::uid_t, libc::gid_t) -> c_int;
-            let keep_owner = std::mem::transmute::<Chown, Call>(keep_owner);
-            let open = std::mem::transmute::<Open, Call>(open);
-            let open_directory = std::mem::transmute::<OpenDirectory, Call>(open_directory);
-            let unlink = std::mem::transmute::<Unlink, Call>(unlink);
-            let read_at = std::mem::transmute::<ReadAt, Call>(read_at);
-            let write = std::mem::transmute::<Write, Call>(write);
-            let write_at = std::mem::transmute::<WriteAt, Call>(write_at);
-            let truncate = std::mem::transmute::<Truncate, Call>(truncate);
-            set(vfs, c"open".as_ptr(), Some(open));
-            set(vfs, c"openDirectory".as_ptr(), Some(open_directory));
-            set(vfs, c"unlink".as_ptr(), Some(unlink));
-            set(vfs, c"write".as_ptr(), Some(write));
-            set(vfs, c"ftruncate".as_ptr(), Some(truncate));
-            set(vfs, c"fchown".as_ptr(), Some(keep_owner));
-            // Of each pair this build of SQLite uses one; to set the other has no effect.
-            set(vfs, c"pread".as_ptr(), Some(read_at));
-            set(vfs, c"pread64".as_ptr(), Some(read_at));
-            set(vfs, c"pwrite".as_ptr(), Some(write_at));
-            set(vfs, c"pwrite64".as_ptr(), Some(write_at));
-        }
-        while let Some(one) = vfs.as_mut() {
-            one.xFullPathname = Some(full_path);
-            vfs = one.pNext;
+    DONE.call_once(|| {
+        if replace_system_calls().is_some() {
+            own_files::register(VFS, c"unix");
+            own_files::register(VFS_WITHOUT_LOCKS, c"unix-none");
         }
     });
+}
+
+/// A call on a file that is not Aspen's goes on to the function that SQLite had, which may be the
+/// program's own replacement. `None` if SQLite lets nothing be replaced.
+fn replace_system_calls() -> Option<()> {
+    type Untyped = unsafe extern "C" fn();
+    // SAFETY: `sqlite3_vfs_find` initializes SQLite, whose VFS objects are static.
+    let (unix, get, set) = unsafe {
+        let unix = ffi::sqlite3_vfs_find(c"unix".as_ptr());
+        let vfs = unix.as_ref()?;
+        (unix, vfs.xGetSystemCall?, vfs.xSetSystemCall?)
+    };
+    macro_rules! replace {
+        ($name:literal, $ours:ident($($argument:ident: $type:ty),*) -> $result:ty) => {{
+            type Call = unsafe extern "C" fn($($type),*) -> $result;
+            static ORIGINAL: OnceLock<Call> = OnceLock::new();
+            unsafe extern "C" fn choose($($argument: $type),*) -> $result {
+                let call: Call = if own_files::is_in_call() { $ours } else { *ORIGINAL.wait() };
+                // SAFETY: the caller's arguments, unchanged.
+                unsafe { call($($argument),*) }
+            }
+            // SAFETY: `Call` is the type that `os_unix.c` calls the function by. Connections that are
+            // open already reach the original, either directly or through `choose`.
+            unsafe {
+                if let Some(original) = get(unix, $name.as_ptr()) {
+                    let _ = ORIGINAL.set(transmute::<Untyped, Call>(original));
+                    set(unix, $name.as_ptr(), Some(transmute::<Call, Untyped>(choose)));
+                }
+            }
+        }};
+    }
+    replace!(c"open", open(path: *const c_char, flags: c_int, mode: c_int) -> c_int);
+    replace!(c"openDirectory", open_directory(path: *const c_char, out: *mut c_int) -> c_int);
+    replace!(c"unlink", unlink(path: *const c_char) -> c_int);
+    replace!(c"write", write(file: c_int, from: *const c_void, bytes: usize) -> isize);
+    replace!(c"ftruncate", truncate(file: c_int, length: off_t) -> c_int);
+    replace!(c"fchown", keep_owner(file: c_int, user: libc::uid_t, group: libc::gid_t) -> c_int);
+    // Of each pair, a build of SQLite has only one.
+    replace!(c"pread", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
+    replace!(c"pread64", read_at(file: c_int, out: *mut c_void, bytes: usize, at: off_t) -> isize);
+    replace!(c"pwrite", write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize);
+    replace!(c"pwrite64", write_at(file: c_int, from: *const c_void, bytes: usize, at: off_t) -> isize);
+    Some(())
 }
 
 /// # Safety

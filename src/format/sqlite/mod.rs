@@ -28,7 +28,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
 use super::raft_metadata::MetadataSize;
 use crate::fs::names::with_suffix;
-use crate::fs::sqlite_vfs::checked_pages;
+use crate::fs::sqlite_vfs::{self, checked_pages};
 use crate::fs::{durable, shell_quote};
 use crate::os::exit::Exit;
 use crate::os::system_resources::{Exhausted, cure};
@@ -309,7 +309,8 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
 /// When SQLite cannot open it.
 pub fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(file_name(path), flags)?;
+    let connection =
+        Connection::open_with_flags_and_vfs(file_name(path), flags, sqlite_vfs::vfs())?;
     harden(&connection)?;
     Ok(connection)
 }

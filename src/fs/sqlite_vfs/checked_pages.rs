@@ -296,7 +296,7 @@ unsafe fn wrap<'f>(
     database: File,
     replace: fn(&mut ffi::sqlite3_io_methods),
 ) -> Option<&'f Wrapper> {
-    // SAFETY: SQLite's tables of methods are static. `close` frees the wrapper.
+    // SAFETY: a file's table of methods lasts until the file is closed, and `close` frees the wrapper.
     unsafe {
         if let Some(wrapper) = find_wrapper(file) {
             return Some(wrapper);

@@ -32,7 +32,7 @@ thread_local! {
     static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`. Meanwhile SQLite reads databases in large pieces, on the current thread only.
+/// Runs `work`. Meanwhile SQLite reads Aspen's databases in large pieces, on the current thread only.
 ///
 /// No other thread or process may change a page that SQLite reads: either there is no other writer,
 /// or all of `work` lies within a read transaction that has already begun.
@@ -219,16 +219,16 @@ impl Piece {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::format::sqlite;
 
     #[test]
     fn sqlite_reads_through_the_function_that_is_set_here() {
-        super::super::install();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.db");
-        let database = rusqlite::Connection::open(&path).unwrap();
+        let database = sqlite::connect(&path, rusqlite::OpenFlags::default()).unwrap();
         database.execute_batch("CREATE TABLE t(x)").unwrap();
         let read = with_large_reads(|| {
-            let database = rusqlite::Connection::open(&path).unwrap();
+            let database = sqlite::connect(&path, rusqlite::OpenFlags::default()).unwrap();
             let count = "SELECT count(*) FROM sqlite_schema";
             database.query_row(count, [], |_| Ok(())).unwrap();
             PIECE.with_borrow(|piece| piece.as_ref().unwrap().filled.len() as u64)

@@ -31,7 +31,7 @@ thread_local! {
 }
 
 /// Runs `work`. Meanwhile the pages that SQLite appends are joined into large writes. That applies
-/// only to the current thread, and only to the first file that SQLite writes to.
+/// only to the current thread, and only to the first of Aspen's files that SQLite writes to.
 ///
 /// That file must be a new database without a journal, which nothing else uses, and which is thrown
 /// away after an error. `work` must lie within a transaction and must not commit it: a commit asks
@@ -68,6 +68,12 @@ pub(super) fn append(file: c_int, bytes: &[u8], at: u64) -> io::Result<bool> {
 /// Makes sure that the kernel has all bytes of `file` before the offset `end`.
 pub(super) fn flush_before(file: c_int, end: u64) -> io::Result<()> {
     with_tail(|tail| tail.flush_before(file, end)).unwrap_or(Ok(()))
+}
+
+/// Whether a write has arrived during this [`with_large_writes`].
+#[cfg(test)]
+pub(super) fn has_file() -> bool {
+    with_tail(|tail| tail.writes.is_some()) == Some(true)
 }
 
 fn with_tail<T>(work: impl FnOnce(&mut FileTail) -> T) -> Option<T> {
@@ -222,11 +228,10 @@ mod tests {
         const FILL: &str =
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000)
             INSERT INTO t SELECT i * 7919 % 5003, zeroblob(i % 1500) FROM n";
-        super::super::install();
         let dir = tempfile::tempdir().unwrap();
         let [plain, joined] = [false, true].map(|joins| {
             let path = dir.path().join(joins.to_string());
-            let database = rusqlite::Connection::open(&path).unwrap();
+            let database = sqlite::connect(&path, rusqlite::OpenFlags::default()).unwrap();
             sqlite::without_journal(&database).unwrap();
             let create = "PRAGMA cache_size = 10; CREATE TABLE t(key UNIQUE, value); BEGIN";
             database.execute_batch(create).unwrap();

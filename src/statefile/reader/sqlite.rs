@@ -4,8 +4,8 @@
 //! ignores it, would lose writes. If there is no WAL, `immutable=1` keeps SQLite from creating one.
 //!
 //! If there is a WAL, SQLite opens the database read-only, and does not checkpoint on close.
-//! Exclusive locking mode makes SQLite keep the WAL's index in memory instead of in `-shm`. The VFS
-//! `unix-none` keeps SQLite from really taking that lock.
+//! Exclusive locking mode makes SQLite keep the WAL's index in memory instead of in `-shm`. A VFS
+//! without locks keeps SQLite from really taking that lock.
 //!
 //! In both cases SQLite takes no lock. Instead, [`lock_sqlite`](super::lock::lock_sqlite) takes the
 //! shared lock that a SQLite reader normally holds. A rollback journal that a killed program left
@@ -29,6 +29,7 @@ use super::{IdempotentSink, RowSink, StopScan};
 use crate::format::expiry::Expiries;
 use crate::format::sqlite::tree_check::TreeCheck;
 use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
+use crate::fs::sqlite_vfs::{vfs, vfs_without_locks};
 use crate::fs::{durable, names, shell_quote};
 use crate::os::exit::Exit;
 
@@ -104,7 +105,7 @@ impl SqliteReader {
         let failed = OpenError::sqlite(path);
         let opened = (|| {
             let connection = if durable::exists(&wal_path(path)) {
-                Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, c"unix-none")
+                Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, vfs_without_locks())
             } else {
                 open_without_wal(path)
             }?;
@@ -283,7 +284,7 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
 /// Opens the database as if it had no write-ahead log.
 fn open_without_wal(path: &Path) -> rusqlite::Result<Connection> {
     let flags = READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let connection = Connection::open_with_flags(immutable_uri(path), flags)?;
+    let connection = Connection::open_with_flags_and_vfs(immutable_uri(path), flags, vfs())?;
     sqlite::harden(&connection)?;
     Ok(connection)
 }
