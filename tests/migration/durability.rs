@@ -147,7 +147,9 @@ fn a_node_of_a_test_dials_no_other_host() {
     eventually("a connection to a member", || {
         std::fs::read(&trace).is_ok_and(|text| text.windows(8).any(|it| it == b"sin_addr"))
     });
-    node.stop().with(0);
+    let log = node.stop().with(0).log;
+    let warnings = log.matches("ASPEN_TEST_OTHER_HOSTS is set");
+    assert_eq!(warnings.count(), 1, "{log}");
     for call in calls(&trace).into_iter().filter(dials) {
         assert!(call.arguments.contains("\"127.0.0.1\""), "{call:?}");
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -170,12 +170,22 @@ fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
 /// such (`ASPEN_TEST_OTHER_HOSTS`). Stored data names members on hosts that the test does not own.
 /// Release builds obey too, because the tests may run on them.
 fn address_to_dial(address: SocketAddr) -> SocketAddr {
+    static WARNED: Once = Once::new();
     if address.ip().is_loopback() {
         return address;
     }
     let stand_in = std::env::var("ASPEN_TEST_OTHER_HOSTS").ok();
-    let stand_in = stand_in.and_then(|text| text.parse().ok());
-    stand_in.unwrap_or(address)
+    let Some(stand_in) = stand_in.and_then(|text| text.parse::<SocketAddr>().ok()) else {
+        return address;
+    };
+    WARNED.call_once(|| {
+        tracing::warn!(
+            target: "aspen::raft",
+            "ASPEN_TEST_OTHER_HOSTS is set, so this node connects to {stand_in} instead of any member \
+             on another host. Unless this is a test, unset the variable and restart the node"
+        );
+    });
+    stand_in
 }
 
 impl Listener for TcpListener {
