@@ -152,7 +152,8 @@ fn a_rotation_that_is_killed_before_any_step_ends_when_it_is_run_again() {
             "401"
         );
     }
-    host.ok("! ls /etc/credstore/*second*; systemctl restart aspen-node; aspenctl status");
+    host.ok("! ls /etc/credstore/*second*");
+    host.ok("systemctl restart aspen-node; aspenctl status");
     host.ok("echo ASPEN_HTTP__TOKEN=the-token-in-a-variable >/etc/default/aspen-node");
     assert!(refused(&host, "aspenctl rotate token --yes", 78).contains("ASPEN_HTTP__TOKEN"));
 }

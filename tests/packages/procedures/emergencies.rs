@@ -115,7 +115,7 @@ fn a_full_disk_is_named_whether_the_node_runs_or_cannot_start() {
         attempt(&host, "aspenctl delete key").1,
     ];
     host.ok(&format!(
-        "systemctl stop aspen-node; {fill}; ! systemctl start aspen-node"
+        "systemctl stop aspen-node; {fill} || exit 1; ! systemctl start aspen-node"
     ));
     host.wait_until("aspenctl status >/run/said 2>&1 || grep -q 'has failed' /run/said");
     messages.push(attempt(&host, "cat /run/said").1);
