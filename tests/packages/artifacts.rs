@@ -1,5 +1,6 @@
 //! The packages under test, and the release that comes after them.
 
+use common::needs::skip_until_release;
 use common::rig::text;
 use common::{has, skip};
 use std::path::{Path, PathBuf};
@@ -43,6 +44,23 @@ pub(crate) fn target() -> &'static Path {
 
 /// The package of this tree; [`skip`]s if it is missing or older than its sources.
 pub(crate) fn package(kind: Kind) -> Option<PathBuf> {
+    let package = current_package("packages/dev", kind);
+    if package.is_none() {
+        skip("the packages");
+    }
+    package
+}
+
+/// Like [`package`], for the optimised Debian package that a release ships.
+pub(crate) fn release_package() -> Option<PathBuf> {
+    let package = current_package("packages", Kind::Deb);
+    if package.is_none() {
+        skip_until_release("the release package");
+    }
+    package
+}
+
+fn current_package(dir: &str, kind: Kind) -> Option<PathBuf> {
     let (deb, rpm) = match std::env::consts::ARCH {
         "aarch64" => ("arm64", "aarch64"),
         other => ("amd64", other),
@@ -51,13 +69,12 @@ pub(crate) fn package(kind: Kind) -> Option<PathBuf> {
         Kind::Deb => format!("aspen_{VERSION}-1_{deb}.deb"),
         Kind::Rpm => format!("aspen-{VERSION}-1.{rpm}.rpm"),
     };
-    let path = target().join("packages/dev").join(name);
+    let path = target().join(dir).join(name);
     let built = path.metadata().and_then(|metadata| metadata.modified());
     let newest = newest_source();
     if built.is_ok_and(|built| built >= newest) {
         return Some(path);
     }
-    skip("the packages");
     None
 }
 

@@ -35,6 +35,13 @@ impl Host {
         Self::boot_with(Kind::Deb, Some(Part::Package(&package)))
     }
 
+    /// A machine with only the release package, not installed. It uses neither the next release's package
+    /// nor the installed disk: those are cached, and other tests would get them.
+    pub(crate) fn with_release_package() -> Option<Self> {
+        let package = artifacts::release_package()?;
+        Machine::boot_with(&[Part::File(&package, "/root/this".to_owned())]).map(Self)
+    }
+
     fn boot_with(kind: Kind, installed: Option<Part<'_>>) -> Option<Self> {
         let package = artifacts::package(kind)?;
         let next = artifacts::next(kind)?;

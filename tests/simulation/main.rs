@@ -98,7 +98,12 @@ fn summary(output: &Output) -> Option<String> {
 fn a_cluster_under_random_faults_is_linearizable() {
     const NAME: &str = "a_cluster_under_random_faults_is_linearizable";
     let soak = number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
-    let alone = number("ASPEN_TEST_SEED").filter(|_| soak.is_none());
+    // A single seed injects only half of the faults, so a full run takes it as the first of several.
+    let alone = if soak.is_some() || std::env::var_os("ASPEN_TEST_ALL_CASES").is_some() {
+        None
+    } else {
+        number("ASPEN_TEST_SEED")
+    };
     if let Some(seed) = number(CHILD).or(alone) {
         // Two seeds in a row inject every fault.
         let half = FAULTS.into_iter().skip(usize::from(seed % 2 == 1));
