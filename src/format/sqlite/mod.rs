@@ -86,7 +86,7 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 );";
 
 /// The `cure` of an [`OpenError::Foreign`] that no statement corrects.
-pub(crate) const SCHEMA_DAMAGED: &str = "the file is damaged";
+pub(crate) const SCHEMA_DAMAGED: &str = "the file is corrupt";
 
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -175,7 +175,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
         }
         Some(SystemIoFailure) => "check the disk and the space on it (df -h)",
         Some(OutOfMemory) => Exhausted::Memory.cure(),
-        _ => "the file is damaged or not a database",
+        _ => "the file is corrupt or not a database",
     }
 }
 

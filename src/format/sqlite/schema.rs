@@ -331,7 +331,7 @@ mod tests {
                 + definition;
             let refused = checked(&statements).unwrap_err();
             assert!(refused.contains("\"state_machine_kv\""), "{refused}");
-            assert!(refused.contains("the file is damaged"), "{refused}");
+            assert!(refused.contains("the file is corrupt"), "{refused}");
         }
         let view = LEGACY.replace("state_machine_kv (", "t (")
             + "CREATE VIEW state_machine_kv AS SELECT key, value FROM t";

@@ -54,7 +54,7 @@ pub enum SqliteError {
     /// A key or a value is not text; no release writes such a row. The message omits the key, since
     /// the text log and the journal must not hold keys.
     #[error(
-        "{} is damaged: the {column} in row {row} of state_machine_kv is {found} (to see the row: \
+        "{} is corrupt: the {column} in row {row} of state_machine_kv is {found} (to see the row: \
          {} {})",
         path.display(),
         shell_quote::sqlite3(path),
