@@ -67,6 +67,20 @@ impl Clusters {
         Self(clusters)
     }
 
+    /// The clusters that have no such member. Within a cluster, the node with the newest log decides: a
+    /// removed node, or one that is behind, may not know of the removal.
+    pub(crate) fn without_member(answers: &Answers, matches: impl Fn(&Member) -> bool) -> Self {
+        let mut clusters = Self::among(answers);
+        clusters.0.retain(|id, _| {
+            let newest = statuses(answers)
+                .map(|(_, status)| status)
+                .filter(|status| status.is_member() && status.serving_cluster() == Some(id))
+                .max_by_key(|status| status.last_log());
+            !newest.is_some_and(|status| status.members.iter().any(&matches))
+        });
+        clusters
+    }
+
     pub(crate) fn are_several(&self) -> bool {
         self.0.len() > 1
     }
@@ -163,6 +177,22 @@ mod tests {
             asked_from(&["https://localhost"]),
             ["https://a2", "https://a3", "https://localhost"]
         );
+    }
+
+    #[test]
+    fn a_node_that_has_not_heard_of_a_removal_does_not_keep_the_member_in_its_cluster() {
+        let up_to_date = Status {
+            last_log_index: Some(9),
+            ..node("a", 1, &[1, 2])
+        };
+        let answers = Answers::from([
+            ("a1".to_owned(), Ok(up_to_date)),
+            ("a2".to_owned(), Ok(node("a", 2, &[1, 2, 3]))),
+            ("a3".to_owned(), Ok(node("a", 3, &[1, 2, 3]))),
+        ]);
+        let without = |id| Clusters::without_member(&answers, |member| member.id == id).0;
+        assert!(without(3).contains_key("a"));
+        assert!(without(2).is_empty());
     }
 
     #[test]

@@ -33,7 +33,7 @@ use crate::ctl::commands::restore::{RestoreOptions, join_command};
 use crate::ctl::commands::verify_backup;
 use crate::ctl::connection::client::{Client, STATUS, ask_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
-use crate::ctl::connection::explore::{Clusters, explore, statuses};
+use crate::ctl::connection::explore::{Clusters, explore};
 use crate::ctl::error::CtlError;
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::answers::Member;
@@ -146,15 +146,8 @@ fn read_members(
         let intended = own_cluster.or(data.and_then(|data| data.cluster_id.as_deref()));
         survey = ClusterSurvey::read(&access, &mut file, None, false, known.lines(), intended);
     }
-    let mut other_clusters = survey.clusters();
-    for (_, status) in statuses(&survey.answers).filter(|(_, status)| status.is_member()) {
-        let is_this_node = |member: &Member| member.id == id || is_local(&member.address);
-        if let Some(cluster) = &status.cluster_id
-            && status.members.iter().any(is_this_node)
-        {
-            other_clusters.0.remove(cluster);
-        }
-    }
+    let is_this_node = |member: &Member| member.id == id || is_local(&member.address);
+    let other_clusters = Clusters::without_member(&survey.answers, is_this_node);
     let running = survey.cluster.and_then(|cluster| cluster.members);
     let backup = Source::peek(backup, FileRole::StateMachine).ok();
     let in_backup = backup.and_then(|source| source.metadata_without_ttls().ok()?.membership);
