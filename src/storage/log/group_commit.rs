@@ -130,6 +130,7 @@ impl QueueWriter {
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
         if flushed.is_ok() {
+            debug_assert!(self.unflushed.is_empty(), "the file holds the whole log");
             // The file has no mark now, so the WAL is not needed. If the removal fails, the next
             // start removes the WAL.
             let _ = durable::remove_spare(&names::raft_log_wal(&file.path));
@@ -147,6 +148,14 @@ impl QueueWriter {
     }
 
     fn commit_group(&mut self, group: Group) {
+        debug_assert!(
+            self.group_waiters.is_empty() && self.group_purge_waiters.is_empty(),
+            "each callback of the last group was called, or waits for the purge"
+        );
+        debug_assert!(
+            self.purging.is_some() || self.purge_waiters.is_empty(),
+            "no callback waits for a purge that has ended"
+        );
         self.take_flusher_result(false);
         let (mut changes, mut purge) = (Vec::new(), None);
         for Operation { change, done } in group.operations {
@@ -271,6 +280,7 @@ impl QueueWriter {
         self.wal_state = match std::mem::replace(&mut self.wal_state, WalState::Creating) {
             WalState::Created(wal) => WalState::Active(wal),
             WalState::Active(mut wal) => {
+                debug_assert!(self.flusher.is_idle(), "the other segment is flushed");
                 wal.rotate();
                 WalState::Active(wal)
             }

@@ -131,6 +131,10 @@ impl WriteQueue {
 
     /// Records that the first `count` operations are durable.
     pub(super) fn mark_durable(&self, count: u64) {
+        debug_assert!(
+            count >= self.durable.load(Ordering::Relaxed),
+            "operations become durable in order"
+        );
         self.durable.store(count, Ordering::Relaxed);
     }
 
@@ -227,6 +231,10 @@ impl QueuedLog {
     /// Records that the file holds the first `count` operations. `committed` is the committed
     /// position that was saved with them, or `None` if it was not saved.
     pub(super) fn mark_flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
+        debug_assert!(
+            count <= self.count - self.queue.len() as u64,
+            "the file holds no operation that is still queued"
+        );
         if let Some(committed) = committed {
             self.committed_flushed = committed;
             self.committed_at = Some(Instant::now());
@@ -278,7 +286,8 @@ impl LogChange {
         for change in changes {
             match change {
                 Self::Append { first, entries } => {
-                    let (_, all) = appended.get_or_insert_with(|| (*first, Vec::new()));
+                    let (start, all) = appended.get_or_insert_with(|| (*first, Vec::new()));
+                    debug_assert_eq!(*start + all.len() as u64, *first, "a record has no gap");
                     all.extend(entries);
                 }
                 Self::Nothing => {}

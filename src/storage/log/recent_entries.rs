@@ -92,6 +92,10 @@ impl RecentEntries {
 
     /// Appends an entry at [`next`](Self::next).
     pub(super) fn push(&mut self, id: LogId, bytes: Encoded, operation: u64) {
+        debug_assert!(
+            self.next().is_none_or(|next| next == id.index),
+            "the log has no gap"
+        );
         if self.is_empty() {
             self.begin = id.index;
             self.sizes = EntrySizes::new(id.index..id.index, 0);
@@ -104,6 +108,7 @@ impl RecentEntries {
         self.bytes += size;
         self.sizes.push(size_in_file(bytes.len()));
         self.entries.push_back(Recent { bytes, operation });
+        self.assert_invariants();
     }
 
     /// Removes the entries after `last`. Returns the index of the first one that was removed;
@@ -124,6 +129,7 @@ impl RecentEntries {
         self.bounds.last = last;
         self.truncations += 1;
         self.sizes.truncate(from);
+        self.assert_invariants();
         Some(from)
     }
 
@@ -147,6 +153,7 @@ impl RecentEntries {
         self.begin = self.begin.max(next);
         self.bounds.last_purged = Some(upto);
         self.sizes.purge(next);
+        self.assert_invariants();
         match self.bounds.last {
             Some(last) if last.index >= upto.index => Purge::Oldest,
             _ => {
@@ -168,6 +175,22 @@ impl RecentEntries {
         {
             self.bytes -= size_with_overhead(&entry.bytes);
             self.first_in_memory += 1;
+        }
+        self.assert_invariants();
+    }
+
+    fn assert_invariants(&self) {
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
+        if let Some(newest) = self.entries.len().checked_sub(1) {
+            debug_assert!(
+                self.begin <= self.first_in_memory,
+                "no purged entry stays in memory"
+            );
+            debug_assert_eq!(
+                Some(self.first_in_memory + newest as u64),
+                self.bounds.last.map(|last| last.index),
+                "the entries in memory end where the log ends"
+            );
         }
     }
 

@@ -211,6 +211,14 @@ impl Wal {
         entries: &[&Encoded],
         committed: Option<LogId>,
     ) -> io::Result<bool> {
+        debug_assert!(
+            self.accepts(entries) && self.has_room(entries),
+            "a record stays within its segment"
+        );
+        debug_assert!(
+            self.offset.is_multiple_of(PAGE as u64),
+            "records share no pages"
+        );
         self.encode(first, entries, committed);
         let at = self.epoch % 2 * self.mark.segment_bytes + self.offset;
         match self.file.write(at, &self.record) {

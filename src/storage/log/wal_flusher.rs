@@ -107,6 +107,7 @@ impl WalFlusher {
     /// Starts a job, or stores it for `run_pending_job` if the flusher has no thread. The result of
     /// the previous job must have been taken.
     pub(super) fn submit(&mut self, job: FlusherJob) {
+        debug_assert!(self.is_idle(), "at most two epochs are unflushed");
         self.queue.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
             Some((jobs, _)) => jobs.send(job).err().map(|unsent| unsent.0),
