@@ -105,11 +105,17 @@ impl WatchHistory {
     /// Adds the changes of the entries up to `last`.
     pub(super) fn record(&self, changes: Vec<KeyChange>, last: u64) {
         let mut recent = self.recent.lock();
+        debug_assert!(recent.last <= last, "the history only moves forward");
         for change in changes {
+            debug_assert!(
+                recent.last < change.index && change.index <= last,
+                "a watcher gets all changes of an entry together"
+            );
             recent.wake(&change);
             recent.push(change);
         }
         recent.last = last;
+        debug_assert!(recent.floor <= recent.last);
     }
 
     /// The lowest and the highest index after which a watcher can begin without waiting.
@@ -121,6 +127,12 @@ impl WatchHistory {
 
 impl RecentChanges {
     fn push(&mut self, change: KeyChange) {
+        debug_assert!(
+            self.changes
+                .back()
+                .is_none_or(|newest| newest.index <= change.index),
+            "watchers search the changes by index"
+        );
         self.bytes += bytes_of(&change);
         self.changes.push_back(Arc::new(change));
         self.evict();
@@ -133,6 +145,7 @@ impl RecentChanges {
             self.bytes -= bytes_of(&oldest);
             (self.floor, self.unfilled_start) = (self.floor.max(oldest.index), None);
         }
+        debug_assert_eq!(self.changes.is_empty(), self.bytes == 0);
     }
 
     fn wake(&mut self, change: &KeyChange) {
@@ -214,6 +227,7 @@ impl WatchCursor {
                     changes,
                 });
             }
+            debug_assert!(change.index > began_after, "no change is delivered twice");
             self.after = change.index;
             if self.filter.matches(&change.key) {
                 if recent.doubtful.binary_search(&change.index).is_ok() {

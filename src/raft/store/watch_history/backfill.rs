@@ -83,6 +83,13 @@ impl WatchHistory {
 
 impl RecentChanges {
     fn prepend(&mut self, mut older: Self) {
+        debug_assert!(
+            older
+                .changes
+                .back()
+                .is_none_or(|newest| newest.index <= self.floor),
+            "the older changes end where the history begins"
+        );
         older.changes.append(&mut self.changes);
         (self.floor, self.changes, self.doubtful) = (older.floor, older.changes, older.doubtful);
         self.bytes += older.bytes;
