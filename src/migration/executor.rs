@@ -151,6 +151,10 @@ impl<'a> Executor<'a> {
                 self.record = Some(finish::retire_source(dir, Record::clone(record), control)?);
             }
             StartStep::RecordMigration(earlier) => {
+                debug_assert!(
+                    self.converted.is_none(),
+                    "the configuration changes only after the commit point"
+                );
                 let record = self.record.take().or(earlier.as_deref().cloned());
                 let finish = |it| finish::finish(dir, &dir.sqlite(), it, self.options, control);
                 self.record = record.map(finish);
@@ -192,6 +196,10 @@ impl<'a> Executor<'a> {
     }
 
     fn convert(&self, source: &RedbToConvert) -> Result<Converted, MigrationError> {
+        debug_assert!(
+            !self.has_taken_over_log,
+            "the copy, which may fail, comes before the first rename"
+        );
         let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), source.target);
         if self.is_serving {
             durable::hold_point("convert", &self.dir.redb());
@@ -228,6 +236,18 @@ impl<'a> Executor<'a> {
         let Some(converted) = self.converted.take() else {
             return Ok(());
         };
+        debug_assert!(
+            self.log.is_none(),
+            "the log is converted before the commit point"
+        );
+        debug_assert!(
+            converted.record.verified != Verified::None,
+            "a start publishes only a verified copy"
+        );
+        debug_assert!(
+            converted.record.backup.is_some(),
+            "the source has a backup before it is retired"
+        );
         let redb = self.dir.redb();
         let mut control = self.control.clone();
         if self.has_taken_over_log {
