@@ -26,6 +26,10 @@ pub(super) fn commit<R: StoredRows>(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> Result<Vec<Effect>, R::Error> {
+    debug_assert!(
+        entries.is_empty() || records.iter().any(|(name, _)| *name == LAST_APPLIED),
+        "the position changes with the rows"
+    );
     let mut checksum = stored(rows)?;
     let sum = &mut checksum.sum;
     let effects = apply(&mut Summed { rows, sum }, entries)?;

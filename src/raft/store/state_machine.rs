@@ -230,6 +230,10 @@ impl RaftAdapter {
 
     /// `None` if the entries are skipped.
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Option<Vec<Outcome>>> {
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.log_id.index < b.log_id.index),
+            "entries are applied in the order of the log"
+        );
         if let Some(first) = entries.first() {
             self.barrier.pass(first.log_id.index).await;
         }
@@ -247,6 +251,12 @@ impl RaftAdapter {
         }
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let machine_to_finish = Arc::clone(&machine);
+        debug_assert!(
+            self.durable
+                .borrow()
+                .is_none_or(|next| entries.iter().all(|entry| entry.log_id.index < next)),
+            "the state machine never gets ahead of the durable log"
+        );
         // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
         let applying = self.worker.run(
@@ -267,6 +277,12 @@ impl RaftAdapter {
                 return Ok(None);
             }
         };
+        debug_assert_eq!(effects.len(), entries.len(), "each entry has one effect");
+        debug_assert_eq!(
+            self.state_machine.applied().last_applied,
+            *offered,
+            "a read sees each write before its client or a watcher hears of it"
+        );
         self.publish(entries, &effects);
         Ok(Some(
             effects.into_iter().map(|effect| effect.outcome).collect(),

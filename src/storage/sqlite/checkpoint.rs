@@ -158,6 +158,14 @@ impl SharedDatabase {
         last_step: &'static str,
         paced: bool,
     ) -> Result<CheckpointOutcome, StorageError> {
+        debug_assert!(
+            self.checkpointer.is_locked(),
+            "one checkpoint runs at a time"
+        );
+        debug_assert!(
+            checkpointer.connection.is_autocommit(),
+            "a checkpoint does not pin the log itself"
+        );
         // A checkpoint first writes to the memory-mapped index of the log. On a disk that hangs,
         // that could block the whole process, so wait for the disk here.
         durable::wait_for_disk(&checkpointer.database);
@@ -203,7 +211,13 @@ impl SharedDatabase {
             if let Some(_no_snapshot) = self.snapshots.try_write() {
                 let writer = self.writer.lock();
                 let locked_at = Instant::now();
+                let commits = self.wal_monitor.commits();
                 let end = checkpoint(last_step)?;
+                debug_assert_eq!(
+                    commits,
+                    self.wal_monitor.commits(),
+                    "nothing commits during the last step"
+                );
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.record_reset();

@@ -172,6 +172,10 @@ impl SharedDatabase {
             let last_applied = self.applied.read().last_applied;
             let committed = open_writer.transaction(last_applied, &work);
             let result = committed.map_err(|source| self.write_failed(source))??;
+            debug_assert!(
+                open_writer.connection.is_autocommit(),
+                "`applied` changes only after the commit"
+            );
             Ok((result, writer))
         })?;
         then(&mut self.applied.write());

@@ -161,6 +161,10 @@ pub(super) fn apply_rows(
     entries: &[Entry],
     records: &ChangedRecords,
 ) -> rusqlite::Result<Vec<Effect>> {
+    debug_assert!(
+        !connection.is_autocommit(),
+        "rows and metadata change in one transaction"
+    );
     running_checksum::commit(&mut Statements::prepare(connection)?, entries, records)
 }
 
