@@ -20,9 +20,10 @@ lint:
     cargo fmt
     cargo clippy --fix --allow-dirty --all-targets -- -D warnings
 
-# The files that repeat the tables of keys and events
+# The files that repeat the tables of keys, events and metrics
 generate:
     ASPEN_TEST_GENERATE=1 cargo test --test integration project::generated
+    ASPEN_TEST_GENERATE=1 cargo test --lib the_manual_lists_every_metric
 
 # The documentation of all modules, not only of the library's interface
 internals:
