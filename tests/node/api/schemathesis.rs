@@ -9,11 +9,13 @@ use std::process::Command;
 
 use common::fixture::{quick_scratch, scratch};
 use common::node::node_on;
-use common::seed::one_of;
+use common::seed::{choose, is_sampled};
 
 /// Requests for each operation and phase, beside those that follow from the
 /// description itself.
-const EXAMPLES: &str = "60";
+fn examples() -> &'static str {
+    if is_sampled() { "15" } else { "60" }
+}
 
 fn tool() -> Option<PathBuf> {
     let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/schemathesis/bin");
@@ -30,7 +32,7 @@ fn every_answer_matches_the_openapi_description() {
         common::skip("tools from PyPI and npm");
         return;
     };
-    for backend in one_of(["sqlite", "redb"]) {
+    for backend in choose(1, ["sqlite", "redb"]) {
         // A briefly slow disk causes a 503, which the tool counts as a failure.
         let (dir, work) = (quick_scratch(), scratch());
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
@@ -44,7 +46,7 @@ fn every_answer_matches_the_openapi_description() {
                 "--checks=all",
                 "--no-color",
                 "--max-examples",
-                EXAMPLES,
+                examples(),
             ])
             .arg(format!("--seed={}", common::seed::seed()))
             // A shutdown would make all later requests fail.
