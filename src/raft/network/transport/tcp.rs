@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::happy_eyeballs::connect_to_any;
 use crate::os::blocking_pool::NAMES;
+use crate::telemetry::events;
 
 /// A connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -181,6 +182,8 @@ fn address_to_dial(address: SocketAddr) -> SocketAddr {
     WARNED.call_once(|| {
         tracing::warn!(
             target: "aspen::raft",
+            MESSAGE_ID = events::CONFIG_DOUBTFUL,
+            ASPEN_SETTING = "ASPEN_TEST_OTHER_HOSTS",
             "ASPEN_TEST_OTHER_HOSTS is set, so this node connects to {stand_in} instead of any member \
              on another host. Unless this is a test, unset the variable and restart the node"
         );
