@@ -446,6 +446,8 @@ unsafe extern "C" fn write_page(file: File, from: *const c_void, bytes: c_int, a
 /// that page waits for its header. But a transaction may also overwrite the page of one of its earlier
 /// frames, and no header follows then. So a page that is not beyond the last frame is written at once, with
 /// the number that is in the file, and again if a header does follow.
+///
+/// The two writes keep their order, so that a kill never leaves a new header before an old page.
 unsafe extern "C" fn write_frame(file: File, from: *const c_void, bytes: c_int, at: i64) -> c_int {
     // SAFETY: only a wrapped file has this method, and SQLite passes so many bytes.
     unsafe {
