@@ -150,6 +150,7 @@ impl LeaderClient {
     pub(super) async fn run_batches(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         let mut queued = Vec::new();
+        let mut last_count = 0;
         loop {
             // Acquire the permit first, so that writes that arrive meanwhile join the batch.
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
@@ -160,8 +161,12 @@ impl LeaderClient {
                     return;
                 }
                 // Let the HTTP tasks run once more, so that their writes join this batch. For Raft
-                // and the log, a batch is little more work than a single write.
-                yield_now().await;
+                // and the log, a batch is little more work than a single write. A lone client has
+                // nobody to wait for.
+                let is_idle = permits.available_permits() == MAX_IN_FLIGHT - 1;
+                if last_count > 1 || !is_idle {
+                    yield_now().await;
+                }
                 while queued.len() < MAX_BATCH
                     && let Ok(next) = waiting.try_recv()
                 {
@@ -185,6 +190,7 @@ impl LeaderClient {
             let alone = queued.iter().take(count).position(goes_alone);
             let count = alone.map_or(count, |at| at.max(1));
             let batch: Vec<_> = queued.drain(..count).collect();
+            last_count = count;
             let client = self.clone();
             tokio::spawn(async move { client.send(batch, permit).await });
         }
