@@ -27,12 +27,32 @@ const BULK_PERMITS: u32 = 16;
 
 /// The turns of all connections of a listener.
 #[derive(Clone)]
-pub(crate) struct Turns(Arc<Semaphore>);
+pub(crate) struct Turns {
+    permits: Arc<Semaphore>,
+    /// Has one permit: see [`Self::take_first_turn`].
+    first: Arc<Semaphore>,
+}
 
 impl Turns {
     pub(crate) fn new() -> Self {
         let threads = Handle::current().metrics().num_workers();
-        Self(Arc::new(Semaphore::new(threads * PERMITS)))
+        Self {
+            permits: Arc::new(Semaphore::new(threads * PERMITS)),
+            first: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// Whether a watch may go on at once, so that a lone one sends its event without delay. No other may
+    /// do so until the runtime has looked at its sockets and timers.
+    fn take_first_turn(&self) -> bool {
+        let Ok(turn) = Arc::clone(&self.first).try_acquire_owned() else {
+            return false;
+        };
+        tokio::spawn(async move {
+            yield_now().await;
+            drop(turn);
+        });
+        true
     }
 
     /// Runs `connection` to its end.
@@ -62,10 +82,12 @@ impl Turns {
                 } else {
                     BULK_PERMITS
                 };
-                // The semaphore is never closed.
-                turn = self.0.acquire_many(permits).await.ok();
-                // Lets the runtime look at its sockets and timers.
-                yield_now().await;
+                if last.wants_turn || permits > 1 || !self.take_first_turn() {
+                    // The semaphore is never closed.
+                    turn = self.permits.acquire_many(permits).await.ok();
+                    // Lets the runtime look at its sockets and timers.
+                    yield_now().await;
+                }
                 activity.lock().poll.has_turn = true;
             }
         }
