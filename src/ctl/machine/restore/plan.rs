@@ -17,6 +17,7 @@ use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{DataStep, ExpectedData, ExpectedNode, FileStep, UnitStep};
+use crate::ctl::output;
 use crate::migration::summary::DataSummary;
 
 pub(super) struct RestoreFacts {
@@ -106,7 +107,11 @@ pub(super) fn plan(own: &OwnService, facts: &RestoreFacts) -> Result<Plan, Refus
 fn describe(own: &OwnService, facts: &RestoreFacts, peer: &str) -> Result<Plan, Refusal> {
     let unit = own.service.unit();
     let mut found = FactSheet::new(format!("Found {unit}, and verified the backup."));
-    let mut text = format!("{} keys in {}", facts.backup_keys, facts.backup.display());
+    let mut text = format!(
+        "{} in {}",
+        output::keys(facts.backup_keys),
+        facts.backup.display()
+    );
     if let Some(at) = &facts.backed_up_at {
         text += &format!(", made at {at}");
     }
