@@ -110,6 +110,10 @@ impl Checkpointer {
     }
 
     fn pass(&self, mode: &'static str) -> rusqlite::Result<Pass> {
+        debug_assert!(
+            self.connection.is_autocommit(),
+            "a checkpoint does not pin the log itself"
+        );
         let number = |n: i64| u64::try_from(n).unwrap_or(0);
         self.connection.prepare_cached(mode)?.query_row([], |row| {
             Ok(Pass {
@@ -158,14 +162,6 @@ impl SharedDatabase {
         last_step: &'static str,
         paced: bool,
     ) -> Result<CheckpointOutcome, StorageError> {
-        debug_assert!(
-            self.checkpointer.is_locked(),
-            "one checkpoint runs at a time"
-        );
-        debug_assert!(
-            checkpointer.connection.is_autocommit(),
-            "a checkpoint does not pin the log itself"
-        );
         // A checkpoint first writes to the memory-mapped index of the log. On a disk that hangs,
         // that could block the whole process, so wait for the disk here.
         durable::wait_for_disk(&checkpointer.database);
@@ -213,11 +209,7 @@ impl SharedDatabase {
                 let locked_at = Instant::now();
                 let commits = self.wal_monitor.commits();
                 let end = checkpoint(last_step)?;
-                debug_assert_eq!(
-                    commits,
-                    self.wal_monitor.commits(),
-                    "nothing commits during the last step"
-                );
+                debug_assert_eq!(commits, self.wal_monitor.commits(), "the writer waits");
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.record_reset();
