@@ -2,7 +2,7 @@
 //! guide.
 //!
 //! ```text
-//! cargo bench --bench migration                          the two sources of docs/reference/benchmarks.md
+//! cargo bench --bench migration                          two sources, of small and of large rows
 //! cargo bench --bench migration -- --small               a small source, for a quick trial
 //! cargo bench --bench migration -- --rows N --value-bytes M
 //! cargo bench --bench migration -- --source FILE         repeat it to compare several sources

@@ -1,4 +1,7 @@
 //! The leader's side of a snapshot transfer.
+//!
+//! The check of the copy cannot share a pass with the digest or the transfer: SQLite checks a file from
+//! its end, and those two go from its start.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
