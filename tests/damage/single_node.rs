@@ -86,15 +86,15 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         assert_eq!(convert(&file, &other, &[]).code, 65);
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
-        for command in [
-            &["backup", "backups", "--keep", "1"][..],
-            &["compact"],
-            &["digest"],
-            &["scrub"],
+        for (command, word) in [
+            (&["backup", "backups", "--keep", "1"][..], "damage"),
+            (&["compact"], "damage"),
+            (&["digest"], "damage"),
+            (&["scrub"], "corruption"),
         ] {
             let run = ctl(&dir, address, command);
             assert!(
-                run.code == 65 && run.err.contains("damage"),
+                run.code == 65 && run.err.contains(word),
                 "{command:?}: {run:?}"
             );
             assert_degraded(&dir, address);
