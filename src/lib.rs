@@ -42,6 +42,10 @@
 //! assert!(path.join("state-machine.db").exists());
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! Your program may have SQLite databases of its own. Aspen hooks into SQLite, but the hooks act
+//! only on the connections that Aspen opens. Cargo links one SQLite into a program, so use the same
+//! version of `rusqlite` as Aspen (`cargo tree -i rusqlite`).
 
 // clippy.toml gives the reasons and the exceptions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
