@@ -15,7 +15,7 @@ use common::rig::text;
 /// them the real clock.
 const MAKE: &str = r#"
     mkdir -p "$DIR/tools"
-    cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,docs,examples,packaging,systemd} "$DIR"
+    cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,clients,docs,examples,packaging,systemd} "$DIR"
     for tool in cargo rustc; do
       printf '#!/bin/sh\nunset LD_PRELOAD\nexec "%s/%s" "$@"\n' "${CARGO%/*}" $tool >"$DIR/tools/$tool"
     done
