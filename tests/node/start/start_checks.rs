@@ -9,7 +9,7 @@ use common::client::{Client, last_applied, put, until, value};
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::killed::killed_in_transaction;
-use common::node::{Ended, Launch, get, node_on};
+use common::node::{Ended, Launch, get, node_on, reserved_address};
 use common::seed::one_of;
 use common::{contents, listing, read};
 use serde_json::Value;
@@ -94,7 +94,11 @@ fn a_node_that_was_started_before_its_cluster_was_configured_says_so() {
     let members = [1, 2]
         .map(|id| format!("{id} = {{ peer = \"127.0.0.1:{id}\", http = \"127.0.0.1:8{id}\" }}\n"));
     let config = etc.join("config.toml");
-    let text = format!("[cluster.initial_members]\n{}", members.concat());
+    let text = format!(
+        "[cluster]\npeer_listen = \"{}\"\n[cluster.initial_members]\n{}",
+        reserved_address(),
+        members.concat()
+    );
     std::fs::write(&config, text).unwrap();
     let mut node = launch_on(&dir, "sqlite").config(&config).start();
     node.ready();
