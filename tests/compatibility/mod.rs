@@ -2,5 +2,6 @@
 //! stored opens. `tests/previous-release check` holds the first for the library, and
 //! `linearizability` runs clusters of two releases.
 
+mod libraries;
 mod offered;
 mod stored;
