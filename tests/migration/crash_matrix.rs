@@ -5,9 +5,9 @@
 //! of them. Writes of SQLite and redb to unpublished files are not counted; `interruptions.rs`
 //! covers those with kills at random times.
 //!
-//! CI tests every first crash point, and second crash points that cover each operation once. A
-//! sampled run takes a few of both. `ASPEN_TEST_EXHAUSTIVE=all` tests all pairs, which takes most of
-//! an hour.
+//! A complete sweep takes every first crash point, and second crash points that cover each operation once.
+//! The plain migration always gets one. A sampled run gives the other scenarios up to five first crash
+//! points and a few second ones. `ASPEN_TEST_EXHAUSTIVE=all` tests all pairs, which takes most of an hour.
 #![cfg(debug_assertions)] // release builds have no crash points
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use common::outcome::Outcome;
 use common::scenario::{Scenario, write_older_state};
 use common::seed::{self, is_sampled};
-use common::{convert, listing, read, some};
+use common::{convert, listing, read};
 
 /// A backup whose name the operator chose, by a clock that is behind.
 const OPERATORS_BACKUP: &str = "state-machine.redb.backup-20250102-030405";
@@ -37,15 +37,23 @@ struct CrashPair {
     operation: String,
 }
 
-/// Kills at every operation, and again during every recovery. Returns the outcome of an undisturbed
-/// start.
+/// Does a [`sweep`] that is complete unless this run is sampled.
 pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
+    sweep(scenario, !is_sampled())
+}
+
+/// Kills a start at its operations, and again during the recoveries. Returns the outcome of an undisturbed
+/// start.
+fn sweep(scenario: &Scenario, is_complete: bool) -> Outcome {
     let (expected, operations) = scenario.copy().complete_traced();
     assert!(operations.len() > 4, "{operations:#?}");
-    let mut firsts = seed::steps(&operations, "rename state-machine");
-    firsts.extend(seed::choose(1, 1..=operations.len()));
-    firsts.sort_unstable();
-    firsts.dedup();
+    let mut firsts = Vec::from_iter(1..=operations.len());
+    if !is_complete {
+        firsts = seed::steps(&operations, "rename state-machine");
+        firsts.extend(seed::choose(1, 1..=operations.len()));
+        firsts.sort_unstable();
+        firsts.dedup();
+    }
     let seconds = Mutex::new(Vec::new());
     common::each(
         &firsts,
@@ -70,9 +78,11 @@ pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
     if std::env::var("ASPEN_TEST_EXHAUSTIVE").as_deref() != Ok("all") {
         crashes = sample(crashes);
     }
+    if !is_complete {
+        crashes = seed::sample(2, crashes);
+    }
     let died_twice = AtomicUsize::new(0);
-    some(
-        2,
+    common::each(
         &crashes,
         |crashes| format!("{crashes:?}"),
         |crashes| {
@@ -88,8 +98,9 @@ pub(super) fn crash_everywhere(scenario: &Scenario) -> Outcome {
         "{} operations, {died_twice} times two deaths",
         operations.len()
     );
+    // A recovery that never reaches its crash point would test nothing.
     let is_most = died_twice > crashes.len() / 2;
-    assert!(is_most || is_sampled(), "of {}", crashes.len());
+    assert!(is_most || !is_complete, "of {}", crashes.len());
     expected
 }
 
@@ -191,7 +202,7 @@ fn flip(path: &Path) {
 #[test(slow)]
 fn a_clean_source_is_migrated_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
-    let outcome = crash_everywhere(&scenario);
+    let outcome = sweep(&scenario, true);
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
     let modes = outcome.files.iter().map(|(name, mode, _)| (name, *mode));
     assert!(
