@@ -17,6 +17,7 @@
 mod copy;
 mod direct;
 mod open_and_inspect;
+mod positioned_file;
 mod reflink;
 pub(crate) mod system_files;
 mod write_behind;
@@ -30,6 +31,7 @@ use nix::libc;
 use nix::sys::stat::futimens;
 use nix::sys::time::TimeSpec;
 
+pub(crate) use self::positioned_file::PositionedFile;
 pub use self::reflink::reflink;
 pub use self::write_behind::WriteBehind;
 use super::directory_handle::{self, DirectoryEntry};
@@ -66,6 +68,14 @@ pub struct DurableError {
 }
 
 impl DurableError {
+    pub(crate) fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
+        Self {
+            operation,
+            path: path.to_owned(),
+            source: explained(source, path),
+        }
+    }
+
     /// The operating system's reason.
     #[must_use]
     pub fn io(&self) -> &io::Error {
@@ -88,11 +98,7 @@ impl DurableError {
 type Result<T> = std::result::Result<T, DurableError>;
 
 pub(super) fn context<T>(result: io::Result<T>, operation: &'static str, path: &Path) -> Result<T> {
-    result.map_err(|source| DurableError {
-        operation,
-        path: path.to_owned(),
-        source: explained(source, path),
-    })
+    result.map_err(|source| DurableError::new(operation, path, source))
 }
 
 /// The error of an operation on `path`. The system also reports a full disk if only the inodes are

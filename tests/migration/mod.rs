@@ -14,6 +14,7 @@ mod guide;
 mod interruptions;
 mod large_snapshot;
 mod live;
+mod loaded_copy;
 mod long_keys;
 mod long_log;
 mod offline_tool;

@@ -14,15 +14,15 @@ pub(crate) type PageNumber = u32;
 
 /// The length of the database's header, at the beginning of page 1.
 pub(super) const HEADER_BYTES: usize = 100;
-pub(super) const TABLE_BRANCH: u8 = 0x05;
-pub(super) const TABLE_LEAF: u8 = 0x0d;
-pub(super) const INDEX_BRANCH: u8 = 0x02;
-pub(super) const INDEX_LEAF: u8 = 0x0a;
+pub(crate) const TABLE_BRANCH: u8 = 0x05;
+pub(crate) const TABLE_LEAF: u8 = 0x0d;
+pub(crate) const INDEX_BRANCH: u8 = 0x02;
+pub(crate) const INDEX_LEAF: u8 = 0x0a;
 
 /// Where the header says how many bytes at the end of each page SQLite leaves alone.
 const RESERVED_BYTES_AT: usize = 20;
 /// Where it has the number of pages, the first trunk page of the free list, and the number of free pages.
-const PAGE_COUNT_AT: usize = 28;
+pub(crate) const PAGE_COUNT_AT: usize = 28;
 const FIRST_TRUNK_AT: usize = 32;
 const FREE_COUNT_AT: usize = 36;
 /// So many pages with rows show the layout of a file.
@@ -54,6 +54,22 @@ pub(crate) struct FreePages {
     pub(crate) pages: BTreeSet<PageNumber>,
     /// Whether the list is undamaged. Otherwise other pages may be free, too.
     pub(crate) is_intact: bool,
+}
+
+/// How much of a record of this `length` is in its cell, on a page of this `kind` with `usable_bytes`. The
+/// rest is in overflow pages.
+pub(crate) fn local_bytes(kind: u8, length: usize, usable_bytes: usize) -> usize {
+    let least = (usable_bytes - 12) * 32 / 255 - 23;
+    let most = if kind == TABLE_LEAF {
+        usable_bytes - 35
+    } else {
+        (usable_bytes - 12) * 64 / 255 - 23
+    };
+    if length <= most {
+        return length;
+    }
+    let filling = least + (length - least) % (usable_bytes - 4);
+    if filling <= most { filling } else { least }
 }
 
 pub(super) fn number_at(bytes: &[u8], at: usize) -> Option<u32> {

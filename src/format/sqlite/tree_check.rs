@@ -20,7 +20,7 @@ use rusqlite::{Connection, ErrorCode};
 use super::{IDEMPOTENCY, META, MIGRATIONS, SNAPSHOTS, expiry, has_table};
 
 /// SQLite instructions, or pages of its check, between two calls of the progress handler.
-const STEPS_PER_CALL: c_int = 1_000;
+pub(crate) const STEPS_PER_CALL: c_int = 1_000;
 
 /// The progress handler of a connection, with which its trees can be checked.
 #[derive(Debug)]

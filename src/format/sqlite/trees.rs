@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::pages::{
     HEADER_BYTES, INDEX_BRANCH, INDEX_LEAF, PageFile, PageNumber, TABLE_BRANCH, TABLE_LEAF,
-    number_at,
+    local_bytes, number_at,
 };
 
 /// SQLite's own limit.
@@ -131,7 +131,7 @@ impl TreePage {
         if self.kind == TABLE_LEAF {
             id = take_varint(&mut rest)?.cast_signed();
         }
-        let local = self.local_bytes(length, file.usable_bytes);
+        let local = local_bytes(self.kind, length, file.usable_bytes);
         let mut record = rest.split_off(..local)?.to_vec();
         let mut is_suspect = self.is_suspect;
         if local < length {
@@ -147,21 +147,6 @@ impl TreePage {
             },
             start..self.bytes.len() - rest.len(),
         ))
-    }
-
-    /// How much of a record of this `length` is in its cell. `page` is the usable size of a page.
-    fn local_bytes(&self, length: usize, page: usize) -> usize {
-        let least = (page - 12) * 32 / 255 - 23;
-        let most = if self.kind == TABLE_LEAF {
-            page - 35
-        } else {
-            (page - 12) * 64 / 255 - 23
-        };
-        if length <= most {
-            return length;
-        }
-        let filling = least + (length - least) % (page - 4);
-        if filling <= most { filling } else { least }
     }
 }
 

@@ -358,8 +358,8 @@ fn copy_and_verify(
         Verified::Sample => Some(sample_of(source, &read.sample)?),
         _ => None,
     };
+    verify(request, &temporary, expected, sample.as_deref(), control)?;
     if request.verify != Verified::None {
-        verify(request, &temporary, expected, sample.as_deref(), control)?;
         observer.event(&MigrationEvent::Finished(Phase::Verify));
     }
     temporary.claim()?;
@@ -393,7 +393,7 @@ pub(super) fn copy(
                 kind if request.for_legacy => {
                     writer::for_legacy::build(kind, path, file, feed, metadata, stop)
                 }
-                Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
+                Kind::Sqlite => writer::sqlite::build_unchecked(path, feed, metadata, stop),
                 _ => writer::redb::build(path, file, feed, metadata, stop),
             };
             built.map(|()| sums)
@@ -411,7 +411,8 @@ pub(super) fn copy(
 }
 
 /// Compares the copy with the data that was read: all rows, or only the `sample`. A copy for the
-/// legacy release is always compared in full.
+/// legacy release is always compared in full. The pages of a SQLite copy are checked even if the request
+/// asks for no verification.
 fn verify(
     request: &Conversion<'_>,
     copy: &TemporaryFile,
@@ -421,6 +422,10 @@ fn verify(
 ) -> Result<(), TargetError> {
     let (path, file, control) = (&copy.path, &copy.file, &control.copy_control());
     match (request.target_kind, sample) {
+        (Kind::Sqlite, _) if request.verify == Verified::None => {
+            writer::sqlite::verify_pages(path, expected, control)
+        }
+        _ if request.verify == Verified::None => Ok(()),
         (kind, _) if request.for_legacy => {
             writer::for_legacy::verify(kind, path, file, expected, control)
         }

@@ -30,7 +30,7 @@ fn legacy_part(metadata: &Metadata) -> Metadata {
     }
 }
 
-/// Makes the state machine in the empty `file`, which is at `path`.
+/// Makes the state machine in the empty `file`, which is at `path`. Nothing in it is checked yet.
 pub(crate) fn build(
     kind: Kind,
     path: &Path,
@@ -41,7 +41,7 @@ pub(crate) fn build(
 ) -> Result<(), TargetError> {
     let metadata = &legacy_part(metadata);
     match kind {
-        Kind::Sqlite => sqlite::build(path, feed.pairs_only(), metadata, stop),
+        Kind::Sqlite => sqlite::build_unchecked(path, feed.pairs_only(), metadata, stop),
         _ => redb_v2::build(path, file, feed, metadata, stop),
     }
 }

@@ -1,12 +1,13 @@
-//! Making a SQLite copy as fast as it can be made.
+//! Makes a SQLite copy.
 //!
-//! SQLite pulls the rows itself, by `INSERT ... SELECT` from a virtual table
-//! over the [`Feed`] (`virtual_table`). This is a third faster than one statement for each row, and
-//! eight times faster than such statements with SQLite's journal. The file needs no journal,
-//! because it is temporary until it is complete, verified and durable.
+//! SQLite creates the tables, the `loader` writes the pairs and their index, and SQLite adds all other
+//! rows. The file needs no journal, because it is temporary until it is complete, verified and durable.
+//!
+//! Invariant: no file that the loader has written is used before SQLite has checked its b-trees and the
+//! checksums of its pages.
 
+mod loader;
 mod verify;
-mod virtual_table;
 
 use std::ffi::c_int;
 use std::path::Path;
@@ -16,12 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-pub(crate) use self::verify::{verify, verify_sample};
+use self::loader::Roots;
+pub(crate) use self::verify::{verify, verify_pages, verify_sample};
 use super::TargetError;
 use crate::format::checksum::{CHECKSUM, RowSum};
 use crate::format::sqlite;
-use crate::fs::durable;
-use crate::fs::sqlite_vfs::{checked_pages, with_large_writes};
+use crate::fs::sqlite_vfs::checked_pages;
 use crate::os::throttle;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
@@ -35,27 +36,67 @@ pub(crate) const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs
 /// SQLite instructions between two checks of the stop flag: some hundred rows.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 1_000;
 
-/// Makes the tables in the empty file `path` and fills them.
+/// Makes the tables in the empty file `path`, fills them, and checks the pages. The rows may come in any
+/// order, but key order is several times faster.
 pub(crate) fn build(
     path: &Path,
     feed: Feed,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
 ) -> Result<(), TargetError> {
+    let mut connection = fill(path, feed, metadata, stop)?;
+    verify::check_pages(&mut connection, path, stop, || {})?.require_intact(path)?;
+    finish(connection, path)
+}
+
+/// Like [`build`], but leaves the check of the pages to [`verify`], [`verify_sample`] or
+/// [`verify_pages`]. The caller must run one of them.
+pub(crate) fn build_unchecked(
+    path: &Path,
+    feed: Feed,
+    metadata: &Metadata,
+    stop: &Arc<AtomicBool>,
+) -> Result<(), TargetError> {
+    finish(fill(path, feed, metadata, stop)?, path)
+}
+
+fn fill(
+    path: &Path,
+    mut feed: Feed,
+    metadata: &Metadata,
+    stop: &Arc<AtomicBool>,
+) -> Result<Connection, TargetError> {
+    let roots = create_tables(path)?;
+    loader::load(path, roots, &mut feed, stop)?;
+
     let failed = |operation| error_or_stopped(operation, path, stop);
     let mut connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
-    prepare(&connection).map_err(failed("create the tables of"))?;
+    write_without_journal(&connection)
+        .and_then(|()| checked_pages::write_checksums(&connection))
+        .map_err(failed("open"))?;
     connection
         .progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(rest_or_stop(stop)))
         .map_err(failed("watch"))?;
-    fill(&connection, feed, metadata, path).map_err(failed("write rows to"))?;
-    // The file records that it is in WAL mode. It has no `-wal` file yet.
+    insert_other_rows(&connection, feed, metadata).map_err(failed("write rows to"))?;
+    Ok(connection)
+}
+
+fn create_tables(path: &Path) -> Result<Roots, TargetError> {
+    let failed = |operation| TargetError::sqlite(operation, path);
+    let connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
+    let roots = prepare(&connection)
+        .and_then(|()| Roots::read(&connection))
+        .map_err(failed("create the tables of"))?;
+    close(connection, path)?;
+    Ok(roots)
+}
+
+/// The file then records that it is in WAL mode. It has no `-wal` file yet.
+fn finish(connection: Connection, path: &Path) -> Result<(), TargetError> {
     connection
         .pragma_update(None, "journal_mode", "WAL")
-        .map_err(failed("finish"))?;
-    connection
-        .close()
-        .map_err(|(_, source)| failed("close")(source))
+        .map_err(TargetError::sqlite("finish", path))?;
+    close(connection, path)
 }
 
 /// Makes an empty state machine in the empty file `path`.
@@ -78,13 +119,17 @@ fn flags() -> OpenFlags {
 pub(crate) fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
     checked_pages::reserve(connection)?;
-    connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
-    sqlite::without_journal(connection)?;
-    connection.pragma_update(None, "synchronous", "OFF")?;
-    connection.pragma_update(None, "cache_size", -BUILD_CACHE_KIB)?;
+    write_without_journal(connection)?;
     connection.execute_batch(sqlite::SCHEMA)?;
     connection.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
     connection.execute_batch(sqlite::IDEMPOTENCY_SCHEMA)
+}
+
+fn write_without_journal(connection: &Connection) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+    sqlite::without_journal(connection)?;
+    connection.pragma_update(None, "synchronous", "OFF")?;
+    connection.pragma_update(None, "cache_size", -BUILD_CACHE_KIB)
 }
 
 fn close(connection: Connection, path: &Path) -> Result<(), TargetError> {
@@ -116,29 +161,29 @@ fn rest_or_stop(stop: &Arc<AtomicBool>) -> impl FnMut() -> bool + Send + 'static
     }
 }
 
-fn fill(
+/// Inserts the pairs that the loader has left, the metadata, the TTLs and the idempotent writes.
+fn insert_other_rows(
     connection: &Connection,
-    feed: Feed,
+    mut feed: Feed,
     metadata: &Metadata,
-    path: &Path,
 ) -> rusqlite::Result<()> {
-    let take_feed = virtual_table::create(connection, feed, durable::open(path).ok())?;
     connection.execute_batch("BEGIN")?;
-    let insert_rows = "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed";
-    with_large_writes(|| connection.execute_batch(insert_rows))?;
+    let mut insert = connection.prepare("INSERT INTO state_machine_kv VALUES (?1, ?2)")?;
+    while let Some((key, value)) = feed.row() {
+        insert.execute((ValueRef::Text(key), ValueRef::Text(value)))?;
+        feed.advance();
+    }
     let mut insert = connection.prepare("INSERT INTO state_machine_meta VALUES (?1, ?2)")?;
     for (key, value) in &metadata.records {
         insert.execute((key, value))?;
     }
     sqlite::expiry::insert_all(connection, &metadata.expiries)?;
-    if let Some(mut feed) = take_feed() {
-        let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
-        while let Some((index, key, record)) = feed.next_idempotent() {
-            insert.execute((sqlite::log_index(index), ValueRef::Text(key), record))?;
-        }
-        if let Some(rows) = feed.sum() {
-            write_checksum(connection, metadata, rows)?;
-        }
+    let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
+    while let Some((index, key, record)) = feed.next_idempotent() {
+        insert.execute((sqlite::log_index(index), ValueRef::Text(key), record))?;
+    }
+    if let Some(rows) = feed.sum() {
+        write_checksum(connection, metadata, rows)?;
     }
     connection.execute_batch("COMMIT")
 }

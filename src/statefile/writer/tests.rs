@@ -2,6 +2,7 @@
 //! changed it between copying and verifying.
 #![allow(clippy::unwrap_used)]
 
+mod planted_defects;
 mod raft_log;
 mod redb_v2;
 
@@ -18,6 +19,7 @@ use super::{Expected, TargetError, redb, sqlite};
 use crate::format::checksum::RowSum;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::fs::durable;
+use crate::fs::sqlite_vfs::page_checksum;
 use crate::statefile::copy_rows::{ReadSummary, SampledRow, stream_rows};
 use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
@@ -147,6 +149,16 @@ impl WrittenCopy {
         let connection = Connection::open(&self.path).unwrap();
         connection.execute_batch(sql).unwrap();
         connection.close().unwrap();
+        self.renew_page_checksums();
+    }
+
+    /// A defect in a writer would leave valid checksums, so only the other checks can find it.
+    fn renew_page_checksums(&self) {
+        let mut bytes = std::fs::read(&self.path).unwrap();
+        for (number, page) in (1..).zip(bytes.chunks_mut(page_checksum::PAGE_BYTES)) {
+            page_checksum::seal(number, page);
+        }
+        self.file.write_all_at(&bytes, 0).unwrap();
     }
 
     /// Changes `table`, whose column `key` is unique, and leaves the index of that as
@@ -280,19 +292,6 @@ fn an_index_that_disagrees_with_its_table_is_found() {
         copy.execute_on_the_table_alone(table, "SELECT 1");
     }
     assert_eq!(copy.verify_sqlite().map(found), [Found::Nothing; 2]);
-}
-
-#[test]
-fn a_page_that_no_tree_has_is_found() {
-    // Where the header of a SQLite file has the number of its pages.
-    const PAGES: u64 = 28;
-    let copy = WrittenCopy::sqlite();
-    let length = copy.file.metadata().unwrap().len();
-    copy.file.set_len(length + 4096).unwrap();
-    let pages = u32::try_from(length / 4096 + 1).unwrap();
-    copy.file.write_all_at(&pages.to_be_bytes(), PAGES).unwrap();
-    let [all, _] = copy.verify_sqlite();
-    assert_eq!(found(all), Found::Damage);
 }
 
 #[test]

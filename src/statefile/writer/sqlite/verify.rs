@@ -1,6 +1,9 @@
-//! Verifying a SQLite copy, all of it or a sample.
+//! Verifies a SQLite copy: its pages, and all of its rows, a sample or none.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::channel;
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -9,10 +12,11 @@ use super::{close, error_or_stopped, rest_or_stop};
 use crate::format::checksum::RowSum;
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
-use crate::format::sqlite::tree_check::{TreeCheck, first_defect};
+use crate::format::sqlite::tree_check::{STEPS_PER_CALL, TreeCheck, first_defect};
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
-use crate::fs::sqlite_vfs::{ScanRole, with_large_scan};
+use crate::fs::sqlite_vfs::checked_pages::{self, OnMismatch, Place};
+use crate::fs::sqlite_vfs::{ScanRole, with_large_reads, with_large_scan};
 use crate::os::system_resources::memory;
 use crate::os::threads;
 use crate::statefile::copy_rows::SampledRow;
@@ -32,7 +36,7 @@ const ROWS_PER_REPORT: u64 = 1_000;
 /// `PRAGMA integrity_check` is not used for the pairs: it looks up the index entry of every row,
 /// which takes longer than copying. Three checks prove the same:
 ///
-/// - SQLite verifies the structure of all b-trees.
+/// - SQLite verifies the structure of all b-trees, and each page that it reads has its checksum.
 /// - A scan of the table shows that row n is the source's n-th row.
 /// - A scan of the index shows that its n-th entry is the source's n-th key and points at row n.
 ///
@@ -52,19 +56,20 @@ pub(crate) fn verify(
     } else {
         ScanRole::pair_for_last_pass()
     };
-    let (has_same_rows, index) = std::thread::scope(|scope| -> Result<_, TargetError> {
-        let structure = threads::start_in(scope, "structure", || {
-            let trees = with_large_scan(follower, || check_trees(path, control));
-            (trees, digest_of(path, "index", INDEX, control))
-        });
-        let structure = structure.map_err(SourceError::from)?;
-        let has_same_rows = with_large_scan(leader, || has_same_rows(path, expected, control));
-        let (trees, index) = structure
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let found = (has_same_rows?, index?);
-        trees.map(|()| found)
-    })?;
+    let (has_same_rows, index, checksums) =
+        std::thread::scope(|scope| -> Result<_, TargetError> {
+            let structure = threads::start_in(scope, "structure", || {
+                let trees =
+                    with_large_scan(follower, || open_and_check_pages(path, control, || {}));
+                (trees, digest_of(path, "index", INDEX, control))
+            });
+            let structure = structure.map_err(SourceError::from)?;
+            let has_same_rows = with_large_scan(leader, || has_same_rows(path, expected, control));
+            let (trees, index) = structure
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            Ok((has_same_rows?, index?, trees?))
+        })?;
     let wanted = expected.read.rows_digest;
     if !has_same_rows {
         // The error names the count or the digest of the copy.
@@ -79,12 +84,13 @@ pub(crate) fn verify(
     }
     expected.report_rows(None, control);
     verify_metadata_and_idempotency(&connection, path, expected)?;
+    checksums.require_intact(path)?;
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(wanted));
     close(connection, path)
 }
 
-/// Compares counts, a sample of rows and the metadata.
+/// Checks the pages, and compares counts, a sample of rows and the metadata.
 pub(crate) fn verify_sample(
     path: &Path,
     expected: Expected<'_>,
@@ -92,6 +98,7 @@ pub(crate) fn verify_sample(
     control: &CopyControl<'_>,
 ) -> Result<(), TargetError> {
     let connection = sqlite::open(path, Access::Write)?;
+    let checksums = check_pages_with_progress(path, expected, control)?;
     let failed = TargetError::sqlite("read", path);
     let rows = sqlite::count_pairs(&connection).map_err(failed)?;
     expected.compare_count(rows, control)?;
@@ -100,30 +107,110 @@ pub(crate) fn verify_sample(
     })?;
     expected.report_rows(Some(sample), control);
     verify_metadata_and_idempotency(&connection, path, expected)?;
+    checksums.require_intact(path)?;
     control.observer.verified(VerifiedPart::Metadata);
     close(connection, path)
 }
 
-/// Opens a connection as the node does, to read the copy once. The stop flag interrupts it.
-fn open_to_verify(
+/// Checks only the pages, for a caller that wants no rows compared.
+pub(crate) fn verify_pages(
     path: &Path,
+    expected: Expected<'_>,
     control: &CopyControl<'_>,
-) -> Result<(Connection, TreeCheck), TargetError> {
-    let mut connection = sqlite::open(path, Access::Read)?;
-    let tree_check = connection
-        .pragma_update(None, "cache_size", -VERIFY_CACHE_KIB)
-        .and_then(|()| TreeCheck::install(&mut connection, rest_or_stop(&control.stop)))
-        .map_err(TargetError::sqlite("prepare to check", path))?;
-    Ok((connection, tree_check))
+) -> Result<(), TargetError> {
+    // Only a connection that can write removes the `-wal` and `-shm` files.
+    let connection = sqlite::open(path, Access::Write)?;
+    check_pages_with_progress(path, expected, control)?.require_intact(path)?;
+    close(connection, path)
 }
 
-fn check_trees(path: &Path, control: &CopyControl<'_>) -> Result<(), TargetError> {
-    let (connection, tree_check) = open_to_verify(path, control)?;
-    let defect = tree_check.run(&connection);
-    require_none(
-        defect.map_err(error_or_stopped("check", path, &control.stop))?,
-        path,
-    )
+/// Opens a connection as the node does, to read the copy once. The stop flag interrupts it.
+fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, TargetError> {
+    let mut connection = sqlite::open(path, Access::Read)?;
+    let handler = Some(rest_or_stop(&control.stop));
+    connection
+        .pragma_update(None, "cache_size", -VERIFY_CACHE_KIB)
+        .and_then(|()| connection.progress_handler(STEPS_PER_CALL, handler))
+        .map_err(TargetError::sqlite("prepare to check", path))?;
+    Ok(connection)
+}
+
+/// What the check of the pages has found out about their checksums. It is reported after the comparison
+/// of the rows, whose errors tell more.
+#[must_use]
+pub(super) struct PageChecksums {
+    first_mismatch: Option<Place>,
+}
+
+impl PageChecksums {
+    pub(super) fn require_intact(self, path: &Path) -> Result<(), TargetError> {
+        let Some(Place::Database(at) | Place::Wal(at)) = self.first_mismatch else {
+            return Ok(());
+        };
+        let defect = format!("the page at byte {at} does not match its checksum");
+        Err(TargetError::damaged(path, defect))
+    }
+}
+
+/// Runs SQLite's check of the b-trees, which reads every page. `on_step` is called after each
+/// [`STEPS_PER_CALL`] pages.
+pub(super) fn check_pages(
+    connection: &mut Connection,
+    path: &Path,
+    stop: &Arc<AtomicBool>,
+    on_step: impl Fn() + Send + 'static,
+) -> Result<PageChecksums, TargetError> {
+    let failed = error_or_stopped("check", path, stop);
+    let mut should_stop = rest_or_stop(stop);
+    let handler = move || {
+        on_step();
+        should_stop()
+    };
+    let tree_check = TreeCheck::install(connection, handler).map_err(failed)?;
+    if !checked_pages::verify_reads(connection, c"main", OnMismatch::Record).map_err(failed)? {
+        return Err(TargetError::damaged(path, "it has no page checksums"));
+    }
+    require_none(tree_check.run(connection).map_err(failed)?, path)?;
+    let first_mismatch = checked_pages::take_mismatches(connection)
+        .into_keys()
+        .next();
+    Ok(PageChecksums { first_mismatch })
+}
+
+fn open_and_check_pages(
+    path: &Path,
+    control: &CopyControl<'_>,
+    on_step: impl Fn() + Send + 'static,
+) -> Result<PageChecksums, TargetError> {
+    let mut connection = open_to_verify(path, control)?;
+    check_pages(&mut connection, path, &control.stop, on_step)
+}
+
+/// Reports the share of the pages that is done as that share of the rows: a start that shows no progress
+/// is ended. SQLite's handler cannot borrow the observer, so the check runs on another thread.
+fn check_pages_with_progress(
+    path: &Path,
+    expected: Expected<'_>,
+    control: &CopyControl<'_>,
+) -> Result<PageChecksums, TargetError> {
+    let rows = expected.read.rows_digest.rows;
+    let length = durable::metadata(path).map_or(0, |copy| copy.len());
+    let all_steps = length / u64::from(sqlite::PAGE_BYTES * STEPS_PER_CALL.unsigned_abs()) + 1;
+    let (sender, steps) = channel();
+    std::thread::scope(|scope| {
+        let check = threads::start_in(scope, "structure", || {
+            let on_step = move || _ = sender.send(());
+            with_large_reads(|| open_and_check_pages(path, control, on_step))
+        });
+        let check = check.map_err(SourceError::from)?;
+        for (done, ()) in (1..).zip(steps) {
+            let done = rows * all_steps.min(done) / all_steps;
+            control.observer.verifying(done, rows);
+        }
+        check
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn require_none(defect: Option<String>, path: &Path) -> Result<(), TargetError> {
@@ -138,7 +225,7 @@ fn has_same_rows(
     control: &CopyControl<'_>,
 ) -> Result<bool, TargetError> {
     let failed = error_or_stopped("read back", path, &control.stop);
-    let (connection, _) = open_to_verify(path, control)?;
+    let connection = open_to_verify(path, control)?;
     let mut select = connection
         .prepare(&format!("{TABLE} DESC"))
         .map_err(failed)?;
@@ -180,7 +267,7 @@ fn digest_of(
     control: &CopyControl<'_>,
 ) -> Result<RowsDigest, TargetError> {
     let failed = error_or_stopped("read back", path, &control.stop);
-    let (connection, _) = open_to_verify(path, control)?;
+    let connection = open_to_verify(path, control)?;
     let mut select = connection.prepare(select).map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
     let (mut digester, mut batch) = (Digester::default(), RowBatch::default());
