@@ -222,6 +222,8 @@ impl<'a> Executor<'a> {
             return Ok(());
         };
         if let Some(converted) = &self.converted {
+            // The log is replaced first, so a copy that cannot be published must be noticed here.
+            converted.require_verified_with_backup()?;
             converted.original().check()?;
         }
         let done = log.take_over(self.info.at, &self.control)?;
@@ -236,18 +238,10 @@ impl<'a> Executor<'a> {
         let Some(converted) = self.converted.take() else {
             return Ok(());
         };
-        debug_assert!(
-            self.log.is_none(),
-            "the log is converted before the commit point"
-        );
-        debug_assert!(
-            converted.record.verified != Verified::None,
-            "a start publishes only a verified copy"
-        );
-        debug_assert!(
-            converted.record.backup.is_some(),
-            "the source has a backup before it is retired"
-        );
+        converted.require_verified_with_backup()?;
+        if self.log.is_some() {
+            return Err(converted.cannot_publish("the legacy Raft log was not taken over"));
+        }
         let redb = self.dir.redb();
         let mut control = self.control.clone();
         if self.has_taken_over_log {
@@ -344,4 +338,49 @@ fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
         Ok(durable::fsync_parent(path)?)
     })();
     created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::config::settings::BackupKind;
+    use crate::migration::convert::convert;
+    use crate::migration::progress::{Observer, Phase};
+    use crate::statefile::reader::tests::some_leaves;
+
+    struct Silent;
+
+    impl Observer for Silent {
+        fn event(&self, _: &MigrationEvent<'_>) {}
+        fn work(&self, _: Phase, _: u64, _: u64) {}
+    }
+
+    #[test]
+    fn a_start_publishes_only_a_verified_copy_of_a_source_with_a_backup() {
+        for (verify, backup, reason) in [
+            (Verified::None, Some(BackupKind::Copy), "was not verified"),
+            (Verified::Full, None, "has no backup"),
+        ] {
+            let scratch = tempfile::tempdir().unwrap();
+            let dir = DataDir::new(scratch.path());
+            some_leaves(&dir.redb());
+            let before = common::contents(scratch.path());
+            let options = MigrationOptions::new("a test");
+            let control = Control::new(&Silent);
+            let mut executor = Executor::new(&dir, &options, &control);
+            let files = ConversionFiles::new(&dir, &dir.redb(), Kind::Sqlite);
+            let request = Conversion {
+                verify,
+                backup,
+                ..files.request(&options, &executor.info)
+            };
+            executor.converted = Some(convert(&request, &control).unwrap());
+
+            let error = executor.run(&StartStep::Publish(Kind::Sqlite)).unwrap_err();
+            let cause = std::error::Error::source(&error).unwrap().to_string();
+            assert!(cause.contains(reason), "{cause}");
+            assert_eq!(common::contents(scratch.path()), before);
+        }
+    }
 }

@@ -37,7 +37,7 @@ use crate::config::settings::BackupKind;
 use crate::format::checksum::RowSum;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::format::{Kind, rfc3339};
-use crate::fs::durable;
+use crate::fs::durable::{self, DurableError};
 use crate::fs::temporary_file::TemporaryFile;
 use crate::os::threads::{self, SetOnDrop};
 use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
@@ -152,6 +152,24 @@ impl Converted {
         let temporary = &self.unpublished.temporary;
         let handle = temporary.file.try_clone();
         handle.map_err(SourceError::read(&temporary.path))
+    }
+
+    /// The conditions for a start's commit point, after which the source is retired. Only a bug can
+    /// break them.
+    pub(super) fn require_verified_with_backup(&self) -> Result<(), MigrationError> {
+        if self.record.verified == Verified::None {
+            return Err(self.cannot_publish("the copy was not verified"));
+        }
+        if self.unpublished.backup.is_none() {
+            return Err(self.cannot_publish("the source has no backup"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn cannot_publish(&self, reason: &str) -> MigrationError {
+        let reason = format!("{reason}. The source is unchanged. This is a bug: please report it");
+        let copy = &self.unpublished.temporary.path;
+        DurableError::new("publish", copy, std::io::Error::other(reason)).into()
     }
 
     /// The source's file.
