@@ -5,7 +5,7 @@
 //!   SQLite accesses them through `sqlite_vfs`.
 //! - `temporary_file`: a file that gets its name only when it is complete.
 //! - `other_writers`: whether another program has a file open for writing.
-//! - `page_cache`: whether the disk still holds what the kernel has cached of a file.
+//! - `page_cache`: what the kernel has cached of a file, and whether the disk still holds that.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
 //! - `reserve`: the space that a node keeps free.

@@ -5,12 +5,14 @@
 //! with a writer drops a piece needlessly, which does no harm.
 
 use std::fs::File;
+use std::io::IoSliceMut;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use nix::fcntl::OFlag;
 use nix::libc;
+use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::directory_handle::DirectoryEntry;
 use super::durable;
@@ -24,6 +26,14 @@ const PIECE_BYTES: usize = 2 << 20;
 pub(crate) fn open_direct(path: &Path) -> Option<File> {
     let entry = DirectoryEntry::of(path).ok()?;
     entry.open(OFlag::O_RDONLY | OFlag::O_DIRECT).ok()
+}
+
+/// Whether the kernel has cached the byte at `offset`; false if the file system cannot tell. Unlike
+/// `mincore`, this call is in `@system-service`.
+pub(crate) fn is_cached(file: &File, offset: u64) -> bool {
+    let mut byte = [0];
+    let buffers = &mut [IoSliceMut::new(&mut byte)];
+    preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(1)
 }
 
 /// Drops from the cache what the disk does not hold, or cannot read. Returns whether there was any.

@@ -196,6 +196,11 @@ impl Leaves {
         Ok(sum == self.sum)
     }
 
+    /// The offsets of at most `count` leaves, spread evenly over the file.
+    pub(crate) fn sample(&self, count: u64) -> impl Iterator<Item = u64> {
+        (0..count).map_while(move |n| self.next_leaf(self.file_bytes * n / count))
+    }
+
     /// Calls `each` with the offset and the length of every leaf.
     #[cfg(test)]
     pub(crate) fn for_each_leaf(&self, each: &mut dyn FnMut(u64, u64)) {

@@ -4,7 +4,8 @@
 //!
 //! 1. Open the source read-only, under a shared lock.
 //! 2. Preflight: space, permissions, file systems, rows too large.
-//! 3. Verify the source's own checksums. Make the backup concurrently, unless space is tight.
+//! 3. Verify the source's own checksums, but leave those of cached pairs to the copy, which verifies each
+//!    page that it reads. Make the backup concurrently, unless space is tight.
 //! 4. Copy into a temporary file beside the target.
 //! 5. Verify the copy.
 //! 6. Wait until the backup is durable.
@@ -253,7 +254,7 @@ fn run(
         let copied = (|| {
             let cancel_on_failure = SetOnDrop(&cancelled);
             if !check_before_backup {
-                redb_open_progress::check(source, FileRole::StateMachine, control)?;
+                redb_open_progress::check_before_copy(source, control)?;
                 seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {

@@ -51,12 +51,28 @@ pub(crate) fn check(
     role: FileRole,
     control: &Control<'_>,
 ) -> Result<(), SourceError> {
+    report_check(source, control, |source| source.check_integrity(role))
+}
+
+/// Like [`check`], with [`Source::check_before_scan`].
+pub(super) fn check_before_copy(
+    source: &mut Source,
+    control: &Control<'_>,
+) -> Result<(), SourceError> {
+    report_check(source, control, Source::check_before_scan)
+}
+
+fn report_check(
+    source: &mut Source,
+    control: &Control<'_>,
+    check: impl FnOnce(&mut Source) -> Result<(), SourceError>,
+) -> Result<(), SourceError> {
     let probe = ProgressProbe {
         overlay: source.overlay(),
         interrupter: source.interrupter(),
         total: bytes_to_read(source.identity(), source.file()),
     };
-    with_progress(probe, control, || source.check_integrity(role))?;
+    with_progress(probe, control, || check(source))?;
     // The last report may be from the very beginning of a quick check.
     if let Some(read) = source.overlay().map(|it| it.bytes_read()) {
         control.observer.work(Phase::Check, read, read);

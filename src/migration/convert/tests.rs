@@ -160,3 +160,61 @@ fn no_log_for_the_legacy_release_stays_beside_a_foreign_file_that_took_the_targe
     assert_eq!(std::fs::read(&target).unwrap(), b"foreign");
     assert!(!rollback_to_legacy::log_of(&target).exists());
 }
+
+/// A file system that cannot tell what is cached makes each source count as cold.
+fn set_cached(path: &Path, is_wanted: bool) -> bool {
+    let file = File::open(path).unwrap();
+    file.sync_all().unwrap();
+    if is_wanted {
+        std::fs::read(path).unwrap();
+    } else {
+        durable::drop_cached_range(&file, 0, file.metadata().unwrap().len());
+    }
+    is_wanted && crate::fs::page_cache::is_cached(&file, 0)
+}
+
+#[test]
+fn the_leaves_of_a_cached_source_are_read_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
+    let leaf_bytes: u64 = some_leaves(&path).iter().map(|(_, length)| length).sum();
+    let is_cached = set_cached(&path, true);
+    let run_info = RunInfo::now("a test");
+    let observer = Listener::default();
+    let control = Control::new(&observer);
+    let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
+    let passes = done.source.overlay().unwrap().bytes_read() / leaf_bytes;
+    assert_eq!(passes == 1, is_cached, "{passes}");
+}
+
+#[test]
+fn the_copy_reports_a_corrupt_leaf_as_the_check_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
+    let leaves = some_leaves(&path);
+    let intact = std::fs::read(&path).unwrap();
+    let run_info = RunInfo::now("a test");
+    let request = Conversion {
+        verify: Verified::None,
+        ..to_sqlite(&path, &target, &run_info)
+    };
+    let observer = Listener::default();
+    let control = Control::new(&observer);
+    for (at, _) in leaves.into_iter().step_by(23) {
+        // The kind of the page, the number of its rows, and a row.
+        for offset in [0, 2, 200] {
+            let mut bytes = intact.clone();
+            bytes[at as usize + offset] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+            let expected = survey(&request, &control).unwrap_err();
+            for is_cached in [true, false] {
+                set_cached(&path, is_cached);
+                let error = convert(&request, &control).err().unwrap();
+                assert_eq!(format!("{error:?}"), format!("{expected:?}"));
+                assert_eq!(common::listing(dir.path()), ["state-machine.redb"]);
+            }
+        }
+    }
+}

@@ -18,13 +18,26 @@ use crate::format::redb::last_commit::{self, LastCommit};
 use crate::format::redb::leaves::{Leaf, Leaves};
 use crate::format::redb::tables;
 use crate::format::redb::tree::{self, Scope, TreeError};
-use crate::fs::durable;
+use crate::fs::{durable, page_cache};
 use crate::os::panics;
 use crate::statefile::read_only_overlay::Overlay;
 
 /// The size of redb's page cache: enough for the branches from the root to one leaf. A larger one
 /// would only drive the pages in use out of the processor's cache.
 const CACHE_BYTES: usize = 512 << 10;
+
+/// So many leaves must be cached for all to count as cached. If one in a thousand is not, reading those at
+/// random takes about as long as the pass that is saved.
+const PROBED_LEAVES: u64 = 1_000;
+
+/// Whether the integrity check reads the leaves of the pairs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeafCheck {
+    Always,
+    /// For a caller that scans all pairs next, which verifies each leaf again. The check is then needed only
+    /// to get the leaves into the cache in sequence.
+    UnlessCached,
+}
 
 /// Which of the two commits in the header of a redb file is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,13 +73,20 @@ pub(super) struct Trees<'a> {
 }
 
 impl Trees<'_> {
-    /// Verifies every checksum, and that the pages form trees.
-    pub(super) fn verify(&self, role: FileRole) -> Result<(), SourceError> {
+    /// Verifies the checksums, and that the pages form trees.
+    pub(super) fn verify(&self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
         let leaves = self.find_leaves(match role {
             FileRole::StateMachine => tables::KV,
             FileRole::RaftLog => tables::RAFT_LOG,
         });
-        let read = leaves.map(|leaves| self.read_leaves(&leaves, &mut |_| Ok(())));
+        let read = leaves.map(|leaves| {
+            // Only a read of an oversized leaf shows the preflight that a row may be too long.
+            let may_skip = leaf_check == LeafCheck::UnlessCached && !leaves.has_oversized();
+            if may_skip && self.are_cached(&leaves) {
+                return Ok(true);
+            }
+            self.read_leaves(&leaves, &mut |_| Ok(()))
+        });
         // A Raft log was written in key order, so the kernel's own read-ahead is enough for it.
         let is_scattered = role == FileRole::StateMachine && !self.overlay.fits_into_memory();
         self.overlay.read_children_ahead(is_scattered);
@@ -74,6 +94,11 @@ impl Trees<'_> {
             return Ok(());
         }
         self.verify_in_key_order()
+    }
+
+    fn are_cached(&self, leaves: &Leaves) -> bool {
+        let is_cached = |at| page_cache::is_cached(self.file, at);
+        self.overlay.fits_into_memory() && leaves.sample(PROBED_LEAVES).all(is_cached)
     }
 
     /// Unlike a pass in file order, this one can tell what is wrong.
@@ -121,7 +146,7 @@ impl Trees<'_> {
         let mut read = |at, page: &mut [u8]| self.overlay.read_at(at, page);
         match last_commit::examine(&commit, &earlier, header.layout(), &mut read) {
             Ok(LastCommit::Whole) => Ok(()),
-            _ => self.verify(FileRole::StateMachine),
+            _ => self.verify(FileRole::StateMachine, LeafCheck::Always),
         }
     }
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use self::check_trees::CommitChoice;
-use self::check_trees::Trees;
+use self::check_trees::{LeafCheck, Trees};
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
 use self::disk_order::Sorting;
@@ -289,8 +289,18 @@ impl Source {
     /// # Errors
     /// When the file cannot be read, is damaged or does not fit `role`, or a stop was requested.
     pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
+        self.check(role, LeafCheck::Always)
+    }
+
+    /// Like [`check_integrity`](Self::check_integrity) for a state machine, but may leave the pairs of a
+    /// redb file to the [`scan`](Self::scan). The source is intact only if that succeeds, too.
+    pub(crate) fn check_before_scan(&mut self) -> Result<(), SourceError> {
+        self.check(FileRole::StateMachine, LeafCheck::UnlessCached)
+    }
+
+    fn check(&mut self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
         let Engine::Sqlite(reader) = &self.engine else {
-            let checked = self.check_redb(role);
+            let checked = self.check_redb(role, leaf_check);
             return checked.map_err(|error| unless_stopped(&self.stop, error));
         };
         let stop = &self.stop;
@@ -326,15 +336,18 @@ impl Source {
         compared.map(|()| true)
     }
 
-    fn check_redb(&mut self, role: FileRole) -> Result<(), SourceError> {
+    fn check_redb(&mut self, role: FileRole, leaf_check: LeafCheck) -> Result<(), SourceError> {
         // Sorting verifies every checksum, too.
         if !self.sort()
             && let Some(trees) = self.trees()
         {
-            trees.verify(role)?;
             // redb would hold a snapshot in memory.
             if self.identity.has_trusted_allocator() && self.rows_of(tables::SNAPSHOTS)? == 0 {
+                // redb must not see a page that is not verified.
+                trees.verify(role, LeafCheck::Always)?;
                 self.rebuilt_bookkeeping = !trees.check_allocator()?;
+            } else {
+                trees.verify(role, leaf_check)?;
             }
         }
         self.require_role(role)
