@@ -1,5 +1,5 @@
 //! Measures the speed of a migration, and compares it with the plain algorithm of the operators'
-//! guide.
+//! guide, and with the [`limit`] that the disk and the page cache set.
 //!
 //! ```text
 //! cargo bench --bench migration                          two sources, of small and of large rows
@@ -19,6 +19,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod limit;
 mod little_memory;
 mod report;
 mod source;
@@ -167,9 +168,9 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
             if work == Work::Plain && !plain {
                 continue;
             }
-            // `Decide` needs migrated data, so it uses the directory that `Start` has just left.
+            // These need migrated data, so they use the directory that `Start` has just left.
             let dir = match work {
-                Work::Decide => data_dir().join("run"),
+                Work::Decide | Work::Limit => data_dir().join("run"),
                 _ => empty_dir("run")?,
             };
             let source = match work {
@@ -205,6 +206,9 @@ fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
         if std::fs::hard_link(source, &link).is_err() {
             std::fs::copy(source, link)?;
         }
+    }
+    if work == Work::Limit {
+        limit::prepare(source, dir)?;
     }
     if work == Work::DecideSmall {
         child(Work::Start, source, dir)?;

@@ -4,7 +4,7 @@ use crate::Table;
 use crate::work::{DISK_BYTES, Work};
 
 /// The rows of the table: a measurement, and its label.
-const LINES: [(Work, &str); 9] = [
+const LINES: [(Work, &str); 10] = [
     (Work::Disk, "sequential write of 1 GiB"),
     (
         Work::Backup,
@@ -15,6 +15,7 @@ const LINES: [(Work, &str); 9] = [
     (Work::Copy, "our copy"),
     (Work::Verified, "our copy, completely verified"),
     (Work::Start, "whole start-up"),
+    (Work::Limit, "limit: read the live pages, write, read back"),
     (Work::Decide, "decision, nothing to do"),
     (Work::DecideSmall, "decision, nothing to do, 10,000 rows"),
 ];
@@ -44,6 +45,10 @@ fn comparison(medians: &Medians<'_>, work: Work) -> Option<String> {
             "as fast as plain",
         ),
         Work::Verified => (medians.of(work) / medians.of(Work::Copy), "the copy's time"),
+        Work::Limit => (
+            medians.of(Work::Start) / medians.of(work),
+            "this is the whole start-up",
+        ),
         _ => return None,
     };
     (!ratio.is_nan()).then(|| format!("{ratio:.2} × {what}"))

@@ -54,6 +54,8 @@ pub(crate) enum Work {
     Read,
     /// The start-up path when the data is already migrated.
     Decide,
+    /// See [`crate::limit`].
+    Limit,
     /// Like [`Work::Decide`], but with the small source.
     DecideSmall,
 }
@@ -79,7 +81,7 @@ pub(crate) struct Sample {
 
 impl Work {
     /// The measurements of a round, in the order in which they run.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Disk,
         Self::Backup,
         Self::Scan,
@@ -88,6 +90,7 @@ impl Work {
         Self::Verified,
         Self::Start,
         Self::Decide,
+        Self::Limit,
         Self::DecideSmall,
     ];
 
@@ -107,6 +110,7 @@ impl Work {
             Self::Back => "back",
             Self::Read => "read",
             Self::Decide => "decide",
+            Self::Limit => "limit",
             Self::DecideSmall => "decide-small",
         }
     }
@@ -143,6 +147,7 @@ impl Work {
             Self::Back => timed(|| copy(source, dir, Kind::Redb, Verified::Full, &mut parts))?,
             Self::DryRun => timed(|| dry_run(source, dir))?,
             Self::Read => timed(|| read_through(source))?,
+            Self::Limit => crate::limit::measure(source, dir)?,
             Self::StartOnRedb => start(dir, Backend::Redb, &mut parts)?,
             Self::Start | Self::Decide | Self::DecideSmall => {
                 start(dir, Backend::Sqlite, &mut parts)?

@@ -32,6 +32,8 @@ const NANOS_PER_SECOND: f64 = 1e9;
 pub(crate) enum Request {
     Put,
     Get,
+    /// Of a value that the fixtures' generator has written. Only its length can be checked.
+    GetMigrated,
     /// Aspen only: on `/api/raw`.
     RawPut,
     RawGet,
@@ -356,6 +358,16 @@ impl Connection {
                     (_, client) => client.put(&pair).await,
                 };
                 (began.elapsed(), result)
+            }
+            Request::GetMigrated => {
+                let key = self.shape.key(id);
+                let began = Instant::now();
+                let found = self.client.get(&key).await;
+                let right = found.and_then(|value| match value {
+                    Some(value) if value.len() == self.shape.value_bytes => Ok(()),
+                    _ => Err(format!("{key} has the value {value:?}").into()),
+                });
+                (began.elapsed(), right)
             }
             Request::Get | Request::RawGet => {
                 let key = self.shape.key(id);

@@ -7,7 +7,8 @@
 //!     --scenario live              as root: a live migration, beside an offline one
 //!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --scenario scrub             the time and memory of a scrub, and puts beside it
-//!     --scenario baseline --baseline FILE     serving and migration, beside another build of the node
+//!     --scenario baseline --baseline FILE     serving, beside another build of the node
+//!     --scenario migration --baseline FILE    as root: the start-up migration, beside that build
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        default 21 of two sides in turn, and 3 of longer measurements
 //!     --peers P,P       two of sqlite, redb and etcd; default sqlite,etcd
@@ -40,6 +41,7 @@ mod legacy;
 mod little_memory;
 mod live;
 mod load;
+mod migration;
 mod pairs;
 mod raw;
 mod scrub;
@@ -78,6 +80,7 @@ enum Scenario {
     Raw,
     Scrub,
     Baseline,
+    Migration,
 }
 
 /// How fast a node serves, beside etcd.
@@ -102,7 +105,7 @@ struct Arguments {
     /// A node that is built; else a release build is made.
     #[arg(long)]
     node: Option<PathBuf>,
-    /// Another build of the node, for the scenario and the peer of that name.
+    /// Another build of the node, for the peer of that name and the scenarios that compare with it.
     #[arg(long)]
     baseline: Option<PathBuf>,
     /// Where the servers' data lies.
@@ -241,6 +244,7 @@ fn run() -> Result<()> {
             Scenario::Raw => runtime.block_on(raw::run(&bench))?,
             Scenario::Scrub => runtime.block_on(scrub::run(&bench))?,
             Scenario::Baseline => runtime.block_on(baseline::run(&bench))?,
+            Scenario::Migration => runtime.block_on(migration::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
             Scenario::Import => runtime.block_on(import::run(&bench))?,
         }

@@ -5,6 +5,7 @@
 //! So before those starts both logs are filled with single puts, which gives the most pages. The
 //! starts after a clean stop use the logs of the bulk load.
 
+use std::ffi::OsString;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -151,18 +152,26 @@ pub(crate) async fn kill_under_load(
 /// Seconds from exec to `READY=1`.
 pub(crate) fn start_once(programs: &Programs, peer: Peer, dir: &Path) -> Result<f64> {
     sync_disks();
+    let (server, ready) = start_until_ready(programs, peer, dir, Vec::new())?;
+    server.stop()?;
+    Ok(ready)
+}
+
+/// Returns the running server, and the seconds from exec to `READY=1`. `prefix` is that of [`Wrapping`].
+pub(crate) fn start_until_ready(
+    programs: &Programs,
+    peer: Peer,
+    dir: &Path,
+    prefix: Vec<OsString>,
+) -> Result<(Server, f64)> {
     let socket = Socket::bind()?;
-    let wrapping = Wrapping {
-        notify: Some(socket.path.clone()),
-        ..Wrapping::default()
-    };
+    let notify = Some(socket.path.clone());
     let began = Instant::now();
-    let server = Server::start_wrapped(programs, peer, dir, &wrapping)?;
+    let server = Server::start_wrapped(programs, peer, dir, &Wrapping { prefix, notify })?;
     let ready = socket
         .ready(began)
         .map_err(|error| server.with_output(error))?;
-    server.stop()?;
-    Ok(ready)
+    Ok((server, ready))
 }
 
 /// What systemd listens on.
