@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::clock::Moment;
 use super::lease::{LOST_AT, RENEW_AT};
 use crate::batch::whole_seconds;
 use crate::client::{Written, key_path};
@@ -26,7 +27,7 @@ pub(super) struct Claim {
 pub(super) struct Confirmed {
     pub(super) index: u64,
     /// When its first attempt was sent.
-    pub(super) sent: Instant,
+    pub(super) sent: Moment,
 }
 
 impl Claim {
@@ -54,7 +55,8 @@ impl Claim {
     }
 
     fn write(&self, expect: Option<&str>, endpoint: Option<&str>) -> Result<Confirmed, Error> {
-        let (sent, connection) = (Instant::now(), self.client.timed());
+        let sent = Moment::now();
+        let connection = self.client.timed();
         let path = key_path(&self.key)?;
         let body = json!({ "value": self.holder, "expect": expect, "ttl": self.ttl_seconds });
         let request = HttpRequest::post(&path, Some(&body));

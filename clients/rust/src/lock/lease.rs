@@ -7,11 +7,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::{Builder, sleep};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::claim::Claim;
+use super::clock::Moment;
 use crate::internal::connection::PAUSE;
 use crate::watch::ONE_POLL;
 use crate::{Error, ErrorKind};
@@ -23,6 +24,8 @@ pub const LOST_AT: f64 = 0.75;
 /// A renewal that takes this part of the TTL is also sent to the next node, and the first response
 /// counts. So neither a hung node nor a slow cluster costs the lock.
 const HEDGE_AT: f64 = 0.1;
+/// A waiter reads the clock this often, because its wait does not count a suspend.
+const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 /// Why a lock is no longer held.
 #[derive(Clone, Debug)]
@@ -56,7 +59,7 @@ pub(super) struct Lease {
 #[derive(Debug)]
 struct State {
     /// When the last confirmed write was sent.
-    renewed_at: Instant,
+    renewed_at: Moment,
     /// Why the write after it has failed.
     failure: Option<Error>,
     /// Never changes once it is set.
@@ -64,7 +67,7 @@ struct State {
 }
 
 impl Lease {
-    pub(super) fn new(claim: Claim, renewed_at: Instant) -> Arc<Self> {
+    pub(super) fn new(claim: Claim, renewed_at: Moment) -> Arc<Self> {
         let state = Mutex::new(State {
             renewed_at,
             failure: None,
@@ -91,7 +94,7 @@ impl Lease {
     }
 
     /// The time that is left until `part` of the TTL has passed.
-    pub(super) fn until(&self, part: f64, since: Instant) -> Duration {
+    pub(super) fn until(&self, part: f64, since: Moment) -> Duration {
         self.claim.part_of_ttl(part).saturating_sub(since.elapsed())
     }
 
@@ -99,7 +102,7 @@ impl Lease {
         self.state().loss.clone()
     }
 
-    pub(super) fn renewed_at(&self) -> Instant {
+    pub(super) fn renewed_at(&self) -> Moment {
         self.state().renewed_at
     }
 
@@ -109,7 +112,7 @@ impl Lease {
     }
 
     pub(super) fn wait_lost(&self, timeout: Duration) -> bool {
-        let began = Instant::now();
+        let began = Moment::now();
         loop {
             let mut state = self.state();
             let left = timeout.saturating_sub(began.elapsed());
@@ -117,7 +120,8 @@ impl Lease {
                 return state.loss.is_some();
             }
             let until_late = self.until(LOST_AT, state.renewed_at);
-            self.ended.wait_for(&mut state, left.min(until_late));
+            self.ended
+                .wait_for(&mut state, left.min(until_late).min(CLOCK_CHECK));
         }
     }
 

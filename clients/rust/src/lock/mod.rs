@@ -3,6 +3,7 @@
 //! `claim` takes the key, and `lease` keeps it and notices its loss.
 
 mod claim;
+mod clock;
 mod lease;
 
 use std::sync::Arc;
@@ -22,7 +23,8 @@ const QUICK_RELEASE: Duration = Duration::from_secs(4);
 ///
 /// The lock counts as lost when no renewal is confirmed for three quarters of its TTL. That leaves a
 /// quarter to stop working before anyone else can acquire it. It is also lost, without such a margin, if
-/// someone deletes or overwrites the key. A lost lock stays lost.
+/// someone deletes or overwrites the key. A lost lock stays lost. On Linux, the time for which the
+/// machine is suspended counts.
 ///
 /// Dropping the lock releases it, and blocks for at most 4 s.
 #[derive(Debug)]
@@ -102,7 +104,7 @@ impl Lock {
             return Err(Error::local(ErrorKind::LockLost, loss.to_string()));
         }
         // The caller must be free to stop its work when the lock is lost.
-        let left = self.lease.until(LOST_AT, self.renewed_at());
+        let left = self.lease.until(LOST_AT, self.lease.renewed_at());
         self.write(&self.lease.claim.client.timed().within(left), batch.clone())
     }
 
@@ -129,10 +131,12 @@ impl Lock {
         self.lease.loss()
     }
 
-    /// When the last confirmed write of the key was sent.
+    /// When the last confirmed write of the key was sent, as if the machine had not been suspended since.
     #[doc(hidden)]
     pub fn renewed_at(&self) -> Instant {
-        self.lease.renewed_at()
+        let age = self.lease.renewed_at().elapsed();
+        let now = Instant::now();
+        now.checked_sub(age).unwrap_or(now)
     }
 
     fn release_on(&self, connection: &Connection) -> Result<(), Error> {
