@@ -4,8 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aspen_client::internal::cause::BUSY;
-
 use super::connection::refusal_kind::RefusalKind;
 use super::machine::refusal::{self, Refusal};
 use crate::config::ConfigError;
@@ -27,8 +25,8 @@ const UNAVAILABLE: u8 = 69;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CtlError {
     /// No node could be asked.
-    #[error("{}", no_answer(&.0.join("; ")))]
-    NoAnswer(Vec<String>),
+    #[error("{}", no_answer(.0))]
+    NoAnswer(Vec<Unanswered>),
     /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
     Precondition(String),
@@ -164,6 +162,23 @@ pub(super) enum CtlError {
     NewCluster(#[from] NewClusterError),
 }
 
+/// Why one node has not answered.
+#[derive(Debug)]
+pub(super) struct Unanswered {
+    pub(super) text: String,
+    /// Whether the node has answered its liveness probe meanwhile.
+    pub(super) is_busy: bool,
+}
+
+impl<T: Into<String>> From<T> for Unanswered {
+    fn from(text: T) -> Self {
+        Self {
+            text: text.into(),
+            is_busy: false,
+        }
+    }
+}
+
 impl From<Refusal> for CtlError {
     fn from(obstacle: Refusal) -> Self {
         Self::Machine(vec![obstacle])
@@ -183,16 +198,22 @@ fn hint(status: u16, code: &str, kind: RefusalKind) -> &'static str {
     }
 }
 
-fn no_answer(why: &str) -> String {
-    match why.contains(BUSY) {
-        true => format!(
-            "{why}. It may still be working, or waiting for its cluster (aspenctl status); to wait \
+fn joined(reasons: &[Unanswered]) -> String {
+    Vec::from_iter(reasons.iter().map(|reason| reason.text.as_str())).join("; ")
+}
+
+fn no_answer(reasons: &[Unanswered]) -> String {
+    let text = joined(reasons);
+    if reasons.iter().any(|reason| reason.is_busy) {
+        format!(
+            "{text}. It may still be working, or waiting for its cluster (aspenctl status); to wait \
              longer, give a larger --timeout"
-        ),
-        false => format!(
-            "no node answers: {why}; check that a node runs at each address (for a service, `aspenctl \
+        )
+    } else {
+        format!(
+            "no node answers: {text}; check that a node runs at each address (for a service, `aspenctl \
              status` on its machine says why not), or name others with --endpoint"
-        ),
+        )
     }
 }
 
@@ -249,7 +270,7 @@ impl CtlError {
     /// The message for one node that failed while others answer. It omits "no node answers".
     pub(super) fn node_message(&self) -> String {
         match self {
-            Self::NoAnswer(why) => why.join("; "),
+            Self::NoAnswer(reasons) => joined(reasons),
             error => error.to_string(),
         }
     }

@@ -13,6 +13,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use ureq::http::Uri;
 
+use crate::internal::cause::Cause;
 use crate::internal::connection::{Caller, Connection, RETRY_TIMEOUT};
 use crate::internal::request::Sender;
 use crate::internal::tls::Authorities;
@@ -209,7 +210,12 @@ fn read_text(what: &str, path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let read =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_string(&mut text));
-    read.map_err(|error| invalid(format!("cannot read {what} {}: {error}", path.display())))?;
+    read.map_err(|error| {
+        Error::new(Cause::Unreadable {
+            file: format!("{what} {}", path.display()),
+            source: Arc::new(error),
+        })
+    })?;
     Ok(text.replace('\u{feff}', ""))
 }
 

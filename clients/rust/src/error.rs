@@ -1,10 +1,14 @@
 //! Why a call failed, and whether its write may have happened.
 
 use std::fmt;
+use std::sync::Arc;
 
 use crate::internal::cause::{Cause, Doubt};
 
 /// Why a call failed. The client has already made the retries that are safe within its time limit.
+///
+/// Its [`source`](std::error::Error::source) is the underlying error of I/O, TLS or JSON, if there is one.
+/// If no node has responded, that is the [`std::io::Error`] of the first endpoint that was tried.
 #[derive(Clone, Debug)]
 pub struct Error {
     pub(crate) kind: ErrorKind,
@@ -84,9 +88,11 @@ impl Error {
                 408 | 429 | 502..=504 => ErrorKind::Unavailable,
                 _ => ErrorKind::Other,
             },
-            Cause::Protocol { .. } | Cause::Tls { .. } | Cause::Trust(_) | Cause::Clusters(_) => {
-                ErrorKind::Configuration
-            }
+            Cause::Protocol { .. }
+            | Cause::Tls { .. }
+            | Cause::Trust(_)
+            | Cause::Clusters(_)
+            | Cause::Unreadable { .. } => ErrorKind::Configuration,
             Cause::InvalidAnswer { .. } | Cause::Local(_) => ErrorKind::Other,
         };
         let doubt = Doubt::None;
@@ -97,9 +103,12 @@ impl Error {
         Self::new(Cause::Local(why.into())).with_kind(kind)
     }
 
-    pub(crate) fn invalid_answer(endpoint: &str, why: impl fmt::Display) -> Self {
-        let (endpoint, why) = (endpoint.to_owned(), why.to_string());
-        Self::new(Cause::InvalidAnswer { endpoint, why }).with_doubt(Doubt::ThisAttempt)
+    pub(crate) fn invalid_answer(endpoint: &str, source: serde_json::Error) -> Self {
+        let cause = Cause::InvalidAnswer {
+            endpoint: endpoint.to_owned(),
+            source: Arc::new(source),
+        };
+        Self::new(cause).with_doubt(Doubt::ThisAttempt)
     }
 
     pub(crate) fn no_thread(name: &str) -> Self {
@@ -160,4 +169,19 @@ impl fmt::Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match &self.cause {
+            Cause::NoAnswer(silences) => Some(&*silences.first()?.source),
+            Cause::Tls { source, .. } => Some(source),
+            Cause::Trust(source) => Some(&**source),
+            Cause::InvalidAnswer { source, .. } => Some(&**source),
+            Cause::Unreadable { source, .. } => Some(&**source),
+            Cause::Refused { .. }
+            | Cause::Protocol { .. }
+            | Cause::Clusters(_)
+            | Cause::TooSlow
+            | Cause::Local(_) => None,
+        }
+    }
+}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::internal::connection::PAUSE;
+use crate::internal::connection::{Outage, PAUSE};
 use crate::{Change, Client, Error, ErrorKind, Watch};
 
 /// The keys with a prefix at one moment, so never with half a batch. Cloning is cheap.
@@ -23,6 +23,9 @@ pub struct Snapshot {
 /// As an iterator, a mirror first yields the present keys, then blocks until they are written again, and
 /// never ends. Several writes may arrive as one snapshot. If the nodes no longer have the changes that
 /// it needs, as after a restore, the mirror reads all keys again. After an error, it continues where it was.
+///
+/// An outage is reported as [`ErrorKind::Unavailable`] as soon as every endpoint has failed and an election's
+/// time (3 s) has passed, and again after each time limit of the client.
 #[derive(Debug)]
 #[must_use]
 pub struct Mirror {
@@ -117,7 +120,7 @@ impl Mirror {
         let sender = self.client.timed().sender;
         while self.current.index < index {
             let before = self.current.index;
-            self.advance(Duration::ZERO)?;
+            self.advance(Duration::ZERO, Outage::Outlast)?;
             // After a failover, the node may be behind the one that served the last page.
             if self.current.index <= before {
                 if sender.is_past_deadline() {
@@ -130,8 +133,8 @@ impl Mirror {
         Ok(())
     }
 
-    fn advance(&mut self, wait: Duration) -> Result<(), Error> {
-        self.watch.fill(wait)?;
+    fn advance(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
+        self.watch.fill(wait, outage)?;
         for event in self.watch.pending.drain(..) {
             let values = Arc::make_mut(&mut self.current.values);
             for Change { key, value } in event.changes {
@@ -155,7 +158,7 @@ impl Mirror {
     /// The next snapshot, or `None` if no key is written within `wait`. It waits as [`Watch::poll`] does.
     pub fn poll(&mut self, wait: Duration) -> Result<Option<Snapshot>, Error> {
         if !self.is_new {
-            match self.advance(wait) {
+            match self.advance(wait, Outage::Report) {
                 Err(error) if error.kind == ErrorKind::HistoryGone => {
                     *self = self.client.mirror(&self.prefix)?
                 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::internal::connection::{PAUSE, Retries};
+use crate::internal::connection::{Outage, PAUSE, Retries};
 use crate::internal::request::{HttpRequest, encoded};
 use crate::{Client, Error, ErrorKind};
 
@@ -116,19 +116,25 @@ impl Watch {
     /// The next write, or `None` if there is none within `wait`, which is rounded up to whole seconds.
     /// While no node answers, the call can take longer by the client's time limit.
     pub fn poll(&mut self, wait: Duration) -> Result<Option<Event>, Error> {
-        self.fill(wait)?;
+        self.fill(wait, Outage::Outlast)?;
         Ok(self.pending.pop_front())
     }
 
     /// Polls until a write is pending, or `wait` is over.
-    pub(crate) fn fill(&mut self, wait: Duration) -> Result<(), Error> {
+    pub(crate) fn fill(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
         let began = Instant::now();
         while self.pending.is_empty() {
             // A loop that only logs its errors must not flood the nodes.
             if self.has_failed {
                 sleep(PAUSE);
             }
-            let fetched = self.fetch(if wait.is_zero() { wait } else { ONE_POLL });
+            // Once an outage is reported, slow nodes get the longer attempts of later rounds.
+            let outage = if self.has_failed {
+                Outage::Outlast
+            } else {
+                outage
+            };
+            let fetched = self.fetch(if wait.is_zero() { wait } else { ONE_POLL }, outage);
             self.has_failed = fetched.is_err();
             fetched?;
             if began.elapsed() >= wait {
@@ -138,7 +144,7 @@ impl Watch {
         Ok(())
     }
 
-    fn fetch(&mut self, wait: Duration) -> Result<(), Error> {
+    fn fetch(&mut self, wait: Duration, outage: Outage) -> Result<(), Error> {
         let target = format!(
             "{}&after={}&wait={}",
             self.target,
@@ -146,7 +152,7 @@ impl Watch {
             wait.as_secs()
         );
         let retries = Retries {
-            is_patient: true,
+            outage,
             ..Retries::default()
         };
         let connection = self.client.timed_with_extra(wait);

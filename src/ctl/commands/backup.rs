@@ -323,7 +323,7 @@ fn download(
         if let Err(error) = received {
             let why =
                 format!("the download from {endpoint} failed in the middle of a backup: {error}");
-            failures.push(CtlError::NoAnswer(vec![why]));
+            failures.push(CtlError::NoAnswer(vec![why.into()]));
             continue;
         }
         let warning = read.err().map(|error| {

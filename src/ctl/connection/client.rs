@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::thread::scope;
 use std::time::Duration;
 
-use aspen_client::internal::cause::{Cause, Doubt};
-use aspen_client::internal::connection::{Caller, Connection, Retries};
+use aspen_client::internal::cause::{Cause, Doubt, SilenceKind};
+use aspen_client::internal::connection::{Caller, Connection, Outage, Retries};
 use aspen_client::internal::request::{ANSWER_TIMEOUT, Answer, Sender, Wait, require_success};
 use serde::de::{DeserializeOwned, Error as _};
 use ureq::Body;
@@ -18,7 +18,7 @@ use super::tls::{self, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
-use crate::ctl::error::CtlError;
+use crate::ctl::error::{CtlError, Unanswered};
 use crate::ctl::{ConnectionOptions, output};
 use crate::format::wire::api::answers::Status;
 use crate::http::limits::NODE_TIMEOUT;
@@ -228,7 +228,7 @@ impl Client {
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         let retries = Retries {
-            is_patient: true,
+            outage: Outage::Outlast,
             ..Retries::default()
         };
         Ok(self.connection.ask(request, retries)?.body)
@@ -290,7 +290,7 @@ pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
 pub(crate) fn failed_write(error: aspen_client::Error) -> CtlError {
     let mut error = CtlError::from(error);
     if let CtlError::NoAnswer(why) = &mut error {
-        why.push("if the write has reached a node, it may still take effect".to_owned());
+        why.push("if the write has reached a node, it may still take effect".into());
     }
     error
 }
@@ -299,7 +299,13 @@ impl From<aspen_client::Error> for CtlError {
     fn from(error: aspen_client::Error) -> Self {
         let (cause, doubt) = error.into_parts();
         match cause {
-            Cause::NoAnswer(why) => Self::NoAnswer(why),
+            Cause::NoAnswer(silences) => {
+                let reasons = silences.iter().map(|silence| Unanswered {
+                    text: silence.to_string(),
+                    is_busy: silence.kind == SilenceKind::Busy,
+                });
+                Self::NoAnswer(reasons.collect())
+            }
             Cause::Refused {
                 endpoint,
                 status,
@@ -331,15 +337,17 @@ impl From<aspen_client::Error> for CtlError {
                 is_validity_problem: tls::is_validity_problem(&source),
             },
             Cause::Trust(error) => Self::Trust(error),
-            Cause::InvalidAnswer { endpoint, why } => Self::InvalidAnswer {
+            Cause::InvalidAnswer { endpoint, source } => Self::InvalidAnswer {
                 endpoint,
-                source: serde_json::Error::custom(why),
+                source: serde_json::Error::custom(source),
             },
             Cause::Clusters(nodes) => Self::Clusters(nodes),
             Cause::TooSlow => {
                 Self::Transient("the cluster answers too slowly for this --ttl".to_owned())
             }
-            Cause::Local(why) => Self::Transient(why),
+            cause @ (Cause::Local(_) | Cause::Unreadable { .. }) => {
+                Self::Transient(cause.to_string())
+            }
         }
     }
 }

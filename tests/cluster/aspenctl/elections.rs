@@ -66,6 +66,20 @@ fn a_request_is_repeated_during_an_election_in_any_order_of_the_endpoints() {
     }
 }
 
+/// A load balancer closes its connections to a node that it finds down.
+#[test(slow)]
+fn a_read_is_repeated_after_a_dropped_connection() {
+    let pair = json!({ "key": "key", "value": "value" });
+    let page = json!({ "pairs": [pair], "next": null, "index": 1 });
+    for (command, body) in [("get", pair), ("list", page)] {
+        let whole = http_answer("200 OK", &body);
+        let mut responses = [0, whole.len() - 1].into_iter();
+        let balancer =
+            fake_node(move |_| whole[..responses.next().unwrap_or(whole.len())].to_owned());
+        assert!(!printed(&offline(&[&balancer, command, "key"]), 0).is_empty());
+    }
+}
+
 /// Regression: a node that was elected while `aspenctl` waited was restarted without a hand-over.
 #[test(slow)]
 fn a_node_that_is_elected_just_before_its_restart_hands_leadership_over() {

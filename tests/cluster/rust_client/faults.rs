@@ -1,6 +1,7 @@
 //! The client while nodes fail, and while others write.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::error::Error as _;
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +11,7 @@ use common::fixture::scratch;
 use common::load::OnDrop;
 use common::node::reserved_address;
 
-use super::{SECOND, client_of, ctl, failure};
+use super::{HOUR, SECOND, client_of, ctl, failure};
 
 #[test(slow)]
 fn threads_count_exactly_and_a_watch_sees_each_step_while_leaders_hang_and_die() {
@@ -122,6 +123,50 @@ fn after_a_restore_a_watch_reports_the_gap_and_a_mirror_reads_again() {
     );
     let restored = mirror.next().unwrap().unwrap();
     assert_eq!(Vec::from_iter(restored.values().keys()), ["kept"]);
+}
+
+#[test(slow)]
+fn a_mirror_reports_an_outage_before_its_time_limit() {
+    let mut cluster = Cluster::all(&["sqlite"]);
+    let builder = Client::builder().endpoints([cluster.address(1).to_string()]);
+    let client = builder.timeout(HOUR).build().unwrap();
+    let mut mirror = client.mirror("").unwrap();
+    mirror.next().unwrap().unwrap();
+    cluster.kill(1);
+    assert_eq!(
+        failure(mirror.next().unwrap()),
+        (ErrorKind::Unavailable, false)
+    );
+    cluster.start(1);
+    client.put("k", "v").unwrap();
+    assert_eq!(mirror.next().unwrap().unwrap().get("k"), Some("v"));
+}
+
+#[test(slow)]
+fn the_source_of_an_error_is_the_original_io_error() {
+    let builder = Client::builder().endpoints([reserved_address().to_string()]);
+    let no_file = builder
+        .clone()
+        .token_file("no-such-file")
+        .build()
+        .unwrap_err();
+    let no_node = builder
+        .timeout(2 * SECOND)
+        .build()
+        .unwrap()
+        .get("k")
+        .unwrap_err();
+    for (error, kind) in [
+        (no_file, io::ErrorKind::NotFound),
+        (no_node, io::ErrorKind::ConnectionRefused),
+    ] {
+        let source: &io::Error = error.source().unwrap().downcast_ref().unwrap();
+        // On a busy machine, the last attempt may have no time left.
+        assert!(
+            [kind, io::ErrorKind::TimedOut].contains(&source.kind()),
+            "{source:?}"
+        );
+    }
 }
 
 #[test(slow)]

@@ -1,6 +1,7 @@
 //! The crate `aspen-client`, through its public interface.
 
 mod faults;
+mod host;
 mod locks;
 
 use std::net::SocketAddr;

@@ -2,11 +2,13 @@
 //!
 //! If a node cannot be reached, is silent, refuses the token, or answers 502, 503 or 504, the next
 //! node gets the request. Any other answer is final, and the next request goes to the node that gave
-//! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent.
+//! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent. If
+//! every node has failed, `retry` decides whether there is another round.
 //!
 //! Of several endpoints, each is asked for its cluster before it gets such a request. So a client
 //! does not fail over to another cluster.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::{Builder, scope, sleep};
 use std::time::{Duration, Instant};
@@ -17,13 +19,12 @@ use serde_json::Value;
 
 use super::cause::{Cause, Doubt};
 use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, Wait};
+use super::retry::{self, Decision, Failure, Policy};
 use super::roster::Roster;
 use crate::{Error, ErrorKind, watch};
 
 /// How long a request is repeated by default: enough for several elections.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a request is repeated before the user is told about it: enough for one election.
-const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(250);
 /// A larger write takes more than a second on a link of 2 Mbit/s.
@@ -48,12 +49,22 @@ pub enum Caller {
     },
 }
 
+/// What a request does while no node answers, as in a restart.
+#[derive(Clone, Copy, Default)]
+pub enum Outage {
+    /// An application and a write outlast the outage. Any other request of a command fails.
+    #[default]
+    Usual,
+    Outlast,
+    /// An application's request fails as soon as the outage is longer than an election.
+    Report,
+}
+
 /// How a request is sent and repeated.
 #[derive(Clone, Copy, Default)]
 pub struct Retries<'a> {
     pub wait: Wait,
-    /// Whether to outlast a time in which no node answers, as in a restart.
-    pub is_patient: bool,
+    pub outage: Outage,
     /// Runs before each further round, and may [`prefer`](Connection::prefer) a node.
     pub before_retry: Option<&'a dyn Fn()>,
 }
@@ -137,10 +148,7 @@ impl Connection {
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub fn write<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, Error> {
         let key = format!("aspen-{:032x}", rand::random::<u128>());
-        let mut retries = Retries {
-            is_patient: true,
-            ..Retries::default()
-        };
+        let mut retries = Retries::default();
         // A repetition would only queue behind a large write. The node gives up if that stops flowing.
         if request.body.map_or(0, |body| body.to_string().len()) > LARGE_WRITE_BYTES {
             retries.wait = Wait::LargeWrite;
@@ -230,70 +238,93 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
+    fn policy(&self) -> Policy {
+        match (self.connection.caller, self.retries.outage) {
+            (Caller::Application, Outage::Report) => Policy::Mirror,
+            (Caller::Application, _) => Policy::Application,
+            _ if self.idempotency_key.is_some() => Policy::CommandWrite,
+            (_, Outage::Outlast | Outage::Report) => Policy::CommandWait,
+            _ if self.request.method == "GET" => Policy::CommandRead,
+            _ => Policy::CommandAction,
+        }
+    }
+
     fn run<T: DeserializeOwned>(&mut self) -> Result<Answer<T>, Error> {
         self.prepare()?;
-        let connection = self.connection;
-        let (mut refusal, mut has_told) = (None, false);
-        loop {
-            let (mut failures, is_hurried) = (Vec::new(), self.hurried_wait().is_some());
-            for endpoint in connection.by_preference() {
-                match self.attempt(&endpoint) {
-                    Err(error) if self.another_node_may_serve(&error) => {
-                        if error.is_no_answer() {
-                            connection.roster.lock().note_silence(&endpoint);
-                        }
-                        self.is_in_doubt |= error.may_have_happened();
-                        failures.push(error);
-                    }
-                    Err(error) if matches!(error.cause, Cause::Clusters(_)) => return Err(error),
-                    answered => {
-                        connection.prefer(&endpoint);
-                        return answered;
-                    }
-                }
-                if connection.sender.is_past_deadline() {
-                    break;
-                }
-            }
-            // If time has run out during this round, the reason is that of the round before.
-            if self.left().is_zero() {
-                failures.extend(refusal.take());
-            }
-            let is_cut_short = is_hurried && self.is_in_doubt;
-            let is_patient =
-                self.retries.is_patient || connection.serves_application() || is_cut_short;
-            let error = self.most_informative(failures);
-            let is_refusal = matches!(error.status(), Some(502..=504));
-            let is_temporary = is_refusal || is_patient && error.is_no_answer();
-            if !is_temporary || self.left() < PAUSE {
-                return Err(error);
-            }
-            if let Caller::Command {
+        let (is_hopeless, mut notice) = match self.connection.caller {
+            Caller::Application => (None, None),
+            Caller::Command {
                 is_hopeless,
                 notice,
-            } = connection.caller
-                && self.began.elapsed() > RETRY_NOTICE_DELAY
-            {
-                if is_hopeless(&error) {
-                    return Err(error);
-                }
-                if !has_told && (is_refusal || self.idempotency_key.is_some()) {
-                    has_told = true;
-                    notice(error.clone(), self.limit);
+            } => (Some(is_hopeless), Some(notice)),
+        };
+        let mut last_refusal = None;
+        loop {
+            let was_hurried = self.hurried_wait().is_some();
+            let mut errors = match self.round() {
+                ControlFlow::Break(result) => return result,
+                ControlFlow::Continue(errors) => errors,
+            };
+            // If time has run out during this round, the reason is that of the round before.
+            if self.left().is_zero() {
+                errors.extend(last_refusal.take());
+            }
+            let error = self.most_informative(errors);
+            let failure = if is_hopeless.is_some_and(|is_hopeless| is_hopeless(&error)) {
+                Failure::Hopeless
+            } else {
+                Failure::of(&error, was_hurried)
+            };
+            match retry::decide(self.policy(), failure, self.began.elapsed(), self.left()) {
+                Decision::GiveUp => return Err(error),
+                Decision::Retry => {}
+                Decision::RetryWithNotice => {
+                    if let Some(notice) = notice.take() {
+                        notice(error.clone(), self.limit);
+                    }
                 }
             }
-            // If no node has answered, all may just be slow.
-            self.check_wait = if is_refusal {
-                Wait::Brief
+            if error.is_no_answer() {
+                // All nodes may just be slow.
+                self.check_wait = self.hurried_wait().unwrap_or(self.retries.wait);
+                last_refusal = None;
             } else {
-                self.hurried_wait().unwrap_or(self.retries.wait)
-            };
-            refusal = is_refusal.then_some(error);
+                self.check_wait = Wait::Brief;
+                last_refusal = Some(error);
+            }
             sleep(PAUSE);
             if let Some(before_retry) = self.retries.before_retry {
                 before_retry();
             }
         }
+    }
+
+    /// Tries each endpoint once. Breaks with a final result, or continues with the errors of all.
+    fn round<T: DeserializeOwned>(&mut self) -> ControlFlow<Result<Answer<T>, Error>, Vec<Error>> {
+        let connection = self.connection;
+        let mut errors = Vec::new();
+        for endpoint in connection.by_preference() {
+            match self.attempt(&endpoint) {
+                Err(error) if self.another_node_may_serve(&error) => {
+                    if error.is_no_answer() {
+                        connection.roster.lock().note_silence(&endpoint);
+                    }
+                    self.is_in_doubt |= error.may_have_happened();
+                    errors.push(error);
+                }
+                Err(error) if matches!(error.cause, Cause::Clusters(_)) => {
+                    return ControlFlow::Break(Err(error));
+                }
+                result => {
+                    connection.prefer(&endpoint);
+                    return ControlFlow::Break(result);
+                }
+            }
+            if connection.sender.is_past_deadline() {
+                break;
+            }
+        }
+        ControlFlow::Continue(errors)
     }
 
     fn attempt<T: DeserializeOwned>(&mut self, endpoint: &str) -> Result<Answer<T>, Error> {

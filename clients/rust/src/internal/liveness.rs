@@ -4,16 +4,27 @@
 //! process, or a machine that has lost power, is just as silent. So whenever a read times out, the
 //! client asks `/livez` on another connection, and goes on waiting only if that is answered.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 use ureq::{Agent, Error, Timeout};
 
-use super::cause::BUSY;
-
 /// The longest silence of a live node in the middle of an answer. A node waits equally long for a
 /// client that stops reading a backup.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The error of a request that has timed out while its node answered the probes.
+#[derive(Debug)]
+pub(super) struct Busy;
+
+impl fmt::Display for Busy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("no answer in time, although the node runs")
+    }
+}
+
+impl std::error::Error for Busy {}
 
 /// Makes connections outlast their per-read timeout while their node answers the probes of this
 /// agent.
@@ -66,7 +77,7 @@ impl<T: Transport> Transport for Probed<T> {
             timeout.after = left().into();
             match self.transport.await_input(timeout) {
                 Err(Error::Timeout(Timeout::PerRead)) if is_alive => {}
-                Err(Error::Timeout(_)) if is_busy => return Err(std::io::Error::other(BUSY).into()),
+                Err(Error::Timeout(_)) if is_busy => return Err(std::io::Error::other(Busy).into()),
                 result => return result,
             }
             let patience = timeout.per_read.map(|patience| left().min(*patience));

@@ -11,9 +11,10 @@ use ureq::http::{self, Response};
 use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, Body, Timeout};
 
-use super::cause::{Cause, Doubt};
+use super::cause::{Cause, Doubt, Silence, SilenceKind};
 use super::dial::{AddressOrName, NOT_CONNECTED, Tcp};
-use super::liveness::WhileAlive;
+use super::liveness::{Busy, WhileAlive};
+use super::names::Names;
 use super::tls::{TlsConnector, Trust};
 use super::token::BearerToken;
 use crate::Error;
@@ -132,10 +133,11 @@ impl Sender {
                 .build()
         };
         let tls = TlsConnector(trust);
-        let probes = Agent::with_parts(config(), Tcp.chain(tls.clone()), AddressOrName);
+        let resolver = AddressOrName(Names::of_system());
+        let probes = Agent::with_parts(config(), Tcp.chain(tls.clone()), resolver.clone());
         let connector = Tcp.chain(WhileAlive(probes)).chain(tls);
         Self {
-            agent: Agent::with_parts(config(), connector, AddressOrName),
+            agent: Agent::with_parts(config(), connector, resolver),
             token: Arc::new(token),
             timeout,
             deadline: None,
@@ -235,11 +237,17 @@ impl Sender {
             Wait::Normal => (patience, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
             Wait::LargeWrite | Wait::Long => (patience, self.timeout.unwrap_or(FULL_SCAN_TIMEOUT)),
         };
+        // One name must not use up a deadline. Its lookup goes on, and serves a later attempt.
+        let resolve = if self.deadline.is_some() {
+            silence
+        } else {
+            patience
+        };
         let request = self.agent.configure_request(request?);
         let request = request
             // A download may take any time, as long as it goes on.
             .timeout_global(self.limit().filter(|_| wait != Wait::Long))
-            .timeout_resolve(Some(patience))
+            .timeout_resolve(Some(resolve))
             .timeout_connect(Some(silence))
             // A write that times out after it has sent something waits once more.
             .timeout_per_write(Some(silence / 2))
@@ -281,6 +289,17 @@ fn precedes_request(error: &ureq::Error) -> bool {
     }
 }
 
+fn silence_on_connection(error: &io::Error) -> SilenceKind {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof
+        | io::ErrorKind::ConnectionReset
+        | io::ErrorKind::ConnectionAborted
+        | io::ErrorKind::BrokenPipe => SilenceKind::Dropped,
+        _ if error.get_ref().is_some_and(|inner| inner.is::<Busy>()) => SilenceKind::Busy,
+        _ => SilenceKind::Other,
+    }
+}
+
 /// Why a node could not be asked.
 fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
     let doubt = if precedes_request(&error) {
@@ -288,7 +307,8 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
     } else {
         Doubt::ThisAttempt
     };
-    let no_answer = |why: &str| Cause::NoAnswer(vec![format!("{endpoint}: {why}")]);
+    let no_answer = |kind, source| Cause::NoAnswer(vec![Silence::new(endpoint, kind, source)]);
+    let timed_out = |kind, text| no_answer(kind, io::Error::new(io::ErrorKind::TimedOut, text));
     let endpoint = endpoint.to_owned();
     let cause = match error {
         ureq::Error::Other(error) => Cause::Trust(error.into()),
@@ -298,11 +318,21 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
         }
         ureq::Error::Io(error) => match tls_error(&error).cloned() {
             Some(source) => Cause::Tls { endpoint, source },
-            None => no_answer(&error.to_string()),
+            None if error.kind() == NOT_CONNECTED => {
+                let original = error.downcast().unwrap_or_else(|error| error);
+                no_answer(SilenceKind::NotConnected, original)
+            }
+            None => no_answer(silence_on_connection(&error), error),
         },
-        ureq::Error::Timeout(Timeout::Resolve) => no_answer("its name is not resolved in time"),
-        ureq::Error::Timeout(_) => no_answer("no answer in time"),
-        error => no_answer(&error.to_string()),
+        ureq::Error::Timeout(Timeout::Resolve) => timed_out(
+            SilenceKind::NotConnected,
+            "its name is not resolved in time",
+        ),
+        ureq::Error::Timeout(Timeout::Connect) => {
+            timed_out(SilenceKind::NotConnected, "no answer in time")
+        }
+        ureq::Error::Timeout(_) => timed_out(SilenceKind::TimedOut, "no answer in time"),
+        error => no_answer(SilenceKind::Other, io::Error::other(error)),
     };
     Error::new(cause).with_doubt(doubt)
 }
