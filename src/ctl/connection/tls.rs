@@ -299,7 +299,7 @@ pub(super) fn explain_error(error: &rustls::Error) -> String {
             time,
             not_before,
         }) => explain_validity(NOT_VALID_YET, *not_before, *time),
-        rustls::Error::InvalidCertificate(why) if why.to_string().contains("CaUsedAsEndEntity") => {
+        rustls::Error::InvalidCertificate(CertificateError::Other(other)) if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {
             "presents a CA certificate as its own; give the node a certificate with \
              basicConstraints = CA:false"
                 .to_owned()
