@@ -1,8 +1,9 @@
-"""A client for the Aspen key-value store. Begin with `Client`.
+"""A client for the Aspen key-value store. Begin with `Client` or `AsyncClient`.
 
 Only the names below are public.
 """
 
+from ._async_client import AsyncClient
 from ._batch import Batch
 from ._client import Client
 from ._errors import (
@@ -15,12 +16,16 @@ from ._errors import (
     Unavailable,
 )
 from ._listing import Snapshot
-from ._lock import Lock
-from ._mirror import Mirror
-from ._watch import Watch, Write
+from ._lock import AsyncLock, Lock
+from ._mirror import AsyncMirror, Mirror
+from ._watch import AsyncWatch, Watch, Write
 
 __all__ = [
     "AspenError",
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncMirror",
+    "AsyncWatch",
     "Batch",
     "Client",
     "Conflict",

@@ -18,5 +18,12 @@ class Deadline:
     def left(self) -> float:
         return max(self._at - now(), 0)
 
+    def limit(self, seconds: float) -> float:
+        """At most `seconds` for the next operation, and never 0."""
+        left = self.left()
+        if left == 0:
+            raise TimeoutError("timed out")
+        return min(seconds, left)
+
     def has_passed(self) -> bool:
         return now() >= self._at

@@ -3,20 +3,23 @@
 A round tries each node once, beginning with the one that responded last. Rounds are
 repeated until the deadline, unless the nodes refuse the request for good. All attempts
 of a write have the same Idempotency-Key, so the write is applied at most once.
+
+The rules of this library are coroutines that wait only through a `Cluster`. So they are
+the same for `Client`, whose cluster blocks, and for `AsyncClient`, whose cluster awaits.
 """
 
+import copy
 import json
-import ssl
-import time
 import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
-from http.client import BadStatusLine, HTTPException
 from typing import Any
 
 from ._clock import Deadline
 from ._endpoint import Endpoint, RawResponse, Request
 from ._errors import AspenError, Conflict, Denied, HistoryGone, Refused, Unavailable
-from ._settings import Token
+from ._settings import Settings
 
 # Seconds for which a node may be silent before the next one is tried. This doubles
 # after a round with a timeout, because the whole cluster may be slow.
@@ -26,9 +29,11 @@ PAUSE = 0.25
 # A large write gets the time that it needs on a link of 2 Mbit/s. A retry would only
 # queue behind it.
 SLOW_LINK_BYTES_PER_SECOND = 250_000
-# How a wrong scheme shows: OpenSSL's reasons, and the first bytes of a response.
-NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-TLS_ALERT = "\x15\x03"
+# Seconds for which a cancelled or interrupted call waits for its cleanup.
+CLEANUP_WAIT = 1
+
+Work = Callable[[], Coroutine[Any, Any, object]]
+OnFailure = Callable[[AspenError], None]
 
 
 @dataclass(frozen=True)
@@ -37,31 +42,94 @@ class Response:
     index: int  # the Aspen-Index header of a read
 
 
-class Cluster:
-    def __init__(
-        self, endpoints: list[Endpoint], token: Token | None, timeout: float
-    ) -> None:
-        self.endpoints = endpoints
-        self.timeout = timeout
-        self._token = token
+class Flag(ABC):
+    """An event that is set at most once."""
+
+    @abstractmethod
+    def set(self) -> None: ...
+
+    @abstractmethod
+    def is_set(self) -> bool: ...
+
+    @abstractmethod
+    async def wait(self, seconds: float) -> None: ...
+
+
+class Job:
+    """Work in the background. A thread cannot be cancelled, so work checks a flag too."""
+
+    def cancel(self) -> None:
+        pass
+
+    def was_interrupted(self) -> bool:
+        return False
+
+
+class Cluster(ABC):
+    def __init__(self, settings: Settings) -> None:
+        self.endpoints = [Endpoint(url, settings.tls) for url in settings.urls]
+        self.timeout = settings.timeout
+        self._token = settings.token
         self._preferred = 0
+
+    @abstractmethod
+    async def exchange(
+        self,
+        endpoint: Endpoint,
+        request: Request,
+        deadline: Deadline,
+        patience: float,
+        wait: float,
+    ) -> RawResponse:
+        """Sends a request once, or raises AspenError.
+
+        Connecting may take `patience`, and the node may be silent for `wait` more.
+        """
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    def flag(self) -> Flag: ...
+
+    @abstractmethod
+    def start(self, work: Work, name: str) -> Job: ...
+
+    @abstractmethod
+    async def clean_up(self, work: Work) -> None:
+        """Starts `work` in the background, and waits for it up to `CLEANUP_WAIT`."""
 
     def deadline(self) -> Deadline:
         return Deadline(self.timeout)
 
-    def request(
+    async def call(
         self,
         method: str,
         target: str,
         body: object = None,
+        on_failure: OnFailure | None = None,
+    ) -> Response:
+        """An ordinary request. Unlike a poll or a renewal, it may have to queue."""
+        return await self.send(encode(method, target, body), on_failure=on_failure)
+
+    async def send(
+        self,
+        request: Request,
         *,
         deadline: Deadline | None = None,
         patience: float = PATIENCE,
         wait: float = 0,
+        on_failure: OnFailure | None = None,
     ) -> Response:
-        """`wait` is how long a healthy node may hold its response back."""
-        request = _encode(method, target, body)
+        """`wait` is how long a healthy node may hold its response back.
+
+        `on_failure` gets the error of each round that is followed by another one.
+        """
         deadline = deadline or Deadline(self.timeout + wait)
+        # A hung node must leave time for the others. A single endpoint may be a load
+        # balancer, which sends the next attempt to another node.
+        seconds = min(self.timeout, deadline.left())
+        patience = min(patience, seconds / max(len(self.endpoints), 2))
         wait += len(request.body) / SLOW_LINK_BYTES_PER_SECOND
         is_in_doubt = False
         failures: dict[Endpoint, AspenError] = {}
@@ -70,11 +138,13 @@ class Cluster:
             for endpoint in self.endpoints[first:] + self.endpoints[:first]:
                 number = self.endpoints.index(endpoint)
                 try:
-                    response = self._ask(endpoint, request, deadline, patience, wait)
+                    response = await self._ask(
+                        endpoint, request, deadline, patience, wait
+                    )
                 except Conflict:
                     raise  # The cluster has decided, for the earlier attempts too.
                 except AspenError as error:
-                    is_in_doubt |= error.may_have_happened and method != "GET"
+                    is_in_doubt |= error.may_have_happened and request.method != "GET"
                     if _is_same_on_every_node(error):
                         error.may_have_happened = is_in_doubt
                         raise
@@ -94,9 +164,11 @@ class Cluster:
                 raise _combine(errors, is_in_doubt)
             if any(isinstance(error.__cause__, TimeoutError) for error in errors):
                 patience *= 2
-            time.sleep(PAUSE)
+            if on_failure:
+                on_failure(_combine(errors, is_in_doubt))
+            await self.sleep(PAUSE)
 
-    def _ask(
+    async def _ask(
         self,
         endpoint: Endpoint,
         request: Request,
@@ -105,21 +177,24 @@ class Cluster:
         wait: float,
     ) -> Response:
         """Sends the request with the token, and again if that has been rotated."""
-        if self._token is None:
-            return _attempt(endpoint, request, deadline, patience, wait)
         while True:
-            token = self._token.value
-            headers = request.headers | {"Authorization": f"Bearer {token}"}
-            signed = replace(request, headers=headers)
+            token = self._token.value if self._token else None
+            signed = request
+            if token:
+                headers = request.headers | {"Authorization": f"Bearer {token}"}
+                signed = replace(request, headers=headers)
             try:
-                return _attempt(endpoint, signed, deadline, patience, wait)
+                raw = await self.exchange(endpoint, signed, deadline, patience, wait)
+                return _decode(endpoint.url, request, raw)
             except Denied:
+                if self._token is None:
+                    raise
                 self._token.reload()
                 if self._token.value == token:
                     raise
 
 
-def _encode(method: str, target: str, body: object) -> Request:
+def encode(method: str, target: str, body: object = None) -> Request:
     headers = {}
     payload = b""
     if method != "GET":
@@ -129,39 +204,6 @@ def _encode(method: str, target: str, body: object) -> Request:
         headers["Content-Type"] = "application/json"
         headers["Content-Length"] = str(len(payload))
     return Request(method, target, headers, payload)
-
-
-def _attempt(
-    endpoint: Endpoint,
-    request: Request,
-    deadline: Deadline,
-    patience: float,
-    wait: float,
-) -> Response:
-    def limit(seconds: float) -> float:
-        left = deadline.left()
-        if left == 0:
-            raise TimeoutError("timed out")
-        return min(seconds, left)
-
-    try:
-        connection = endpoint.connect(limit(patience))
-    except ssl.SSLCertVerificationError as cause:
-        advice = "check the host name, and give the cluster's CA as cacert"
-        raise Refused(f"{endpoint.url}: {cause.verify_message}; {advice}") from cause
-    except OSError as cause:
-        if isinstance(cause, ssl.SSLError) and cause.reason in NOT_TLS:
-            raise Refused(f"{endpoint.url} has no TLS; use http://") from cause
-        raise Unavailable(f"{endpoint.url}: {cause}") from cause
-    try:
-        raw = endpoint.exchange(connection, request, lambda: limit(patience + wait))
-    except (OSError, HTTPException) as cause:
-        if isinstance(cause, BadStatusLine) and str(cause).startswith(TLS_ALERT):
-            raise Refused(f"{endpoint.url} requires TLS; use https://") from cause
-        error = Unavailable(f"{endpoint.url}: {cause!r}")
-        error.may_have_happened = True
-        raise error from cause
-    return _decode(endpoint.url, request, raw)
 
 
 def _decode(url: str, request: Request, raw: RawResponse) -> Response:
@@ -205,6 +247,8 @@ def _is_from_aspen(request: Request, raw: RawResponse, body: object) -> bool:
         return False
     if request.method == "GET" and request.target.startswith("/api/kv"):
         return raw.index is not None
+    if request.target.startswith("/api/watch"):
+        return "index" in body and "changes" in body
     return "index" in body or "count" in body
 
 
@@ -222,7 +266,9 @@ def _may_be_temporary(errors: list[AspenError]) -> bool:
 def _combine(errors: list[AspenError], is_in_doubt: bool) -> AspenError:
     """The most specific error, with the messages of the unavailable nodes."""
     errors.sort(key=lambda error: (isinstance(error, Unavailable), error.code is None))
-    combined = errors[0]
+    # The next round may combine the same errors again.
+    combined = copy.copy(errors[0])
+    combined.__cause__ = errors[0].__cause__
     others = [error for error in errors[1:] if isinstance(error, Unavailable)]
     combined.args = ("; ".join(error.args[0] for error in [combined, *others]),)
     combined.may_have_happened = is_in_doubt

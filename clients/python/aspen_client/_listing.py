@@ -1,12 +1,11 @@
 """Reads one key, or all keys with a prefix."""
 
-import time
 from collections.abc import Iterator, Mapping
 from urllib.parse import quote, urlencode
 
-from ._cluster import Cluster, Response
+from ._cluster import PAUSE, Cluster, OnFailure, Response
 from ._errors import HistoryGone
-from ._watch import Watch
+from ._watch import Cursor
 
 # The most that a node allows.
 PAGE_PAIRS = 1000
@@ -39,49 +38,67 @@ class Snapshot(Mapping[str, str]):
         return f"Snapshot({dict(self)!r}, index={self.index})"
 
 
+def text(key: object) -> str:
+    """In a URL, None would silently become the text "None"."""
+    if not isinstance(key, str):
+        raise TypeError(f"a key or a prefix must be a str, not {key!r}")
+    return key
+
+
 def key_path(key: str) -> str:
-    if not key:
+    if not text(key):
         raise ValueError("a key must not be empty")
     # Slashes are escaped too, so that no proxy resolves "a/../b" or "a//b".
     return "/api/kv/" + quote(key, safe="")
 
 
-def pages(cluster: Cluster, prefix: str) -> Iterator[Response]:
-    query = {"prefix": prefix, "limit": PAGE_PAIRS}
-    while True:
-        page = cluster.request("GET", "/api/kv?" + urlencode(query))
-        yield page
-        if page.body["next"] is None:
-            return
-        query["after"] = page.body["next"]
+async def page(
+    cluster: Cluster,
+    prefix: str,
+    after: str | None,
+    on_failure: OnFailure | None = None,
+) -> Response:
+    query = {"prefix": text(prefix), "limit": PAGE_PAIRS}
+    if after is not None:
+        query["after"] = after
+    return await cluster.call("GET", "/api/kv?" + urlencode(query), None, on_failure)
 
 
 def pairs(page: Response) -> Iterator[tuple[str, str]]:
     return ((pair["key"], pair["value"]) for pair in page.body["pairs"])
 
 
-def snapshot(cluster: Cluster, prefix: str) -> Snapshot:
+async def snapshot(
+    cluster: Cluster, prefix: str, on_failure: OnFailure | None = None
+) -> Snapshot:
     deadline = cluster.deadline()
     while True:
         try:
-            return _read_and_catch_up(cluster, prefix)
+            return await _read_and_catch_up(cluster, prefix, on_failure)
         except HistoryGone:
-            if deadline.has_passed():
+            if deadline.left() <= PAUSE:
                 raise
+        await cluster.sleep(PAUSE)
 
 
-def _read_and_catch_up(cluster: Cluster, prefix: str) -> Snapshot:
+async def _read_and_catch_up(
+    cluster: Cluster, prefix: str, on_failure: OnFailure | None
+) -> Snapshot:
     """Each page is of its own moment. The writes in between bring all to the last."""
     values: dict[str, str] = {}
     indexes = []
-    for page in pages(cluster, prefix):
-        values.update(pairs(page))
-        indexes.append(page.index)
-    watch = Watch(cluster, {"prefix": prefix}, min(indexes))
+    after = None
+    while True:
+        response = await page(cluster, prefix, after, on_failure)
+        values.update(pairs(response))
+        indexes.append(response.index)
+        if (after := response.body["next"]) is None:
+            break
+    cursor = Cursor(cluster, {"prefix": prefix}, min(indexes))
     deadline = cluster.deadline()
-    while (reached := watch._after) < max(indexes):
-        for write in watch._fetch(0, deadline):
+    while (reached := cursor.after) < max(indexes):
+        for write in await cursor.fetch(0, deadline, on_failure):
             write._apply_to(values)
-        if watch._after == reached:
-            time.sleep(CATCH_UP_PAUSE)
+        if cursor.after == reached:
+            await cluster.sleep(CATCH_UP_PAUSE)
     return Snapshot(values, reached)

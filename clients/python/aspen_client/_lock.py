@@ -7,20 +7,28 @@ of a loss. A lock that was lost stays lost, even if a late renewal succeeds.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import os
 import socket
 import threading
 import uuid
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import TYPE_CHECKING
 
 from ._batch import Batch
+from ._blocking import run
 from ._clock import Deadline, now
-from ._cluster import PATIENCE, PAUSE, Cluster
+from ._cluster import PATIENCE, PAUSE, Cluster, Job, encode
+from ._endpoint import Request
 from ._errors import AspenError, Conflict, HistoryGone, LockLost
 from ._listing import key_path
-from ._watch import POLL_SECONDS, Watch
+from ._process import this_process
+from ._watch import POLL_SECONDS, Cursor
+
+if TYPE_CHECKING:
+    from ._asyncio import AsyncCluster
 
 # Fractions of the TTL. The last quarter is the holder's time to stop its work.
 RENEW_AFTER = 0.2
@@ -33,85 +41,104 @@ CLOCK_CHECK = 1
 log = logging.getLogger("aspen_client")
 
 
-class Lock(AbstractContextManager["Lock"]):
-    """A held lock, which renews itself until it is released or lost.
-
-    Leaving its `with` block releases the lock, and raises `LockLost` if the lock was
-    lost within the block.
-
-    fencing_token: larger than that of every earlier holder.
-    """
-
-    key: str
-    fencing_token: int
+class Lease:
+    """One acquisition. In a forked child it is not held, and touches nothing."""
 
     def __init__(self, cluster: Cluster, key: str, ttl: int) -> None:
-        """Raises Conflict if someone else holds the lock."""
         self.key = key
+        self.fencing_token = 0
         self._cluster = cluster
         self._ttl = ttl
         self._holder = f"{socket.gethostname()} {os.getpid()} {uuid.uuid4()}"
+        self._process = this_process()
         self._mutex = threading.RLock()
-        self._ended = threading.Event()
+        self._ended = cluster.flag()
+        self._jobs: list[Job] = []
         self._loss: str | None = None
         self._is_released = False
-
-        deadline = cluster.deadline()
         self._sent_at = now()
-        self.fencing_token = self._write(None, deadline)
-        # After a slow response, too little is left of the TTL to begin any work.
-        while self._seconds_until(LOST_AFTER / 2) <= 0:
-            self._sent_at = now()
-            self._write(self._holder, deadline)
-        for work in (self._keep_renewing, self._watch_key):
-            threading.Thread(target=work, name="aspen-lock", daemon=True).start()
+
+    async def take(self) -> None:
+        """Raises Conflict if someone else holds the lock."""
+        deadline = self._cluster.deadline()
+        claim = self._put(None)
+        try:
+            self.fencing_token = await self._write(claim, deadline)
+            # After a slow response, too little is left of the TTL to begin any work.
+            while self._seconds_until(LOST_AFTER / 2) <= 0:
+                self._sent_at = now()
+                await self._write(self._put(self._holder), deadline)
+            for work in (self._keep_renewing, self._watch_key):
+                self._jobs.append(self._cluster.start(work, "aspen-lock"))
+        except (AspenError, GeneratorExit):
+            raise
+        except BaseException:  # A cancellation, or an exception from a signal handler.
+            self.stop()
+            await self._cluster.clean_up(lambda: self._withdraw(claim))
+            raise
+
+    async def _withdraw(self, claim: Request) -> None:
+        """The claim may still be on its way, and could land after a plain delete.
+
+        Once a repetition has a result, its idempotency key keeps it from doing that.
+        """
+        try:
+            await self._write(claim, self._cluster.deadline())
+        except Conflict:
+            return
+        except AspenError:
+            pass
+        await self.delete_key()
 
     def is_held(self) -> bool:
-        """Turns False at least a quarter of the TTL before the key can expire."""
+        if self._is_inherited():
+            return False
         with self._mutex:
             if self._seconds_until(LOST_AFTER) <= 0:
                 self._end("no renewal was acknowledged in time")
             return not self._ended.is_set()
 
-    def wait_lost(self, wait: float | None = None) -> bool:
-        """Waits up to `wait` seconds, and says whether the lock is lost or released."""
+    async def wait_lost(self, wait: float | None) -> bool:
         end = Deadline(math.inf if wait is None else wait)
         while self.is_held():
             if end.has_passed():
                 return False
-            self._ended.wait(
+            await self._ended.wait(
                 min(end.left(), self._seconds_until(LOST_AFTER), CLOCK_CHECK)
             )
         return True
 
-    def commit(self, batch: Batch) -> int:
-        """Like `Client.commit`, but only while the cluster sees this lock as held."""
+    async def commit(self, batch: Batch) -> int:
         if not self.is_held():
             raise self._lost()
         # The caller must be free to stop its work when the lock is lost.
         seconds = min(self._cluster.timeout, self._seconds_until(LOST_AFTER))
         try:
-            return self._commit(batch, Deadline(seconds))
+            return await self._commit(batch, Deadline(seconds))
         except Conflict as conflict:
             if conflict.key != self.key or conflict.current == self._holder:
                 raise
             self._end_as_taken()
             raise self._lost() from conflict
 
-    def release(self) -> bool:
-        """Deletes the key if it is still this holder's, and says whether it did.
-
-        If no node responds, this logs a warning, and the key expires by itself.
-        """
+    def stop(self) -> bool:
+        """Stops the renewals, and says whether the caller is to delete the key."""
+        if self._is_inherited():
+            return False
         with self._mutex:
             if self._is_released:
                 return False
             self._is_released = True
             if self.is_held():
                 self._end(None)
+        for job in self._jobs:
+            job.cancel()
+        return True
+
+    async def delete_key(self) -> bool:
         seconds = min(self._cluster.timeout, max(self._seconds_until(1), PATIENCE))
         try:
-            self._commit(Batch().delete(self.key), Deadline(seconds))
+            await self._commit(Batch().delete(self.key), Deadline(seconds))
         except Conflict:
             # Later than that, the key may have expired after the work had ended.
             if self._seconds_until(1) > 0:
@@ -122,10 +149,12 @@ class Lock(AbstractContextManager["Lock"]):
             return False
         return True
 
-    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
-        self.release()
-        if self._loss and kind is None:
+    def raise_if_lost(self) -> None:
+        if self._loss and not self._is_inherited():
             raise self._lost()
+
+    def _is_inherited(self) -> bool:
+        return self._process != this_process()
 
     def _seconds_until(self, fraction: float) -> float:
         return self._sent_at + fraction * self._ttl - now()
@@ -141,74 +170,181 @@ class Lock(AbstractContextManager["Lock"]):
 
     def _lost(self) -> LockLost:
         reason = self._loss or "it was released"
+        if self._is_inherited():
+            reason = "it stays with the process that took it before the fork"
         return LockLost(f"the lock {self.key!r} is no longer held: {reason}")
 
-    def _write(self, expect: str | None, deadline: Deadline) -> int:
+    def _put(self, expect: str | None) -> Request:
         body = {"value": self._holder, "ttl": self._ttl, "expect": expect}
+        return encode("PUT", key_path(self.key), body)
+
+    async def _write(self, put: Request, deadline: Deadline) -> int:
         patience = min(PATIENCE, NODE_PATIENCE * self._ttl)
-        response = self._cluster.request(
-            "PUT", key_path(self.key), body, deadline=deadline, patience=patience
-        )
+        response = await self._cluster.send(put, deadline=deadline, patience=patience)
         return int(response.body["index"])
 
-    def _commit(self, batch: Batch, deadline: Deadline) -> int:
+    async def _commit(self, batch: Batch, deadline: Deadline) -> int:
         body = batch._body()
         # A conflict names the first condition that fails.
         body["expect"] = [{"key": self.key, "value": self._holder}, *body["expect"]]
-        response = self._cluster.request("POST", "/api/kv", body, deadline=deadline)
+        request = encode("POST", "/api/kv", body)
+        response = await self._cluster.send(request, deadline=deadline)
         return int(response.body["index"])
 
-    def _keep_renewing(self) -> None:
-        while not self.wait_lost(self._seconds_until(RENEW_AFTER)):
+    async def _keep_renewing(self) -> None:
+        while self.is_held():
+            if (until_due := self._seconds_until(RENEW_AFTER)) > 0:
+                await self._ended.wait(min(until_due, CLOCK_CHECK))
+                continue
             sent_at = now()
+            deadline = Deadline(self._seconds_until(LOST_AFTER))
             try:
-                self._write(self._holder, Deadline(self._seconds_until(LOST_AFTER)))
+                await self._write(self._put(self._holder), deadline)
             except Conflict:
                 self._end_as_taken()
             except AspenError as error:
                 log.warning("cannot renew %r: %s", self.key, error)
-                self._ended.wait(max(PAUSE, NODE_PATIENCE * self._ttl))
+                await self._ended.wait(max(PAUSE, NODE_PATIENCE * self._ttl))
             else:
                 with self._mutex:
                     if self.is_held():
                         self._sent_at = sent_at
 
-    def _watch_key(self) -> None:
+    async def _watch_key(self) -> None:
         """Notices a deleted or overwritten key sooner than the next renewal would."""
         after: int | None = self.fencing_token
         while self.is_held():
             try:
-                watch = Watch(self._cluster, {"key": self.key}, after)
+                if after is None:
+                    # The watch has missed changes, as after a restore.
+                    read = await self._cluster.call("GET", key_path(self.key))
+                    after = read.index
+                    if read.body.get("value") != self._holder:
+                        self._end_as_taken()
+                cursor = Cursor(self._cluster, {"key": self.key}, after)
                 while self.is_held():
-                    write = watch.poll(POLL_SECONDS)
+                    write = await cursor.poll(POLL_SECONDS)
                     if write and write.changes[self.key] != self._holder:
                         self._end_as_taken()
             except AspenError:
                 after = None
-                self._ended.wait(RENEW_AFTER * self._ttl)
+                await self._ended.wait(PAUSE)
 
 
-def acquire(cluster: Cluster, key: str, ttl: int, wait: float) -> Lock:
+class BaseLock:
+    key: str
+    fencing_token: int
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+        self.key = lease.key
+        self.fencing_token = lease.fencing_token
+
+    def is_held(self) -> bool:
+        """Turns False at least a quarter of the TTL before the key can expire."""
+        return self._lease.is_held()
+
+
+class Lock(BaseLock, AbstractContextManager["Lock"]):
+    """A held lock, which renews itself until it is released or lost.
+
+    Leaving its `with` block releases the lock, and raises `LockLost` if the lock was
+    lost within the block. A forked child neither holds the lock nor releases it.
+
+    fencing_token: larger than that of every earlier holder.
+    """
+
+    def wait_lost(self, wait: float | None = None) -> bool:
+        """Waits up to `wait` seconds, and says whether the lock is lost or released."""
+        return run(self._lease.wait_lost(wait))
+
+    def commit(self, batch: Batch) -> int:
+        """Like `Client.commit`, but only while the cluster sees this lock as held."""
+        return run(self._lease.commit(batch))
+
+    def release(self) -> bool:
+        """Deletes the key if it is still this holder's, and says whether it did.
+
+        If no node responds, this logs a warning, and the key expires by itself.
+        """
+        return self._lease.stop() and run(self._lease.delete_key())
+
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        self.release()
+        if kind is None:
+            self._lease.raise_if_lost()
+
+
+class AsyncLock(BaseLock, AbstractAsyncContextManager["AsyncLock"]):
+    """A `Lock` for asyncio. A task renews it, so a blocked event loop can lose it.
+
+    A task that is cancelled within the `async with` block releases the lock. It waits
+    for that up to a second, and then leaves the release to go on in the background.
+    """
+
+    def __init__(self, lease: Lease, cluster: AsyncCluster) -> None:
+        super().__init__(lease)
+        self._cluster = cluster
+
+    async def wait_lost(self, wait: float | None = None) -> bool:
+        """Waits up to `wait` seconds, and says whether the lock is lost or released."""
+        return await self._lease.wait_lost(wait)
+
+    async def commit(self, batch: Batch) -> int:
+        """Like `Client.commit`, but only while the cluster sees this lock as held."""
+        return await self._lease.commit(batch)
+
+    async def release(self) -> bool:
+        """Like `Lock.release`. The release goes on if this call is cancelled."""
+        if not self._lease.stop():
+            return False
+        return await self._cluster.shielded(self._lease.delete_key())
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, *details: object
+    ) -> None:
+        if kind is None or not issubclass(kind, asyncio.CancelledError):
+            await self.release()
+        elif self._lease.stop():
+            await self._cluster.clean_up(self._lease.delete_key)
+        if kind is None:
+            self._lease.raise_if_lost()
+
+
+async def acquire(cluster: Cluster, key: str, ttl: int, wait: float) -> Lease:
     """Raises Conflict if someone else still holds the lock after `wait` seconds."""
     if ttl < 1:
         raise ValueError("the TTL of a lock must be at least 1 second")
     end = Deadline(wait)
     while True:
+        lease = Lease(cluster, key, ttl)
         try:
-            return Lock(cluster, key, ttl)
+            await lease.take()
+            return lease
         except Conflict:
             if end.has_passed():
                 raise
-        with suppress(HistoryGone):
-            _wait_for_vacancy(cluster, key, end)
+        try:
+            await _wait_for_vacancy(cluster, key, end)
+        except (HistoryGone, NoWatch):
+            # Without a watch, the attempts are polls.
+            await cluster.sleep(min(PAUSE, end.left()))
 
 
-def _wait_for_vacancy(cluster: Cluster, key: str, end: Deadline) -> None:
-    read = cluster.request("GET", key_path(key))
+class NoWatch(Exception):
+    """The nodes have no room for another watch."""
+
+
+async def _wait_for_vacancy(cluster: Cluster, key: str, end: Deadline) -> None:
+    def give_up_if_full(error: AspenError) -> None:
+        if error.code == "too_many_watchers":
+            raise NoWatch
+
+    read = await cluster.call("GET", key_path(key))
     if "value" not in read.body:
         return
-    watch = Watch(cluster, {"key": key}, read.index)
+    cursor = Cursor(cluster, {"key": key}, read.index)
     while not end.has_passed():
-        write = watch.poll(end.left())
+        write = await cursor.poll(end.left(), give_up_if_full)
         if write and write.changes[key] is None:
             return

@@ -1,96 +1,309 @@
-"""A local copy of a prefix, which a thread keeps up to date."""
+"""A local copy of a prefix, which a thread or a task keeps up to date.
+
+A fork leaves that thread behind, and the end of an event loop cancels that task. The
+next use of the mirror then starts a successor, which reads the keys again. Where
+a thread is not safe, readers keep the copy up to date themselves.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import threading
-from collections.abc import Iterator
-from contextlib import AbstractContextManager
+import math
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import NoReturn
 
-from ._cluster import Cluster
-from ._errors import AspenError, HistoryGone
+from ._blocking import run
+from ._clock import Deadline
+from ._cluster import Cluster, Job
+from ._errors import AspenError, HistoryGone, Unavailable
 from ._listing import Snapshot, snapshot
-from ._watch import POLL_SECONDS, Watch
+from ._process import Process, this_process, threads_are_safe
+from ._watch import POLL_SECONDS, Cursor
 
 # Seconds between attempts after an error.
 RETRY_PAUSE = 1
+# Seconds for which readers wait for the keys of a successor: enough for two hung nodes.
+CATCH_UP_WAIT = 5
+# Seconds after an error until a reader without a thread is kept waiting again.
+REFRESH_PAUSE = 10
 
 log = logging.getLogger("aspen_client")
 
 
-class Mirror(AbstractContextManager["Mirror"]):
+class Follower:
+    """The copy of one process. Once started, only its job changes `current`."""
+
+    def __init__(self, cluster: Cluster, prefix: str, current: Snapshot) -> None:
+        self._cluster = cluster
+        self._prefix = prefix
+        self._process = this_process()
+        self._job = Job()
+        self._is_started = False
+        self._next_refresh = Deadline(POLL_SECONDS)
+        self._closed = cluster.flag()
+        # Set and replaced at each change, so a waiter takes it before it checks.
+        self._changed = cluster.flag()
+        self._has_warned = False
+        self._successors: dict[Process, Follower] = {}
+        self._catch_up = Deadline(0)
+        self.current = current
+        self.error: AspenError | None = None
+
+    def start(self, *, is_behind: bool = False) -> None:
+        self._is_started = True
+        self._job = self._cluster.start(lambda: self._follow(is_behind), "aspen-mirror")
+
+    def is_running(self) -> bool:
+        if self._process != this_process():
+            return False
+        return self._is_started and not self._job.was_interrupted()
+
+    async def refresh(self) -> None:
+        """Takes the place of a job: reads the keys if that is due, in one round."""
+
+        def give_up(error: AspenError) -> NoReturn:
+            raise error
+
+        if self._next_refresh.has_passed():
+            try:
+                latest = await snapshot(self._cluster, self._prefix, give_up)
+                self._publish(self._unless_same(latest))
+                self._next_refresh = Deadline(POLL_SECONDS)
+            except AspenError as error:
+                self._report(error)
+                self._next_refresh = Deadline(REFRESH_PAUSE)
+
+    def successor(self) -> Follower:
+        new = Follower(self._cluster, self._prefix, self.current)
+        new._is_started = True  # Other threads may get it before its job begins.
+        new.error = not_caught_up()
+        new._catch_up = Deadline(CATCH_UP_WAIT)
+        # `setdefault` is atomic, so threads agree without a mutex that a fork may hold.
+        successor = self._successors.setdefault(this_process(), new)
+        if successor is new:
+            new.start(is_behind=True)
+        return successor
+
+    def close(self) -> None:
+        if self.is_running():
+            self._closed.set()
+            self._job.cancel()
+            self._wake()
+
+    async def wait_caught_up(self) -> None:
+        """Waits until a successor has read the keys, or has failed to."""
+        while True:
+            changed = self._changed
+            if self._catch_up.has_passed() or self._closed.is_set():
+                return
+            await changed.wait(self._catch_up.left())
+
+    async def wait_changed(self, seen: Snapshot, wait: float | None) -> bool:
+        end = Deadline(math.inf if wait is None else wait)
+        while True:
+            changed = self._changed
+            if self.current is not seen or self._closed.is_set() or end.has_passed():
+                return self.current is not seen
+            await changed.wait(end.left())
+
+    async def _follow(self, is_behind: bool) -> None:
+        cursor = None if is_behind else self._cursor_at(self.current)
+        while not self._closed.is_set():
+            try:
+                if cursor is None:
+                    latest = await snapshot(self._cluster, self._prefix, self._report)
+                    cursor = self._cursor_at(latest)
+                    if is_behind:
+                        latest = self._unless_same(latest)
+                    is_behind = False
+                else:
+                    latest = await self._with_next_writes(cursor)
+                self._publish(latest)
+            except AspenError as error:
+                if cursor and isinstance(error, HistoryGone):
+                    cursor = None
+                else:
+                    self._report(error)
+                    await self._closed.wait(RETRY_PAUSE)
+
+    def _unless_same(self, latest: Snapshot) -> Snapshot:
+        """Reading the keys again is no change."""
+        return self.current if latest._values == self.current._values else latest
+
+    def _cursor_at(self, keys: Snapshot) -> Cursor:
+        return Cursor(self._cluster, {"prefix": self._prefix}, keys.index)
+
+    async def _with_next_writes(self, cursor: Cursor) -> Snapshot:
+        wait = 0 if self.error else POLL_SECONDS
+        writes = await cursor.fetch(wait, on_failure=self._report)
+        if not writes:
+            return self.current
+        values = self.current._values.copy()
+        for write in writes:
+            write._apply_to(values)
+        return Snapshot(values, writes[-1].index)
+
+    def _publish(self, latest: Snapshot) -> None:
+        if not self._closed.is_set():
+            self.current = latest
+            self.error = None
+            self._has_warned = False
+            self._end_catch_up()
+
+    def _report(self, error: AspenError) -> None:
+        if not self._has_warned and not self._closed.is_set():
+            log.warning("cannot follow %r: %s", self._prefix, error)
+        self._has_warned = True
+        self.error = error
+        self._end_catch_up()
+
+    def _end_catch_up(self) -> None:
+        self._catch_up = Deadline(0)
+        self._wake()
+
+    def _wake(self) -> None:
+        changed = self._changed
+        self._changed = self._cluster.flag()
+        changed.set()
+
+
+def not_caught_up() -> AspenError:
+    return Unavailable("the mirror has not caught up in this process or event loop")
+
+
+class BaseMirror:
+    def __init__(self, cluster: Cluster, prefix: str, current: Snapshot) -> None:
+        self._is_closed = False
+        self._follower = Follower(cluster, prefix, current)
+        if threads_are_safe():
+            self._follower.start()
+
+    def _running_follower(self) -> Follower:
+        follower = self._follower
+        while not self._is_closed and not follower.is_running():
+            follower = self._follower = follower.successor()
+        return follower
+
+    async def _caught_up_follower(self) -> Follower:
+        follower = self._running_follower()
+        if not self._is_closed:
+            await follower.wait_caught_up()
+        return follower
+
+    async def _wait_changed(self, seen: Snapshot, wait: float | None) -> bool:
+        follower = self._running_follower()
+        if self._is_closed:
+            return follower.current is not seen
+        return await follower.wait_changed(seen, wait)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._follower.close()
+
+
+class Mirror(BaseMirror, AbstractContextManager["Mirror"]):
     """A local copy of the keys with a prefix. It never shows half of a batch.
 
     In an outage, the mirror keeps its last keys, logs a warning and keeps trying.
     Iterating yields the current keys, and then the latest ones after each change.
 
-    current: the latest keys. Reading this makes no request.
-    error: why `current` may be out of date, or None while the mirror follows.
+    After a fork, the first use in the child waits up to 5 seconds for the present keys.
     """
 
-    current: Snapshot
-    error: AspenError | None
+    @property
+    def current(self) -> Snapshot:
+        """The latest keys. Reading this makes no request."""
+        return self._follower_for_reading().current
 
-    def __init__(self, cluster: Cluster, prefix: str) -> None:
-        self._cluster = cluster
-        self._prefix = prefix
-        self._changed = threading.Condition()
-        self._closed = threading.Event()
-        self.current = snapshot(cluster, prefix)
-        self.error = None
-        threading.Thread(target=self._follow, name="aspen-mirror", daemon=True).start()
+    @property
+    def error(self) -> AspenError | None:
+        """Why `current` may be out of date, or None while the mirror follows.
+
+        This is set as soon as every endpoint has failed once.
+        """
+        return self._follower_for_reading().error
+
+    def _follower_for_reading(self) -> Follower:
+        follower = self._follower
+        if self._is_closed or follower.is_running() or threads_are_safe():
+            return run(self._caught_up_follower())
+        run(follower.refresh())
+        return follower
 
     def wait_changed(self, seen: Snapshot, wait: float | None = None) -> bool:
         """Waits up to `wait` seconds, and says whether `current` is newer than `seen`."""
-        with self._changed:
-            self._changed.wait_for(
-                lambda: self.current is not seen or self._closed.is_set(), wait
-            )
-            return self.current is not seen
+        return run(self._wait_changed(seen, wait))
 
     def __iter__(self) -> Iterator[Snapshot]:
-        while not self._closed.is_set():
+        while not self._is_closed:
             seen = self.current
             yield seen
             self.wait_changed(seen)
 
     def close(self) -> None:
         """Stops following, and ends all iterations."""
-        with self._changed:
-            self._closed.set()
-            self._changed.notify_all()
+        self._close()
 
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _follow(self) -> None:
-        watch = self._watch()
-        while not self._closed.is_set():
-            try:
-                try:
-                    self._apply_next_writes(watch)
-                except HistoryGone:
-                    self._publish(snapshot(self._cluster, self._prefix))
-                    watch = self._watch()
-                self.error = None
-            except AspenError as error:
-                if self.error is None and not self._closed.is_set():
-                    log.warning("cannot follow %r: %s", self._prefix, error)
-                self.error = error
-                self._closed.wait(RETRY_PAUSE)
 
-    def _watch(self) -> Watch:
-        return Watch(self._cluster, {"prefix": self._prefix}, self.current.index)
+class AsyncMirror(BaseMirror, AbstractAsyncContextManager["AsyncMirror"]):
+    """A `Mirror` for asyncio. Any thread may read `current` and `error`.
 
-    def _apply_next_writes(self, watch: Watch) -> None:
-        if writes := watch._fetch(0 if self.error else POLL_SECONDS):
-            values = self.current._values.copy()
-            for write in writes:
-                write._apply_to(values)
-            self._publish(Snapshot(values, writes[-1].index))
+    After a fork, or in a later event loop, the first use starts following again.
+    Iterating waits for that, but `current` cannot, so `error` is set until then.
+    """
 
-    def _publish(self, latest: Snapshot) -> None:
-        with self._changed:
-            if not self._closed.is_set():
-                self.current = latest
-                self._changed.notify_all()
+    @property
+    def current(self) -> Snapshot:
+        """The latest keys. Reading this makes no request."""
+        return self._follower_for_reading().current
+
+    @property
+    def error(self) -> AspenError | None:
+        """Why `current` may be out of date, or None while the mirror follows."""
+        follower = self._follower_for_reading()
+        if self._is_closed or follower.is_running():
+            return follower.error
+        return not_caught_up()
+
+    def _follower_for_reading(self) -> Follower:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self._follower
+        return self._running_follower()
+
+    async def wait_changed(self, seen: Snapshot, wait: float | None = None) -> bool:
+        """Waits up to `wait` seconds, and says whether `current` is newer than `seen`."""
+        return await self._wait_changed(seen, wait)
+
+    def __aiter__(self) -> AsyncIterator[Snapshot]:
+        return Copies(self)
+
+    async def close(self) -> None:
+        """Stops following, and ends all iterations."""
+        self._close()
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+
+class Copies(AsyncIterator[Snapshot]):
+    """Unlike a generator, this goes on after a wait for its next item was cancelled."""
+
+    def __init__(self, mirror: AsyncMirror) -> None:
+        self._mirror = mirror
+        self._seen: Snapshot | None = None
+
+    async def __anext__(self) -> Snapshot:
+        if self._seen is not None:
+            await self._mirror.wait_changed(self._seen)
+        follower = await self._mirror._caught_up_follower()
+        if self._mirror._is_closed:
+            raise StopAsyncIteration
+        self._seen = follower.current
+        return self._seen

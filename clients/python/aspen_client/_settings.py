@@ -1,15 +1,57 @@
-"""Reads the endpoints and the token, as people type and save them."""
+"""Reads the endpoints, the CA and the token, as people type and save them."""
 
 import codecs
 import ipaddress
+import math
+import os
 import re
+import ssl
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 DEFAULT_PORT = 8080
 VISIBLE_ASCII = re.compile("[!-~]+")
+
+
+@dataclass(frozen=True)
+class Settings:
+    urls: list[SplitResult]
+    tls: ssl.SSLContext | None
+    token: "Token | None"
+    timeout: float
+
+
+def read_settings(
+    endpoints: str | Iterable[str] | None,
+    cacert: str | os.PathLike[str] | None,
+    token: str | None,
+    token_file: str | os.PathLike[str] | None,
+    timeout: float,
+) -> Settings:
+    if token is not None and token_file is not None:
+        raise ValueError("give either token or token_file, not both")
+    if not 0 < timeout < math.inf:
+        raise ValueError("the timeout must be a positive number of seconds")
+    if endpoints is None:
+        endpoints = os.environ.get("ASPENCTL_ENDPOINTS", "").strip() or "127.0.0.1"
+    cacert = cacert or os.environ.get("ASPENCTL_CACERT") or None
+    token_file = token_file or os.environ.get("ASPENCTL_TOKEN_FILE")
+    bearer = None
+    if token is not None:
+        bearer = Token(token)
+    elif token_file:
+        bearer = Token(Path(token_file).absolute())
+    urls = parse_endpoints(endpoints, has_ca=bool(cacert), has_token=bool(bearer))
+    tls = None
+    if any(url.scheme == "https" for url in urls):
+        try:
+            tls = ssl.create_default_context(cafile=cacert)
+        except OSError as error:
+            raise OSError(f"cannot read the CA in {cacert}: {error}") from error
+    return Settings(urls, tls, bearer, timeout)
 
 
 def parse_endpoints(

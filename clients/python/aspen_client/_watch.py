@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from dataclasses import dataclass
 from itertools import groupby
 from urllib.parse import urlencode
 
+from ._blocking import run
 from ._clock import Deadline
-from ._cluster import Cluster
+from ._cluster import Cluster, OnFailure, encode
 from ._errors import HistoryGone, Refused
 
 # Seconds for which a node holds a poll. It is short, so that this client or a proxy
@@ -36,6 +36,68 @@ class Write:
                 values[key] = value
 
 
+class Cursor:
+    """A position in the history. It advances only with a complete response."""
+
+    def __init__(self, cluster: Cluster, keys: dict[str, str], after: int) -> None:
+        self._cluster = cluster
+        self._keys = keys
+        self._pending: deque[Write] = deque()
+        self.after = after
+
+    @classmethod
+    async def open(
+        cls, cluster: Cluster, keys: dict[str, str], after: int | None
+    ) -> Cursor:
+        if after is None:
+            # Fixes the start, so that no write after this call is missed.
+            target = "/api/watch?" + urlencode({**keys, "wait": 0})
+            after = (await cluster.call("GET", target)).body["index"]
+        return cls(cluster, keys, after)
+
+    async def next(self) -> Write:
+        while not self._pending:
+            self._pending.extend(await self.fetch(POLL_SECONDS))
+        return self._pending.popleft()
+
+    async def poll(
+        self, wait: float, on_failure: OnFailure | None = None
+    ) -> Write | None:
+        end = Deadline(wait)
+        while not self._pending:
+            seconds = round(min(end.left(), POLL_SECONDS))
+            if seconds == 0:  # A node waits only for whole seconds.
+                await self._cluster.sleep(end.left())
+            self._pending.extend(await self.fetch(seconds, on_failure=on_failure))
+            if end.has_passed():
+                break
+        return self._pending.popleft() if self._pending else None
+
+    async def fetch(
+        self,
+        wait: int,
+        deadline: Deadline | None = None,
+        on_failure: OnFailure | None = None,
+    ) -> list[Write]:
+        query = urlencode({**self._keys, "after": self.after, "wait": wait})
+        request = encode("GET", "/api/watch?" + query)
+        try:
+            response = await self._cluster.send(
+                request, deadline=deadline, wait=wait, on_failure=on_failure
+            )
+        except Refused as error:
+            if error.code == "bad_request":  # The cluster has no such index.
+                raise HistoryGone(*error.args) from error
+            raise
+        body = response.body
+        writes = [
+            Write(index, {change["key"]: change["value"] for change in changes})
+            for index, changes in groupby(body["changes"], lambda row: row["index"])
+        ]
+        self.after = body["index"]
+        return writes
+
+
 class Watch:
     """An endless iterator of writes, in order and each once. It is for one thread.
 
@@ -43,51 +105,32 @@ class Watch:
     `HistoryGone`, you have to read the keys again, which a `Mirror` does for you.
     """
 
-    def __init__(
-        self, cluster: Cluster, keys: dict[str, str], after: int | None
-    ) -> None:
-        self._cluster = cluster
-        self._keys = keys
-        self._pending: deque[Write] = deque()
-        self._after = 0 if after is None else after
-        if after is None:
-            # Fixes the start, so that no write after this call is missed.
-            target = "/api/watch?" + urlencode({**keys, "wait": 0})
-            self._after = cluster.request("GET", target).body["index"]
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Write:
-        while not self._pending:
-            self._pending.extend(self._fetch(POLL_SECONDS))
-        return self._pending.popleft()
+        return run(self._cursor.next())
 
     def poll(self, wait: float = 0) -> Write | None:
         """Returns the next write, or None if there is none within `wait` seconds."""
-        end = Deadline(wait)
-        while not self._pending:
-            seconds = round(min(end.left(), POLL_SECONDS))
-            if seconds == 0:
-                time.sleep(end.left())  # A node waits only for whole seconds.
-            self._pending.extend(self._fetch(seconds))
-            if end.has_passed():
-                break
-        return self._pending.popleft() if self._pending else None
+        return run(self._cursor.poll(wait))
 
-    def _fetch(self, wait: int, deadline: Deadline | None = None) -> list[Write]:
-        query = urlencode({**self._keys, "after": self._after, "wait": wait})
-        try:
-            body = self._cluster.request(
-                "GET", "/api/watch?" + query, deadline=deadline, wait=wait
-            ).body
-        except Refused as error:
-            if error.code == "bad_request":  # The cluster has no such index.
-                raise HistoryGone(*error.args) from error
-            raise
-        writes = [
-            Write(index, {change["key"]: change["value"] for change in changes})
-            for index, changes in groupby(body["changes"], lambda row: row["index"])
-        ]
-        self._after = body["index"]
-        return writes
+
+class AsyncWatch:
+    """A `Watch` for one task. After a cancelled wait, it goes on and misses nothing."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+
+    def __aiter__(self) -> AsyncWatch:
+        return self
+
+    async def __anext__(self) -> Write:
+        return await self._cursor.next()
+
+    async def poll(self, wait: float = 0) -> Write | None:
+        """Returns the next write, or None if there is none within `wait` seconds."""
+        return await self._cursor.poll(wait)

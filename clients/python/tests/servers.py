@@ -1,13 +1,16 @@
 """A real node, and a proxy that injects faults in front of it."""
 
+import atexit
+import functools
 import http.client
 import http.server
 import os
+import shutil
 import socket
 import subprocess
 import tempfile
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from aspen_client import Client
@@ -15,43 +18,65 @@ from aspen_client import Client
 BUILT_NODE = Path(__file__).parent / "../../../target/debug/aspen-node"
 # Only turns a hang into a failure.
 LONG = 120
+GONE = 410, {}, b'{"error": {"code": "history_gone", "message": "gone"}}'
 
 
 def reserve_address(test):
     """An address that refuses connections until a node listens there."""
+    return _reserve(test.addCleanup)
+
+
+def _reserve(add_cleanup):
     reserved = socket.socket()
-    test.addCleanup(reserved.close)
+    add_cleanup(reserved.close)
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reserved.bind(("127.0.0.1", 0))
     return f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
 class Node:
-    """Runs $NODE_PROGRAM, or the debug build, until the test ends."""
+    """Runs $NODE_PROGRAM, or the debug build, until all tests have ended."""
 
-    def __init__(self, test, token=None):
-        directory = tempfile.TemporaryDirectory()
-        test.addCleanup(directory.cleanup)
-        self.dir = Path(directory.name)
-        self.address = reserve_address(test)
+    def __init__(self, token):
+        cleanups = ExitStack()
+        atexit.register(cleanups.close)
+        # A `TemporaryDirectory` would be removed by a forked child too.
+        self.dir = Path(tempfile.mkdtemp())
+        cleanups.callback(shutil.rmtree, self.dir)
+        self.address = _reserve(cleanups.callback)
         config = f"[http]\nlisten = '{self.address}'\n"
         config += f"token = '{token}'\n" if token else ""
-        config += f"[cluster]\npeer_listen = '{reserve_address(test)}'\n"
+        config += f"[cluster]\npeer_listen = '{_reserve(cleanups.callback)}'\n"
         config += "[log]\nfilter = 'error'\n"
         (self.dir / "config.toml").write_text(config)
-        self.client = Client(self.address, token=token, timeout=LONG)
-        test.addCleanup(self.stop)
+        self.own_client = Client(self.address, token=token, timeout=LONG)
         self.start()
+        cleanups.callback(self.stop)
 
     def start(self):
         program = Path(os.environ.get("NODE_PROGRAM", BUILT_NODE)).resolve()
         command = [program, "--config", "config.toml", "--data-dir", "data"]
         self.process = subprocess.Popen(command, cwd=self.dir, env={})
-        self.client.count()
+        self.own_client.count()
 
     def stop(self):
         self.process.terminate()
         self.process.wait()
+
+
+# Tests share their nodes, because a new node waits 2 s for former members.
+_shared_node = functools.cache(Node)
+
+
+def empty_node(test, token=None):
+    """A running node without keys. Its `client` is of the kind that `test` is for."""
+    node = _shared_node(token)
+    if node.process.poll() is not None:
+        node.start()
+    for key in node.own_client.snapshot():
+        node.own_client.delete(key)
+    node.client = test.connect(node.address, token=token, timeout=LONG)
+    return node
 
 
 class Proxy(http.server.ThreadingHTTPServer):
@@ -66,7 +91,7 @@ class Proxy(http.server.ThreadingHTTPServer):
         self.rule = rule
         self.connections = set()
         self.address = f"127.0.0.1:{self.server_port}"
-        self.client = Client(self.address, timeout=LONG)
+        self.client = test.connect(self.address, timeout=LONG)
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
         test.addCleanup(self.server_close)
         test.addCleanup(self.shutdown)

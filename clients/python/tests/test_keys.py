@@ -1,17 +1,19 @@
 """Settings, keys, and what a call does when a node fails."""
 
 import os
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from unittest import TestCase, mock
+from unittest import mock
 
-from aspen_client import Batch, Client, Conflict, Denied, Refused, Unavailable
-from servers import LONG, Node, Proxy, reserve_address
+from aspen_client import Batch, Conflict, Denied, Refused, Unavailable
+from both_clients import WithAsyncClient, WithClient
+from servers import LONG, Proxy, empty_node, reserve_address
 
 TOKEN = "the-token-of-the-tests"
 
 
-class Settings(TestCase):
+class Settings(WithClient):
     def test_invalid_settings_are_refused_at_once(self):
         for endpoints in [
             "",
@@ -22,32 +24,32 @@ class Settings(TestCase):
             "http://u:p@a",
             "::1",
         ]:
-            self.assertRaises(ValueError, Client, endpoints)
-        self.assertRaises(ValueError, Client, "a", token="two\nlines")
-        self.assertRaises(ValueError, Client, "http://a/api/kv/")
-        self.assertRaises(ValueError, Client, "a", timeout=0)
-        self.assertRaisesRegex(OSError, "no-file", Client, "a", cacert="no-file")
+            self.assertRaises(ValueError, self.connect, endpoints)
+        self.assertRaises(ValueError, self.connect, "a", token="two\nlines")
+        self.assertRaises(ValueError, self.connect, "http://a/api/kv/")
+        self.assertRaises(ValueError, self.connect, "a", timeout=0)
+        self.assertRaisesRegex(OSError, "no-file", self.connect, "a", cacert="no-file")
 
     def test_a_token_leaves_the_machine_unencrypted_only_if_the_url_says_so(self):
-        client = Client("db1, [::1]:81 http://db2:82/", token=TOKEN)
+        client = self.connect("db1, [::1]:81 http://db2:82/", token=TOKEN)
         urls = [endpoint.url for endpoint in client._cluster.endpoints]
         self.assertEqual(urls, ["https://db1:8080", "http://[::1]:81", "http://db2:82"])
 
     def test_the_environment_names_a_token_file_that_is_read_again(self):
-        node = Node(self, TOKEN)
+        node = empty_node(self, TOKEN)
         file = node.dir / "token"
         file.write_text("an-outdated-token\n")
         names = {"ASPENCTL_ENDPOINTS": node.address, "ASPENCTL_TOKEN_FILE": str(file)}
         with mock.patch.dict(os.environ, names):
-            client = Client()
+            client = self.connect()
         self.assertRaises(Denied, client.put, "k", "v" * (8 << 20))
         file.write_text(f"\ufeff{TOKEN}\r\n", encoding="utf-8")
         self.assertIsNone(client.get("k"))
 
 
-class Keys(TestCase):
+class Keys(WithClient):
     def setUp(self):
-        self.node = Node(self)
+        self.node = empty_node(self)
         self.client = self.node.client
 
     def test_any_text_is_a_key_or_a_value(self):
@@ -82,7 +84,7 @@ class Keys(TestCase):
         self.client.put("n", "0", ttl=3600)
         with ThreadPoolExecutor(4) as threads:
             self.assertCountEqual(threads.map(increment, range(40)), range(1, 41))
-        read = self.client._cluster.request("GET", "/api/kv/n")
+        read = self.node.own_client._cluster.request("GET", "/api/kv/n")
         self.assertEqual(read.body["ttl"], 3600)
 
     def test_a_body_over_the_limit_is_refused(self):
@@ -98,7 +100,7 @@ class Keys(TestCase):
         def send_tls_alert(request, forward):
             request.wfile.write(b"\x15\x03\x03\x00\x02\x022")
 
-        with_tls = Client(f"https://{self.node.address}", timeout=LONG)
+        with_tls = self.connect(f"https://{self.node.address}", timeout=LONG)
         self.assertRaisesRegex(Refused, "use http://$", with_tls.put, "k", "v")
         plain = Proxy(self, self.node, send_tls_alert).client
         self.assertRaisesRegex(Refused, "use https://$", plain.put, "k", "v")
@@ -124,14 +126,14 @@ class Keys(TestCase):
         faulty = [Proxy(self, self.node, rule).address for rule in (lose, cut, hang)]
         endpoints = [reserve_address(self), *faulty, self.node.address]
         watch = self.client.watch()
-        index = Client(endpoints, timeout=LONG).put("k", "v", expect=None)
+        index = self.connect(endpoints, timeout=LONG).put("k", "v", expect=None)
         self.assertEqual(next(watch).index, index)
         self.assertIsNone(watch.poll())
 
     def test_an_error_says_whether_the_write_may_have_happened(self):
         def doubt(kind, endpoints, timeout):
             with self.assertRaises(kind) as raised:
-                Client(endpoints, timeout=timeout).put("k", "v")
+                self.connect(endpoints, timeout=timeout).put("k", "v")
             return raised.exception.may_have_happened
 
         silent = Proxy(self, self.node, lambda *_: None).address
@@ -140,8 +142,80 @@ class Keys(TestCase):
         self.assertFalse(doubt(Denied, [denying], LONG))
         self.assertTrue(doubt(Denied, [silent, denying], LONG))
 
+    def test_a_write_is_in_doubt_if_its_node_dies_before_it_responds(self):
+        def die(request, forward):
+            proxy.shutdown()
+            proxy.socket.shutdown(socket.SHUT_RDWR)  # Refuses, but keeps the port.
+
+        proxy = Proxy(self, self.node, die)
+        denying = Proxy(self, self.node, lambda *_: (403, {}, b"")).address
+        with self.assertRaises(Denied) as raised:
+            self.connect([proxy.address, denying], timeout=LONG).put("k", "v")
+        self.assertTrue(raised.exception.may_have_happened)
+
+    @mock.patch("aspen_client._cluster.PATIENCE", LONG)
+    def test_a_hung_node_gets_only_its_share_of_the_time_limit(self):
+        with socket.create_server(("127.0.0.1", 0)) as hung:
+            others = [self.node.address] * (LONG - 1)
+            endpoints = [f"127.0.0.1:{hung.getsockname()[1]}", *others]
+            client = self.connect(endpoints, timeout=LONG)
+            self.assertEqual(client.count(), 0)
+
     def test_the_response_of_another_server_is_not_a_missing_key(self):
         for response in [(404, {}, b"<html>"), (200, {}, b"{}"), (200, {}, b"[1]")]:
             proxy = Proxy(self, self.node, lambda *_, response=response: response)
             self.assertRaises(Refused, proxy.client.get, "k")
             self.assertRaises(Refused, proxy.client.delete, "k")
+
+
+@mock.patch("aspen_client._names.FRESH", 0)
+class Names(WithClient):
+    """Each request needs a new connection. No real lookup is made."""
+
+    def setUp(self):
+        def close_connection(request, forward):
+            return 200, {"Connection": "close"}, b'{"count": 3}'
+
+        self.port = Proxy(self, None, close_connection).server_port
+        self.client = self.connect(f"node.invalid:{self.port}", timeout=LONG)
+        self.ended = threading.Event()
+        self.addCleanup(self.ended.set)
+
+    def dns(self, lookup):
+        return mock.patch("socket.getaddrinfo", side_effect=lookup)
+
+    def succeed(self, *_, **__):
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", 0))]
+
+    def hang(self, *_, **__):
+        self.ended.wait()
+        raise socket.gaierror
+
+    def test_the_last_addresses_are_used_while_lookups_fail_or_hang(self):
+        with self.dns(None) as dns:
+            for dns.side_effect in (self.succeed, socket.gaierror, self.hang):
+                self.assertEqual(self.client.count(), 3)
+
+    def test_a_name_is_looked_up_again_for_a_new_connection(self):
+        looked_up = threading.Semaphore(0)
+        with self.dns(lambda *_, **__: looked_up.release() or self.succeed()):
+            for _ in range(2):
+                self.client.count()
+                self.assertTrue(looked_up.acquire(timeout=LONG))
+
+    def test_a_lookup_that_hangs_leaves_time_for_the_next_endpoint(self):
+        endpoints = [f"{host}:{self.port}" for host in ("node.invalid", "127.0.0.1")]
+        with self.dns(self.hang), mock.patch("aspen_client._cluster.PATIENCE", 0.1):
+            self.assertEqual(self.connect(endpoints, timeout=LONG).count(), 3)
+
+
+class AsyncSettings(WithAsyncClient, Settings):
+    pass
+
+
+class AsyncKeys(WithAsyncClient, Keys):
+    pass
+
+
+class AsyncNames(WithAsyncClient, Names):
+    pass

@@ -2,17 +2,19 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest import TestCase, mock
+from contextlib import suppress
+from unittest import mock
 
-from aspen_client import Batch, Client, Conflict, LockLost, Unavailable
-from servers import LONG, Node, Proxy
+from aspen_client import Batch, Conflict, LockLost, Unavailable
+from both_clients import WithAsyncClient, WithClient
+from servers import GONE, LONG, Proxy, empty_node
 
 TTL = 10_000
 
 
-class Locks(TestCase):
+class Locks(WithClient):
     def setUp(self):
-        self.node = Node(self)
+        self.node = empty_node(self)
         self.client = self.node.client
         self.skipped = 0
         clock = mock.patch(
@@ -60,7 +62,7 @@ class Locks(TestCase):
 
     def test_a_commit_gives_up_when_the_lock_is_about_to_be_lost(self):
         proxy = Proxy(self, self.node)
-        lock = Client(proxy.address, timeout=TTL).lock("l", ttl=TTL)
+        lock = self.connect(proxy.address, timeout=TTL).lock("l", ttl=TTL)
         proxy.rule = lambda *_: None
         self.skipped = 0.75 * TTL - 1
         self.assertRaises((Unavailable, LockLost), lock.commit, Batch().put("k", "v"))
@@ -76,3 +78,27 @@ class Locks(TestCase):
             self.assertTrue(lock.is_held())
             self.assertEqual(next(watch).index, lock.fencing_token)
             self.assertIsNotNone(watch.poll())
+
+    def test_a_lock_is_lost_if_its_key_is_gone_with_the_history(self):
+        def forget_history(request, forward):
+            return GONE if request.path.startswith("/api/watch") else forward()
+
+        lock = Proxy(self, self.node, forget_history).client.lock("l", ttl=TTL)
+        self.client.delete("l")
+        self.assertTrue(lock.wait_lost(LONG))
+
+    def test_a_waiter_polls_if_the_nodes_have_no_room_for_its_watch(self):
+        def refuse_watches(request, forward):
+            if not request.path.startswith("/api/watch"):
+                return forward()
+            with suppress(Conflict):
+                self.client.delete("l", expect="another holder")
+            return 429, {}, b'{"error": {"code": "too_many_watchers", "message": ""}}'
+
+        self.client.put("l", "another holder")
+        with Proxy(self, self.node, refuse_watches).client.lock("l", ttl=TTL) as lock:
+            self.assertTrue(lock.is_held())
+
+
+class AsyncLocks(WithAsyncClient, Locks):
+    pass

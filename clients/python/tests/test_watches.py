@@ -1,17 +1,17 @@
 """Listings, watches and mirrors."""
 
 import threading
-from unittest import TestCase, mock
+import time
+from unittest import mock
 
-from aspen_client import Batch, HistoryGone, Write
-from servers import LONG, Node, Proxy
+from aspen_client import Batch, HistoryGone, Unavailable, Write
+from both_clients import WithAsyncClient, WithClient
+from servers import GONE, LONG, Proxy, empty_node
 
-GONE = 410, {}, b'{"error": {"code": "history_gone", "message": "gone"}}'
 
-
-class Watches(TestCase):
+class Watches(WithClient):
     def setUp(self):
-        self.node = Node(self)
+        self.node = empty_node(self)
         self.client = self.node.client
 
     @mock.patch("aspen_client._listing.PAGE_PAIRS", 1)
@@ -62,3 +62,20 @@ class Watches(TestCase):
             self.client.put("p/new", "2")
             self.assertEqual(next(copies), {"p/new": "2"})
         self.assertEqual(list(copies), [])
+
+    def test_a_mirror_reports_an_outage_long_before_its_time_limit(self):
+        client = self.connect(self.node.address, timeout=100 * LONG)
+        with client.mirror() as mirror, self.assertLogs("aspen_client"):
+            seen = mirror.current
+            self.node.stop()
+            end = time.monotonic() + LONG
+            while mirror.error is None and time.monotonic() < end:
+                time.sleep(0.01)
+            self.assertIsInstance(mirror.error, Unavailable)
+            self.node.start()
+            self.client.put("k", "v")
+            self.assertTrue(mirror.wait_changed(seen, LONG))
+
+
+class AsyncWatches(WithAsyncClient, Watches):
+    pass

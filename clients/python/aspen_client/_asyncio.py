@@ -1,0 +1,192 @@
+"""Runs the library's coroutines with aiohttp and tasks.
+
+Connections and tasks belong to one event loop in one process, and a client may outlive
+both. It leaves alone what it has inherited through a fork, because closing a connection
+would take it out of the parent's event loop too.
+"""
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ._aiohttp import Connection
+from ._clock import Deadline
+from ._cluster import (
+    CLEANUP_WAIT,
+    Cluster,
+    Flag,
+    Job,
+    OnFailure,
+    Response,
+    Work,
+    encode,
+)
+from ._endpoint import Endpoint, RawResponse, Request
+from ._errors import AspenError
+from ._process import Process, this_process
+from ._settings import Settings
+
+# Each request needs a connection, and a program may start thousands of calls at once.
+MAX_CONCURRENT_CALLS = 64
+# For each node. Idle connections count against its `http.max_connections`.
+MAX_IDLE_CONNECTIONS = MAX_CONCURRENT_CALLS
+# Seconds for which closing a client waits for releases: enough to pass one hung node.
+CLOSE_WAIT = 4
+
+T = TypeVar("T")
+Idle = dict[Endpoint, list[Connection]]
+
+# An event loop keeps only weak references to its tasks.
+_jobs: set[asyncio.Task[object]] = set()
+
+
+class TaskFlag(Flag):
+    """Any thread may set it, as one does that finds a lock lost."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def set(self) -> None:
+        self._is_set = True
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._future.get_loop().call_soon_threadsafe(self._future.cancel)
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    async def wait(self, seconds: float) -> None:
+        # Unlike `wait_for` before Python 3.12, this never swallows a cancellation.
+        timeout = None if seconds == math.inf else seconds
+        await asyncio.wait([self._future], timeout=timeout)
+
+
+class TaskJob(Job):
+    def __init__(self, work: Work, name: str) -> None:
+        self._task = asyncio.get_running_loop().create_task(work(), name=name)
+        _jobs.add(self._task)
+        self._task.add_done_callback(_jobs.discard)
+
+    def was_interrupted(self) -> bool:
+        return self._task.done() or self._task.get_loop().is_closed()
+
+    def cancel(self) -> None:
+        if not self.was_interrupted():
+            self._task.cancel()
+
+
+class LoopState:
+    """What a client has in one event loop."""
+
+    def __init__(self) -> None:
+        self.calls = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        self.idle: Idle = defaultdict(list)
+        self.cleanups: set[asyncio.Task[Any]] = set()
+        self.closer = _close_at_shutdown(self.idle)
+
+
+class AsyncCluster(Cluster):
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings)
+        self._loops: dict[tuple[Process, asyncio.AbstractEventLoop], LoopState] = {}
+
+    async def _state(self) -> LoopState:
+        """Never suspends."""
+        key = (this_process(), asyncio.get_running_loop())
+        if key not in self._loops:
+            for process, loop in list(self._loops):
+                if loop.is_closed():
+                    self._loops.pop((process, loop), None)
+            self._loops[key] = LoopState()
+            await anext(self._loops[key].closer)
+        return self._loops[key]
+
+    async def close(self) -> None:
+        state = await self._state()
+        if state.cleanups:
+            await asyncio.wait(state.cleanups, timeout=CLOSE_WAIT)
+        await _close_all(*state.idle.values())
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def flag(self) -> Flag:
+        return TaskFlag()
+
+    def start(self, work: Work, name: str) -> Job:
+        return TaskJob(work, name)
+
+    async def clean_up(self, work: Work) -> None:
+        await asyncio.wait([await self._detach(work())], timeout=CLEANUP_WAIT)
+
+    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
+        """Awaits `work`. If the caller is cancelled, it goes on as a cleanup."""
+        task = await self._detach(work)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            await asyncio.wait([task], timeout=CLEANUP_WAIT)
+            raise
+
+    async def _detach(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        cleanups = (await self._state()).cleanups
+        task = asyncio.create_task(work, name="aspen-cleanup")
+        cleanups.add(task)
+        task.add_done_callback(cleanups.discard)
+        return task
+
+    async def call(
+        self,
+        method: str,
+        target: str,
+        body: object = None,
+        on_failure: OnFailure | None = None,
+    ) -> Response:
+        # Those ahead in the queue have earlier deadlines, so this one holds too.
+        deadline = self.deadline()
+        request = encode(method, target, body)
+        async with (await self._state()).calls:
+            return await self.send(request, deadline=deadline, on_failure=on_failure)
+
+    async def exchange(
+        self,
+        endpoint: Endpoint,
+        request: Request,
+        deadline: Deadline,
+        patience: float,
+        wait: float,
+    ) -> RawResponse:
+        idle = (await self._state()).idle[endpoint]
+        connection = idle.pop() if idle else Connection(endpoint)
+        try:
+            response = await connection.exchange(request, deadline, patience, wait)
+        except AspenError:
+            await connection.close()
+            # Behind a load balancer, these may lead to the same hung node.
+            await _close_all(idle)
+            raise
+        except asyncio.CancelledError:
+            await connection.close()
+            raise
+        if len(idle) < MAX_IDLE_CONNECTIONS:
+            idle.append(connection)
+        else:
+            await connection.close()
+        return response
+
+
+async def _close_at_shutdown(idle: Idle) -> AsyncIterator[None]:
+    """An event loop ends its open generators when it shuts down, or they are dropped."""
+    try:
+        yield
+    finally:
+        await _close_all(*idle.values())
+
+
+async def _close_all(*pools: list[Connection]) -> None:
+    for idle in pools:
+        while idle:
+            await idle.pop().close()

@@ -1,0 +1,163 @@
+"""What only `AsyncClient` has: cancellation, and event loops that end."""
+
+import asyncio
+import inspect
+import subprocess
+import sys
+import threading
+from unittest import IsolatedAsyncioTestCase, mock
+
+import aspen_client
+from aspen_client import AsyncClient, Batch
+from both_clients import WithClient
+from servers import LONG, Proxy, empty_node
+
+TTL = 10_000
+
+
+async def other_tasks_end():
+    while others := asyncio.all_tasks() - {asyncio.current_task()}:
+        _, running = await asyncio.wait(others, timeout=LONG)
+        assert not running, running
+
+
+class Cancellation(WithClient, IsolatedAsyncioTestCase):
+    def setUp(self):
+        self.node = empty_node(self)
+        self.proxy = Proxy(self, self.node)
+        self.client = AsyncClient(self.proxy.address, timeout=LONG)
+        self.addAsyncCleanup(self.client.close)
+
+    def hold_next(self, method):
+        """Returns events: that the request has arrived, may go on, and is done."""
+        arrived, go_on, done = (threading.Event() for _ in range(3))
+        self.addCleanup(go_on.set)
+
+        def rule(request, forward):
+            if request.command != method or arrived.is_set():
+                return forward()
+            arrived.set()
+            go_on.wait()
+            forward()
+            done.set()
+
+        self.proxy.rule = rule
+        return arrived, go_on, done
+
+    async def cancel(self, task):
+        task.cancel()
+        with self.assertRaises(asyncio.CancelledError):
+            await task
+        await other_tasks_end()
+
+    @mock.patch("aspen_client._lock.PATIENCE", LONG)
+    async def test_the_claim_of_a_cancelled_acquisition_cannot_land_later(self):
+        arrived, go_on, done = self.hold_next("PUT")
+        task = asyncio.create_task(self.client.lock("l", ttl=TTL))
+        await asyncio.to_thread(arrived.wait)
+        await self.cancel(task)
+        go_on.set()
+        await asyncio.to_thread(done.wait)
+        self.assertIsNone(await self.client.get("l"))
+
+    async def test_a_waiter_that_has_timed_out_never_takes_the_lock(self):
+        async with self.client.lock("l", ttl=TTL):
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(self.client.lock("l", ttl=TTL), 0.2)
+        await other_tasks_end()
+        self.assertIsNone(await self.client.get("l"))
+
+    async def test_a_holder_releases_its_lock_however_often_it_is_cancelled(self):
+        async def hold():
+            async with self.client.lock("l", ttl=TTL):
+                held.set()
+                await asyncio.sleep(LONG)
+
+        held = asyncio.Event()
+        task = asyncio.create_task(hold())
+        await held.wait()
+        while task.cancel():
+            await asyncio.sleep(0)
+        await other_tasks_end()
+        self.assertIsNone(await self.client.get("l"))
+
+    async def test_a_cancelled_release_goes_on(self):
+        lock = await self.client.lock("l", ttl=TTL)
+        arrived, _, _ = self.hold_next("POST")
+        task = asyncio.create_task(lock.release())
+        await asyncio.to_thread(arrived.wait)
+        await self.cancel(task)
+        self.assertIsNone(await self.client.get("l"))
+
+    async def test_watches_and_mirrors_go_on_after_a_cancelled_wait(self):
+        watch = await self.client.watch()
+        async with self.client.mirror() as mirror:
+            copies = aiter(mirror)
+            await anext(copies)
+            for iterator in (watch, copies):
+                with self.assertRaises(asyncio.TimeoutError):
+                    await asyncio.wait_for(anext(iterator), 0.05)
+            index = await self.client.put("k", "v")
+            self.assertEqual((await anext(watch)).index, index)
+            self.assertEqual(await anext(copies), {"k": "v"})
+        await other_tasks_end()
+
+    async def test_a_watch_can_be_iterated_without_being_awaited(self):
+        index = await self.client.commit(Batch().put("k", "v"))
+        async for write in self.client.watch(after=index - 1):
+            self.assertEqual(write.changes, {"k": "v"})
+            break
+
+    @mock.patch("aspen_client._asyncio.MAX_CONCURRENT_CALLS", 2)
+    @mock.patch("aspen_client._cluster.Cluster.send")
+    async def test_many_calls_take_turns(self, send):
+        async def count_running(*_, **__):
+            running.append(None)
+            most = len(running)
+            await asyncio.sleep(0)
+            running.pop()
+            return mock.Mock(body={"count": most})
+
+        running = []
+        send.side_effect = count_running
+        counts = await asyncio.gather(*(self.client.count() for _ in range(10)))
+        self.assertEqual(max(counts), 2)
+
+
+class Interface(WithClient):
+    def test_each_class_has_the_methods_and_arguments_of_its_twin(self):
+        def interface(kind):
+            return {
+                name: callable(member) and inspect.signature(member).parameters
+                for name, member in inspect.getmembers(kind)
+                if not name.startswith("_")
+            }
+
+        for name in ("Client", "Lock", "Mirror", "Watch"):
+            twins = (getattr(aspen_client, prefix + name) for prefix in ("", "Async"))
+            self.assertEqual(*map(interface, twins))
+
+    def test_only_the_async_client_needs_aiohttp(self):
+        program = """if True:
+            import sys
+            sys.modules["aiohttp"] = None
+            from aspen_client import AsyncClient, Client
+            print(Client(sys.argv[1]).count())
+            AsyncClient(sys.argv[1])
+        """
+        command = [sys.executable, "-Bc", program, empty_node(self).address]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(ended.stdout, "0\n")
+        self.assertIn("aspen-client[async]", ended.stderr)
+
+    @mock.patch("aspen_client._mirror.CATCH_UP_WAIT", LONG)
+    def test_a_client_and_its_mirror_outlive_their_event_loop(self):
+        async def first_copy():
+            return await anext(aiter(mirror))
+
+        client = AsyncClient(empty_node(self).address, timeout=LONG)
+        with self.assertNoLogs("asyncio", "ERROR"):
+            mirror = asyncio.run(client.mirror())
+            self.assertIsNotNone(mirror.error)
+            asyncio.run(client.put("k", "v"))
+            self.assertEqual(asyncio.run(first_copy()), {"k": "v"})
