@@ -1,5 +1,6 @@
 //! Both libraries and `aspenctl lock` share a lock and a counter, on three nodes with TLS and a token
-//! for one prefix, while leaders are killed and paused. curl keeps a second counter by `If-Match`.
+//! for one prefix, while leaders are killed and paused. Python's asyncio holders are cancelled at random
+//! moments. curl keeps a second counter by `If-Match`.
 //!
 //! A holder reads the counter and writes it back without comparing it, so only the lock keeps it exact.
 
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use aspen_client::{Batch, Client, Snapshot};
+use aspen_client::{Batch, Client, ErrorKind, Snapshot};
 use common::authority::Authority;
 use common::client::{eventually, wait_for};
 use common::cluster::Cluster;
@@ -82,7 +83,10 @@ impl Application {
             lock.release().unwrap();
             assert_whole(&client.snapshot("app/copy/").unwrap());
             while mirror.current().index() < index {
-                assert_whole(&mirror.next().unwrap().unwrap());
+                match mirror.next().unwrap() {
+                    Ok(copy) => assert_whole(&copy),
+                    Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable),
+                }
             }
         }
     }
@@ -94,6 +98,12 @@ impl Application {
                 .arg(script)
                 .arg(INCREMENTS.to_string()),
         );
+    }
+
+    fn count_with_cancelled_tasks(&self) {
+        let script = repository().join("tests/node/api/shared_lock_async.py");
+        let arguments = [INCREMENTS.to_string(), common::seed::seed().to_string()];
+        self.run(python::with_library().arg(script).args(arguments));
     }
 
     fn count_with_aspenctl(&self) {
@@ -174,6 +184,7 @@ impl Application {
         std::thread::scope(|scope| {
             scope.spawn(|| self.count_in_rust());
             scope.spawn(|| self.count_in_python());
+            scope.spawn(|| self.count_with_cancelled_tasks());
             scope.spawn(|| self.count_with_aspenctl());
             eventually("a holder", || self.fencing_tokens().len() > before);
             scope.spawn(|| self.count_by_if_match());
@@ -227,19 +238,20 @@ fn assert_counters_are_exact(cluster: &mut Cluster, ca: &Authority, endpoints: V
             }
         }
         wait_until_ready_with_tls(cluster.address(leader), ca);
+        assert_eq!(client.get("app/lock").unwrap(), None);
     }
 
     let each = faults.len() * INCREMENTS;
     assert_eq!(
         client.get("app/counter").unwrap(),
-        Some((3 * each).to_string())
+        Some((4 * each).to_string())
     );
     assert_eq!(
         client.get("app/raw-counter").unwrap(),
         Some((2 * each).to_string())
     );
     let tokens = app.fencing_tokens();
-    assert_eq!(tokens.len(), 3 * each);
+    assert_eq!(tokens.len(), 4 * each);
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 }
 
