@@ -1,12 +1,14 @@
-//! The Python library's own tests, and the example application, `examples/python/app.py`.
+//! The Python library's own tests, the example application, `examples/python/app.py`, and the manual's
+//! FastAPI service.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use common::client::{eventually, put, value, wait_for};
+use common::client::{Client, eventually, put, value, wait_for};
 use common::cluster::Cluster;
 use common::events::Events;
 use common::fixture::scratch;
+use common::node::reserved_address;
 use common::paths::{node_program, repository};
 use common::previous_release::previous_release;
 use common::python;
@@ -107,6 +109,37 @@ fn the_example_reloads_renews_and_releases_after_the_leader_of_the_cluster_dies(
     assert!(second.fencing_token() > token);
     second.terminate();
     assert_eq!(value(survivor, "leaders/myapp"), None);
+}
+
+#[test(slow)]
+fn the_fastapi_service_of_the_manual_follows_its_configuration() {
+    if !python::is_provided() {
+        return;
+    }
+    let cluster = Cluster::all(&["sqlite"]);
+    let dir = scratch();
+    let page = include_str!("../../docs/develop/libraries.md");
+    let source = common::manual::block(page, "FastAPI(");
+    std::fs::write(dir.join("service.py"), source).unwrap();
+    let address = reserved_address();
+    let output = dir.join("output");
+    let process = python::with_library()
+        .args(["-m", "uvicorn", "service:app"])
+        .arg(format!("--host={}", address.ip()))
+        .arg(format!("--port={}", address.port()))
+        .env("ASPENCTL_ENDPOINTS", cluster.address(1).to_string())
+        .current_dir(&*dir)
+        .stdout(std::fs::File::create(&output).unwrap())
+        .spawn()
+        .unwrap();
+    let _service = App { process, output };
+    for color in ["blue", "green"] {
+        put(cluster.address(1), "config/myapp/color", color);
+        eventually(color, || {
+            let response = Client::new(address).ask("GET", "/color", None);
+            response.is_ok_and(|response| response.json()["color"] == color)
+        });
+    }
 }
 
 fn run_tests_of_library(node: &Path) {
