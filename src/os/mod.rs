@@ -4,6 +4,7 @@
 pub mod blocking_pool;
 pub(crate) mod buffer;
 pub mod exit;
+pub(crate) mod own_unit;
 pub mod panics;
 pub(crate) mod process_tree;
 pub(crate) mod seccomp;

@@ -46,7 +46,7 @@ fn assert_barred(address: SocketAddr) {
     let status = get(address, "/status").json();
     assert_eq!(status["membership"], "barred", "{status}");
     let why = status["barred"].as_str().unwrap();
-    assert!(why.contains(".cluster.toml --replace"), "{why}");
+    assert!(why.contains(common::manual::replacing_a_member()), "{why}");
     let write = ask(
         address,
         "PUT",

@@ -21,7 +21,7 @@ fn a_state_machine_without_its_raft_log_is_refused_until_it_begins_a_new_cluster
     let last = ended.notifications.last().unwrap();
     assert!(last.contains("Raft log"), "{last}");
     assert!(
-        last.contains("aspenctl join") && !last.contains("restore"),
+        last.contains(common::manual::replacing_a_member()) && !last.contains("restore"),
         "{last}"
     );
 

@@ -17,3 +17,12 @@ pub fn steps<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
     let section = rest.split("\n##").next().unwrap();
     blocks(section).map(str::trim).collect()
 }
+
+/// Words of every advice on replacing a member. That advice depends on whether this host runs systemd.
+pub fn replacing_a_member() -> &'static str {
+    if std::path::Path::new("/run/systemd/system").is_dir() {
+        ".cluster.toml --replace"
+    } else {
+        "cluster.join = true"
+    }
+}

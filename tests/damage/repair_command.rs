@@ -122,7 +122,7 @@ fn without_a_recent_backup_the_advice_is_to_salvage() {
             ("aspenctl restore", false),
             (" --salvage", true),
             ("loses no", false),
-            ("aspenctl join", false),
+            (common::manual::replacing_a_member(), false),
             ("aspen-backup", false),
         ] {
             assert_eq!(message.contains(advice), is_right, "{advice}: {message}");

@@ -382,7 +382,7 @@ fn a_restore_from_a_directory_takes_the_newest_backup_and_names_it() {
     for advice in [
         "To test the backup",
         "To put it into service",
-        ".cluster.toml --replace",
+        common::manual::replacing_a_member(),
     ] {
         assert!(restored.out.contains(advice), "{restored:?}");
     }

@@ -38,6 +38,7 @@ use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::progress::Control;
 use crate::migration::summary::DataSummary;
+use crate::os::own_unit;
 use crate::raft::{self, NewCluster, RecoveryRecord};
 use crate::statefile::reader::Source;
 use crate::typed::standard_stream;
@@ -278,6 +279,21 @@ fn print_next_steps(
     let is_local = peer
         .parse()
         .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
+    let mut start = "";
+    let mut back_up = "aspenctl backup";
+    let mut replace =
+        "Empty the data directory of each former member, and set cluster.join = true\n     \
+        before you start it. Then add it: aspenctl members add ID HOST:PORT"
+            .to_owned();
+    if own_unit::has_systemd() {
+        start = " (systemctl start aspen-node)";
+        back_up = "systemctl start aspen-backup";
+        replace = format!(
+            "Each former member must be replaced. Run this on its machine\n     \
+             (without that file, make one on a working member: `aspenctl cluster-file FILE`):\n     {}",
+            join_command(Path::new(MEMBER_FILE), &founded.cluster_id)
+        );
+    }
     let change_address_first = match is_local {
         true => format!(
             "Other machines cannot reach its address {peer}, so give it\n     \
@@ -289,16 +305,13 @@ fn print_next_steps(
         "Node {id} is the only member of the new cluster {}.\n\n\
          To put it into service:\n  \
          1. Start it with node.id = {id}{settings} on {},\n     \
-            or on the directory to which you move these files (systemctl start aspen-node)\n  \
-         2. Back it up, because a repair cannot use older backups (systemctl start aspen-backup)\n  \
+            or on the directory to which you move these files{start}\n  \
+         2. Back it up, because a repair cannot use older backups ({back_up})\n  \
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
-            {change_address_first}Each former member must be replaced. Run this on its machine\n     \
-            (without that file, make one on a working member: `aspenctl cluster-file FILE`):\n     \
-            {}\n\n\
+            {change_address_first}{replace}\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
-        dir.display(),
-        join_command(Path::new(MEMBER_FILE), &founded.cluster_id)
+        dir.display()
     ))?;
     Ok(true)
 }

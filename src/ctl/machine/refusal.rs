@@ -20,7 +20,8 @@ pub(in crate::ctl) enum Refusal {
     #[error("this command reads and changes services, so it needs root: run it with sudo")]
     NotRoot,
     #[error(
-        "systemd does not run on this machine. For a container or another supervisor, see {BY_HAND}"
+        "systemd does not run on this machine. For a container or another supervisor, see \
+         /usr/share/doc/aspen/docs/operate/without-systemd.md"
     )]
     NoSystemd,
     #[error("the package aspen is not installed. Install it, or see {BY_HAND}")]

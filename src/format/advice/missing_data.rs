@@ -1,6 +1,6 @@
 //! The next step for a node whose files are missing, or lack writes.
 
-use super::{OTHERS_HAVE_ALL, REPLACE_MEMBER};
+use super::OTHERS_HAVE_ALL;
 
 /// What is missing, and what is left.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub(crate) enum MissingData {
     OlderCopyLeft { data: String, put_back: String },
     /// It has only a backup.
     BackupLeft(NewCluster),
+    /// The node was restored `from` a backup, and no later one was found.
+    RestoredBefore { from: String, restore: String },
     /// The files that are left are of several clusters. Each line describes one, and ends with its command.
     SeveralClusters(Vec<String>),
     /// A single node has only a purged log in `dir`, and no backup was found.
@@ -66,7 +68,8 @@ pub(crate) struct NewCluster {
     pub(crate) restore: String,
 }
 
-pub(super) fn next_step(data: &MissingData) -> String {
+/// `replace` says how to replace a member.
+pub(super) fn next_step(data: &MissingData, replace: &str) -> String {
     use MissingData::*;
     match data {
         LegacyLogOutOfOrder {
@@ -92,7 +95,7 @@ pub(super) fn next_step(data: &MissingData) -> String {
             wrong_file,
             members,
             new_cluster,
-        } => fit_files(wrong_file, *members, new_cluster.as_ref()),
+        } => fit_files(wrong_file, *members, new_cluster.as_ref(), replace),
         CopyFitsLog { file, put_back } => {
             format!("{file} and the Raft log have every write. Run: {put_back}")
         }
@@ -106,6 +109,11 @@ pub(super) fn next_step(data: &MissingData) -> String {
         BackupLeft(NewCluster { data, restore }) => {
             format!("If nothing newer is left, restore {data}: {restore}")
         }
+        RestoredBefore { from, restore } => format!(
+            "This node was restored from {from}, and no later backup was found. Files that the restore \
+             set aside have the data that it discarded. If nothing newer is left, restore that backup \
+             again, without what was written after it: {restore}"
+        ),
         SeveralClusters(choices) => format!(
             "The files that are left are of different clusters; `aspenctl verify` describes each. If \
              nothing newer is left, choose one:\n    {}",
@@ -123,7 +131,12 @@ pub(super) fn next_step(data: &MissingData) -> String {
     }
 }
 
-fn fit_files(wrong_file: &WrongFile, members: Members, new_cluster: Option<&NewCluster>) -> String {
+fn fit_files(
+    wrong_file: &WrongFile,
+    members: Members,
+    new_cluster: Option<&NewCluster>,
+    replace: &str,
+) -> String {
     let put_back = match wrong_file {
         WrongFile::Unknown => {
             "Put back the two files that this node had when it stopped".to_owned()
@@ -150,7 +163,7 @@ fn fit_files(wrong_file: &WrongFile, members: Members, new_cluster: Option<&NewC
     match members {
         Members::Alone => format!("{put_back}. Otherwise, {go_on}"),
         Members::Aspen => {
-            format!("{OTHERS_HAVE_ALL}. {put_back}, or replace this member: {REPLACE_MEMBER}")
+            format!("{OTHERS_HAVE_ALL}. {put_back}, or replace this member: {replace}")
         }
         Members::Legacy => format!(
             "{put_back}. Otherwise, if other members serve, add a node with an empty data directory and \

@@ -12,7 +12,11 @@
 
 mod missing_data;
 
+use std::path::Path;
+
 pub(crate) use self::missing_data::{Members, MissingData, NewCluster, WrongFile};
+use crate::fs::shell_quote;
+use crate::os::own_unit;
 
 /// The command line of `aspenctl repair` for a node, and what it can achieve.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,8 +81,26 @@ pub(crate) enum NodeState {
 }
 
 /// It is short, because a barred node sends it to its peers, which cut off long texts.
-const REPLACE_MEMBER: &str = "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` \
-    on its machine (without that file, make one on a working member: `aspenctl cluster-file FILE`)";
+fn replace_member(has_systemd: bool) -> &'static str {
+    if has_systemd {
+        "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` on its machine (without \
+         that file, make one on a working member: `aspenctl cluster-file FILE`)"
+    } else {
+        "run `aspenctl members remove ID` on a working one, start it empty with a new node.id and \
+         cluster.join = true, and run `aspenctl members add NEW_ID HOST:PORT`"
+    }
+}
+
+/// How to let `unit` use the data directory `dir`, which `ProtectHome=` hides.
+pub(crate) fn show_home(unit: &str, dir: &Path) -> String {
+    let quoted = dir.to_string_lossy().replace('\\', "\\\\");
+    let quoted = quoted.replace('"', "\\\"").replace('%', "%%");
+    format!(
+        "Run `systemctl edit {}`, add these lines, and start the node:\n    [Service]\n    \
+         ProtectHome=tmpfs\n    BindPaths=\"{quoted}\"",
+        shell_quote::word(unit)
+    )
+}
 
 /// Comes before a step on legacy data. Its unit may still have the legacy program, which can lose writes at a start.
 pub(crate) const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do not start the legacy program \
@@ -95,8 +117,14 @@ const SALVAGE: &str = "To list them, and serve the rest, run";
 
 /// What to do in `state`, in whole sentences without the last full stop.
 pub(crate) fn next_step(state: &NodeState) -> String {
+    next_step_on(state, own_unit::has_systemd())
+}
+
+/// Like [`next_step`], on a machine with or without systemd.
+fn next_step_on(state: &NodeState, has_systemd: bool) -> String {
     use NodeState::*;
     use RepairCommand::*;
+    let replace = replace_member(has_systemd);
     match state {
         NoRecentBackup => {
             "Run `systemctl start aspen-backup`. If this note returns, raise raft.log_keep"
@@ -113,7 +141,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
         CorruptState {
             repair,
             has_other_members,
-        } => recover_stopped_node(repair, *has_other_members),
+        } => recover_stopped_node(repair, *has_other_members, replace),
         CorruptLegacyState { set_aside } => format!(
             "The Raft log has every write, so a start can rebuild the state machine, and loses \
              nothing. Run: {set_aside}"
@@ -135,7 +163,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
             "If this is the only node, move the file away (mv, never rm), together with \
              raft-log.journal, and start again: the last writes may be missing, and with \
              storage_backend = \"memory\" all writes after memory-snapshot.db. In a cluster, \
-             replace the member: {REPLACE_MEMBER}"
+             replace the member: {replace}"
         ),
         CorruptFile => "It cannot be repaired, so restore it from a backup".to_owned(),
         EmptyFile => "It cannot be repaired, so restore it from a backup, or remove it: a start \
@@ -146,7 +174,7 @@ pub(crate) fn next_step(state: &NodeState) -> String {
              commit: {drop_commit}"
         ),
         CorruptBackup => "It cannot be repaired, so use another backup".to_owned(),
-        LostMember => format!("To replace the member, {REPLACE_MEMBER}"),
+        LostMember => format!("To replace the member, {replace}"),
         LostLegacyMember { id, set_aside } => replace_legacy_member(*id, set_aside),
         LostQuorum { id, data_dir } => format!(
             "Bring the missing members back, which loses nothing. Only if they are gone for good, begin a \
@@ -154,15 +182,15 @@ pub(crate) fn next_step(state: &NodeState) -> String {
              stop all remaining nodes with `systemctl stop aspen-node`, and on node {id} run: \
              aspenctl new-cluster --data-dir {data_dir}"
         ),
-        Missing(data) => missing_data::next_step(data),
+        Missing(data) => missing_data::next_step(data, replace),
     }
 }
 
-fn recover_stopped_node(repair: &RepairCommand, has_other_members: bool) -> String {
+fn recover_stopped_node(repair: &RepairCommand, has_other_members: bool, replace: &str) -> String {
     match repair {
         RepairCommand::Lossless(repair) => format!("{LOSSLESS}. Run: {repair}"),
         RepairCommand::OnlySalvage(_) if has_other_members => {
-            format!("{OTHERS_HAVE_ALL}. To replace this one, {REPLACE_MEMBER}")
+            format!("{OTHERS_HAVE_ALL}. To replace this one, {replace}")
         }
         RepairCommand::OnlySalvage(repair) => format!("{NO_REPAIR}. {SALVAGE}: {repair} --salvage"),
     }

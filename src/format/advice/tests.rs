@@ -10,10 +10,11 @@ fn commands_in(text: &str) -> String {
 }
 
 fn assert_advice((state, commands, words): (NodeState, &str, &str)) {
-    let advice = next_step(&state);
+    let advice = next_step_on(&state, true);
     assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
     assert!(advice.contains(words), "{state:?}: {advice}");
     assert!(!advice.contains("--yes"), "{advice}");
+    assert!(!next_step_on(&state, false).contains("aspenctl join"));
     // A corrupt node refuses to make a backup.
     assert_eq!(
         advice.contains("aspen-backup"),
@@ -96,6 +97,14 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
     ];
 
     table.into_iter().for_each(assert_advice);
+}
+
+#[test]
+fn without_systemd_a_member_is_replaced_by_commands_that_need_none() {
+    let advice = next_step_on(&LostMember, false);
+    assert_eq!(commands_in(&advice), "members members");
+    // A barred node's message has no room for more.
+    assert!(advice.len() <= next_step_on(&LostMember, true).len());
 }
 
 #[test]
@@ -183,6 +192,14 @@ fn so_does_each_state_of_missing_data() {
             "with a: mv a b",
         ),
         (BackupLeft(backup()), "restore", "If nothing newer"),
+        (
+            RestoredBefore {
+                from: "it".to_owned(),
+                restore: backup().restore,
+            },
+            "restore",
+            "was restored from it",
+        ),
         (NothingLeft, "restore", "correct node.data_dir"),
     ];
     for (data, commands, words) in table {

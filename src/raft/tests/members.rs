@@ -253,7 +253,7 @@ async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     cluster.start(3).await;
     cluster.until_membership(3, "barred").await;
     let why = cluster.node(3).status().barred.unwrap();
-    assert!(why.contains("aspenctl join"), "{why}");
+    assert!(why.contains("To replace the member"), "{why}");
     assert_refuses_as_non_member(cluster.node(3), "takes no part").await;
     // With it there would be a majority, without it there is none.
     let other = 3 - leader;

@@ -118,7 +118,7 @@ fn a_member_is_pointed_to_its_log_or_to_the_others() {
     cluster.stop(3);
     let log = cluster.data(3).join("raft-log.redb");
     shell(&format!("{ZERO_HEADER}={}", log.display()));
-    assert!(way_out(&verify(&log)).contains(".cluster.toml --replace"));
+    assert!(way_out(&verify(&log)).contains(common::manual::replacing_a_member()));
 }
 
 #[test(slow)]

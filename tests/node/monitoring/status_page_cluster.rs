@@ -137,7 +137,10 @@ fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_barred() {
     std::fs::remove_dir_all(cluster.data(one)).unwrap();
     let address = cluster.start(one);
     open(&mut browser, address);
-    browser.wait_for_text(&["This node takes no part: ", ".cluster.toml --replace"]);
+    browser.wait_for_text(&[
+        "This node takes no part: ",
+        common::manual::replacing_a_member(),
+    ]);
     // The pages of the others send the operator to `systemctl status`, which said "Ready".
     assert!(cluster.wait_for_notification(one, "STATUS=Barred from its cluster: "));
     take_screenshots(&mut browser, "barred");

@@ -190,7 +190,7 @@ fn journal(matches: &str, priority: &str) -> Option<String> {
 
 /// Whether systemd manages this machine.
 pub(super) fn is_running() -> bool {
-    durable::is_dir(Path::new("/run/systemd/system"))
+    crate::os::own_unit::has_systemd()
 }
 
 /// The names of all services that are loaded or have a file, apart from templates, trial units and

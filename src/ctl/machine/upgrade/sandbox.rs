@@ -21,6 +21,7 @@ use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService, TEMPLATE};
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{UnitFacts, trial};
 use crate::fs::durable::{self, system_files::FileOwner};
+use crate::os::own_unit::HOMES;
 
 /// Below it, a port needs a capability.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -185,8 +186,7 @@ fn addresses_of(loaded: &LoadedConfig) -> Vec<SocketAddr> {
 
 /// The settings that show `data_dir`, if it is among the homes that `ProtectHome=` hides.
 fn opening_home(data_dir: &Path) -> Option<String> {
-    let homes = ["/home", "/root", "/run/user"];
-    let (home, real) = homes.iter().find_map(|home| {
+    let (home, real) = HOMES.iter().find_map(|home| {
         let real = durable::resolved_dir(Path::new(home)).ok()?;
         data_dir.starts_with(&real).then_some((home, real))
     })?;
@@ -194,7 +194,7 @@ fn opening_home(data_dir: &Path) -> Option<String> {
         return Some("ProtectHome=tmpfs\n".to_owned());
     }
     // systemd orders mounts before it follows links, so `ProtectHome=` could cover the data again.
-    let others = homes.iter().filter(|other| *other != home);
+    let others = HOMES.iter().filter(|other| *other != home);
     let others: Vec<_> = others.map(|other| format!("-{other}")).collect();
     Some(format!(
         "ProtectHome=no\nTemporaryFileSystem={}\nInaccessiblePaths={}\n",

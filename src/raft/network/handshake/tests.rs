@@ -317,7 +317,7 @@ async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_ei
 fn the_reason_for_barring_a_node_is_not_truncated_with_the_longest_id() {
     for message in [duplicate_message, older_copy_message, other_data_message] {
         let reason = message(u64::MAX);
-        assert!(reason.contains(".cluster.toml --replace"), "{reason}");
+        assert!(reason.contains("To replace the member"), "{reason}");
         assert_eq!(sanitize(&reason), reason);
     }
 }

@@ -1,0 +1,75 @@
+//! The systemd unit in which this process runs, and what its sandbox hides.
+
+#![allow(clippy::disallowed_methods)] // it reads only /proc and the system's own directories
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use nix::sys::statvfs::FsFlags;
+
+/// The directories that `ProtectHome=` hides.
+pub(crate) const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
+
+/// Whether systemd manages this machine.
+pub(crate) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// The system service among whose processes this one is, without `.service`. That may also be the
+/// service of a login, of cron, or of another supervisor.
+pub(crate) fn enclosing_service() -> Option<&'static str> {
+    static CGROUPS: LazyLock<String> =
+        LazyLock::new(|| std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
+    system_service_in(&CGROUPS)
+}
+
+/// The system service for which systemd has started this very process.
+pub(crate) fn own_service() -> Option<&'static str> {
+    let started: u32 = std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()?;
+    if started != std::process::id() {
+        return None;
+    }
+    enclosing_service()
+}
+
+/// The outermost service in `/proc/self/cgroup`. A user's own units are all inside `user@UID`.
+fn system_service_in(cgroups: &str) -> Option<&str> {
+    let mut parts = cgroups.split(['/', '\n']);
+    let service = parts.find_map(|part| part.strip_suffix(".service"));
+    service.filter(|name| !name.starts_with("user@"))
+}
+
+/// Whether `ProtectHome=` hides `dir` from this process. It covers a home with a directory that has no
+/// permissions, or with a read-only tmpfs.
+pub(crate) fn is_in_hidden_home(dir: &Path) -> bool {
+    let Some(home) = HOMES.iter().find(|home| dir.starts_with(home)) else {
+        return false;
+    };
+    let is_closed = std::fs::metadata(home).is_ok_and(|home| home.mode() & 0o777 == 0);
+    let is_covered = statfs(*home).is_ok_and(|found| {
+        found.filesystem_type() == TMPFS_MAGIC && found.flags().contains(FsFlags::ST_RDONLY)
+    });
+    (is_closed || is_covered) && !dir.exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_users_own_unit_is_not_taken_for_the_system_unit_of_that_name() {
+        for (cgroups, unit) in [
+            ("0::/system.slice/aspen-node.service\n", Some("aspen-node")),
+            (
+                "2:cpu:/\n1:name=systemd:/a.slice/kv@a.service\n",
+                Some("kv@a"),
+            ),
+            ("0::/user.slice/user@7.service/aspen-node.service\n", None),
+            ("0::/\n", None),
+        ] {
+            assert_eq!(system_service_in(cgroups), unit);
+        }
+    }
+}
