@@ -13,6 +13,7 @@
 //! - `released` has those that other programs see, as [`settings`] and [`Loaded`].
 //! - [`rewrite`] records a migration in the file, and sets keys there.
 //! - `cluster_file` has what the members of a cluster share, and `known_members` where they are.
+//! - `backup_origins` says which node each scheduled backup came from.
 //! - `launch` loads the settings of another process, and `translate` those of a legacy node.
 
 use std::ffi::OsString;
@@ -22,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
+pub(crate) mod backup_origins;
 mod clients;
 pub(crate) mod cluster_file;
 mod cross_key_checks;

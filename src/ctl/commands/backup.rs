@@ -1,6 +1,7 @@
 //! Makes a backup of a running node. The file is downloaded and verified under a temporary name,
 //! and only then gets its final name (`output_file`).
 
+mod origin;
 mod space;
 
 use std::ffi::OsStr;
@@ -89,6 +90,9 @@ pub(crate) fn backup(
         })?;
         (path, made)
     };
+    if !is_streamed {
+        origin::record(client, &endpoint, &path, &verified, options.keep.is_some());
+    }
     // The node's metric shows the time of its last good backup. One with a warning does not count.
     if warnings.is_empty() {
         let recorded: Result<IgnoredAny, _> =
@@ -122,6 +126,16 @@ pub(crate) fn backup(
         }
         None => Vec::new(),
     };
+    report(&path, &verified, &removed, json)
+}
+
+/// Prints what was made, and what was removed.
+fn report(
+    path: &Path,
+    verified: &VerifiedBackup,
+    removed: &[PathBuf],
+    json: bool,
+) -> Result<bool, CtlError> {
     if json {
         // `json!` would panic on a path that is not UTF-8.
         let removed: Vec<_> = removed.iter().map(|old| old.to_string_lossy()).collect();
@@ -130,17 +144,19 @@ pub(crate) fn backup(
             "last_applied": verified.last_applied, "removed": removed,
         }))?;
     } else {
-        let path = match is_streamed {
-            true => "standard output".into(),
-            false => path.to_string_lossy(),
+        let path = if standard_stream::is_output(path) {
+            "standard output".into()
+        } else {
+            path.to_string_lossy()
         };
         let last = verified
             .last_applied
+            .as_ref()
             .map(|last| format!("; last applied entry: {}", last.index));
         let last = last.unwrap_or_default();
         let keys = output::keys(verified.keys);
         output::line(&format!("{path}: {keys}, verified{last}"))?;
-        for old in &removed {
+        for old in removed {
             output::line(&format!("removed {}", old.display()))?;
         }
     }

@@ -15,6 +15,7 @@ use crate::http::app_state::VERSION;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_answer, input};
 use crate::migration::history::Record;
+use crate::os::own_unit;
 use crate::raft::{Consistency, RaftStatus, RecoveryRecord};
 use crate::telemetry::recent_events::{RecentEvent, recent};
 
@@ -49,6 +50,7 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
     body.storage.keys = keys;
     body.storage.data_dir = Some(node.data_dir().path().display().to_string());
     body.token_settings = node.token_settings();
+    body.unit = own_unit::own_service().map(str::to_owned);
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
     body.signs_of_data = app.refresh_signs_of_data(&node).await;
@@ -111,6 +113,7 @@ fn body(
         former_members: Vec::new(),
         configured_peers: std::collections::BTreeMap::new(),
         token_settings: None,
+        unit: None,
         signs_of_data: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),

@@ -224,6 +224,9 @@ pub(crate) struct Status {
     /// Which of `http.token`, `http.admin_token` and their `second_` variants are set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token_settings: Option<Vec<String>>,
+    /// The systemd service that has started this node, without `.service`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unit: Option<String>,
     /// Only while this node has no data, if it has started empty beside signs of some: their paths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) signs_of_data: Option<String>,
@@ -261,6 +264,7 @@ pub(crate) struct RecentRequests {
 
 /// How a cluster was created from a backup, or from a surviving node of a lost cluster.
 #[derive(Serialize, Deserialize, ToSchema)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Recovery {
     /// `restore` or `new-cluster`.
     pub(crate) command: String,
