@@ -1,61 +1,114 @@
 //! Looks outside the data directory for signs that a node had data: an upgrade, a recorded migration, and
 //! nightly backups. They outlive a lost disk and a replaced configuration.
 //!
-//! A machine may run several nodes, so a sign counts only for the node that it belongs to. Whatever the
-//! node's user cannot read is passed over. That includes the note of an upgrade, so the upgrade's drop-in
-//! stands for it.
+//! A machine may run several nodes, so a sign counts only for the node that it belongs to. A backup belongs
+//! to the data directory and the unit that were recorded with it (`BackupOrigin`). An upgrade's drop-in
+//! belongs to its unit, and so does a backup without a record, as release 0.8.0 made them.
+//!
+//! Whatever the node's user cannot read is passed over. That includes the note of an upgrade, so the
+//! upgrade's drop-in stands for it.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use super::signs_of_data::NIGHTLY_BACKUPS;
+use super::signs_of_data::{NIGHTLY_BACKUPS, StateFile, state_file};
+use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
 use crate::config::rewrite::{recorded_backup, records_migration};
 use crate::config::{DEFAULT_FILE, LoadedConfig, Origin};
+use crate::format::Kind;
 use crate::fs::durable::{self, has_node_data};
 use crate::fs::lock;
 use crate::fs::names::{self, DataDir};
+use crate::os::own_unit;
 
 const DEFAULT_UNIT: &str = "aspen-node";
+/// The units that the operator owns.
+const LOCAL_UNITS: &str = "/etc/systemd/system";
 /// Where the packaged units keep their data by default.
 const STATE: &str = "/var/lib";
 /// `aspenctl upgrade` writes one of these two drop-ins, and a rollback takes it away.
 const UPGRADE_DROP_IN: &str = "10-aspenctl-upgrade.conf";
 const KEPT_UNIT_DROP_IN: &str = "zz-aspenctl-keep-unit.conf";
-/// More than a drop-in or a list of cgroups holds.
+/// More than a drop-in holds.
 const MAX_TEXT_BYTES: u64 = 1 << 20;
 
-/// What was found.
+/// The evidence that a node had data. Names of units have no `.service`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineSigns {
     /// The drop-in of an upgrade.
     pub(super) upgrade: Option<PathBuf>,
+    /// The unit of that upgrade, if it was made with `--keep-unit`.
+    pub(super) kept_unit: Option<String>,
     /// The configuration file, if it records a migration.
     pub(super) migration: Option<PathBuf>,
     /// The newest one first.
-    pub(super) backups: Vec<PathBuf>,
-    /// The data directory that the upgrade or the migration names, if the node now has another one.
+    pub(super) backups: Vec<NightlyBackup>,
+    /// The data directory that the evidence names, if the node now has another one.
     pub(super) former_dir: Option<PathBuf>,
     pub(super) former_dir_has_data: bool,
-    pub(super) unit: Option<NodeUnit>,
+    /// The packaged service that runs on the examined directory. Advice may name no other unit.
+    pub(super) packaged_unit: Option<String>,
+    /// The service that the evidence is about, if a start outside that service has fallen back to the
+    /// default directory. The service's own directory was then not examined.
+    pub(super) unexamined_service: Option<String>,
 }
 
-/// The name of a node's unit, without `.service`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum NodeUnit {
-    Packaged(String),
-    /// By `aspenctl upgrade --keep-unit`.
-    Kept(String),
+#[derive(Clone, Debug)]
+pub(super) struct NightlyBackup {
+    pub(super) path: PathBuf,
+    /// Its record, if the node's user cannot get at the file itself.
+    unreadable: Option<BackupOrigin>,
+}
+
+impl NightlyBackup {
+    /// `None` if the file is corrupt or compressed.
+    pub(super) fn state_file(&self) -> Option<StateFile> {
+        let Some(origin) = &self.unreadable else {
+            return state_file(self.path.clone(), 0);
+        };
+        Some(StateFile {
+            path: self.path.clone(),
+            kind: Kind::Sqlite,
+            applied: origin.last_applied,
+            cluster: origin.cluster_id.clone(),
+            has_other_members: origin.has_other_members,
+            is_backup: true,
+            rank: 0,
+        })
+    }
 }
 
 impl MachineSigns {
+    /// For a start by this process. A wrapper script may be its parent, so an enclosing service counts if
+    /// that is known to be a node's.
     pub(super) fn read(config: &LoadedConfig) -> Self {
+        let enclosing = own_unit::enclosing_service().filter(|unit| is_unit_of_aspen(unit));
+        Self::in_unit(config, enclosing.or(own_unit::own_service()))
+    }
+
+    /// For a start with `config` in `unit`, or in a shell.
+    pub(super) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
-        let mut signs = Self::default();
+        let mut signs = Self {
+            packaged_unit: unit.filter(|unit| is_packaged(unit)).map(str::to_owned),
+            ..Self::default()
+        };
+        let service = match unit {
+            Some(unit) if is_unit_of_aspen(unit) => Some(unit.to_owned()),
+            _ => service_of_config(config),
+        };
+        if unit.is_none() && has_default_data_dir(config) {
+            signs.unexamined_service.clone_from(&service);
+        }
         let mut named_dirs = Vec::new();
-        if let Some(unit) = NodeUnit::of(config) {
-            signs.upgrade = Some(unit.drop_in()).filter(|file| durable::exists(file));
-            named_dirs.extend(data_dir_in(&text_of(&unit.drop_in())));
-            signs.backups = backups_in(&unit.backup_dir());
-            signs.unit = Some(unit);
+        if let Some(service) = &service {
+            let mut file = drop_in(service, UPGRADE_DROP_IN);
+            if is_kept(service) {
+                file = drop_in(service, KEPT_UNIT_DROP_IN);
+                signs.kept_unit = Some(service.clone());
+            }
+            named_dirs.extend(data_dir_in(&text_of(&file)));
+            signs.upgrade = Some(file).filter(|file| durable::exists(file));
         }
         if let Some(file) = config.regular_file()
             && records_migration(file)
@@ -69,7 +122,27 @@ impl MachineSigns {
                 named_dirs.extend(dir);
             }
         }
-        signs.former_dir = named_dirs.into_iter().find(|dir| !is_same(dir, own));
+
+        let mut records = BackupOrigin::read_all(Path::new(ORIGINS_DIR));
+        let mut unrecorded = service.as_deref().map(backups_of).unwrap_or_default();
+        unrecorded.retain(|file| !records.iter().any(|record| record.is_of(file)));
+        // A unit whose configuration has lost its data directory is still the same node.
+        let owner = unit.or(signs.unexamined_service.as_deref());
+        records.retain(|record| {
+            is_same(&record.data_dir, own) || owner.is_some() && record.unit.as_deref() == owner
+        });
+        signs.backups = newest_first(&records, unrecorded);
+        if let Some(newest) = signs.backups.first()
+            && let Some(record) = records.iter().find(|record| record.is_of(&newest.path))
+        {
+            named_dirs.insert(0, record.data_dir.clone());
+            if is_same(&record.data_dir, own) {
+                signs.unexamined_service = None;
+            }
+        }
+        named_dirs.retain(|dir| !is_same(dir, own));
+        let with_data = named_dirs.iter().find(|dir| has_node_data(dir));
+        signs.former_dir = with_data.or(named_dirs.first()).cloned();
         signs.former_dir_has_data = signs.former_dir.as_deref().is_some_and(has_node_data);
         signs
     }
@@ -79,49 +152,77 @@ impl MachineSigns {
     }
 }
 
-impl NodeUnit {
-    /// The unit of this process. A dry run in a shell has none, and goes by its configuration file.
-    fn of(config: &LoadedConfig) -> Option<Self> {
-        let cgroups = text_of(Path::new("/proc/self/cgroup"));
-        if let Some(unit) = system_unit_in(&cgroups).and_then(Self::named) {
-            return Some(unit);
-        }
-        if overrides_data_dir(config) {
-            return None;
-        }
-        Self::named(&service_that_uses(config.file.as_deref()?)?.0)
-    }
-
-    fn named(name: &str) -> Option<Self> {
-        let kept = Self::Kept(name.to_owned());
-        if durable::exists(&kept.drop_in()) {
-            return Some(kept);
-        }
-        (name.split('@').next() == Some(DEFAULT_UNIT)).then(|| Self::Packaged(name.to_owned()))
-    }
-
-    fn drop_in(&self) -> PathBuf {
-        let (unit, file) = match self {
-            Self::Packaged(unit) => (unit, UPGRADE_DROP_IN),
-            Self::Kept(unit) => (unit, KEPT_UNIT_DROP_IN),
-        };
-        format!("/etc/systemd/system/{unit}.service.d/{file}").into()
-    }
-
-    fn backup_dir(&self) -> PathBuf {
-        if let Self::Packaged(unit) = self
-            && let Some((_, instance)) = unit.split_once('@')
-        {
-            return Path::new(NIGHTLY_BACKUPS).join(instance);
-        }
-        NIGHTLY_BACKUPS.into()
-    }
+fn drop_in(unit: &str, file: &str) -> PathBuf {
+    format!("{LOCAL_UNITS}/{unit}.service.d/{file}").into()
 }
 
-/// The outermost service in `/proc/self/cgroup`. For a user's own unit, that is `user@UID`.
-fn system_unit_in(cgroups: &str) -> Option<&str> {
-    let mut parts = cgroups.split(['/', '\n']);
-    parts.find_map(|part| part.strip_suffix(".service"))
+fn is_kept(unit: &str) -> bool {
+    durable::exists(&drop_in(unit, KEPT_UNIT_DROP_IN))
+}
+
+fn has_packaged_name(unit: &str) -> bool {
+    unit.split('@').next() == Some(DEFAULT_UNIT)
+}
+
+/// Whether `aspenctl upgrade` or the nightly backup keeps files under the name of `unit`.
+fn is_unit_of_aspen(unit: &str) -> bool {
+    has_packaged_name(unit) || is_kept(unit)
+}
+
+/// The operator's own unit may have the name of a packaged one.
+fn is_packaged(unit: &str) -> bool {
+    let template = unit.split_inclusive('@').next().unwrap_or(unit);
+    let has_local_file = |name| durable::exists(format!("{LOCAL_UNITS}/{name}.service").as_ref());
+    has_packaged_name(unit) && !is_kept(unit) && !has_local_file(unit) && !has_local_file(template)
+}
+
+/// The packaged service that has this configuration, unless the node was given another data directory.
+fn service_of_config(config: &LoadedConfig) -> Option<String> {
+    if overrides_data_dir(config) {
+        return None;
+    }
+    Some(service_that_uses(config.file.as_deref()?)?.0)
+}
+
+/// The files in the directory into which the packages back `unit` up.
+fn backups_of(unit: &str) -> Vec<PathBuf> {
+    let mut dir = PathBuf::from(NIGHTLY_BACKUPS);
+    if let Some((_, instance)) = unit.split_once('@')
+        && !is_kept(unit)
+    {
+        dir.push(instance);
+    }
+    let mut names = durable::list(&dir).unwrap_or_default();
+    names.retain(|name| {
+        let name = name.to_string_lossy();
+        name.starts_with("aspen-2") && name.contains(".db") && !name.contains(names::TEMPORARY)
+    });
+    names.iter().map(|name| dir.join(name)).collect()
+}
+
+/// The backups of `records` that were not removed, and the `unrecorded` ones.
+fn newest_first(records: &[BackupOrigin], unrecorded: Vec<PathBuf>) -> Vec<NightlyBackup> {
+    let mut paths = unrecorded;
+    for record in records {
+        let files = record.files();
+        paths.extend(files.unwrap_or_else(|| vec![record.backup.clone()]));
+    }
+    let mut backups = Vec::new();
+    for path in paths {
+        let mut unreadable = None;
+        if durable::open(&path).is_err() {
+            unreadable = records.iter().find(|record| record.backup == path).cloned();
+        }
+        backups.push(NightlyBackup { path, unreadable });
+    }
+    backups.sort_by_cached_key(|backup| Reverse(time_in_name(&backup.path)));
+    backups
+}
+
+/// Empty for a name that the operator has chosen.
+fn time_in_name(backup: &Path) -> String {
+    let name = backup.file_name().unwrap_or_default().to_string_lossy();
+    name.strip_prefix("aspen-2").unwrap_or_default().to_owned()
 }
 
 /// The data directory in the text of an upgrade's drop-in. Later lines come from the legacy unit.
@@ -131,15 +232,8 @@ fn data_dir_in(drop_in: &str) -> Option<PathBuf> {
     Some(shlex::split(value)?.first()?.replace("%%", "%").into())
 }
 
-/// The time in their names orders them.
-fn backups_in(dir: &Path) -> Vec<PathBuf> {
-    let mut names = durable::list(dir).unwrap_or_default();
-    names.retain(|name| {
-        let name = name.to_string_lossy();
-        name.starts_with("aspen-2") && name.contains(".db") && !name.contains(names::TEMPORARY)
-    });
-    names.sort_unstable();
-    names.iter().rev().map(|name| dir.join(name)).collect()
+fn has_default_data_dir(config: &LoadedConfig) -> bool {
+    config.origin("node.data_dir") == Origin::Default.to_string()
 }
 
 /// The data directory of the migration that the configuration `file` records.
@@ -159,7 +253,7 @@ fn is_of_other_node(migrated: &Path, file: &Path, config: &LoadedConfig) -> bool
 fn overrides_data_dir(config: &LoadedConfig) -> bool {
     let of_service = || Some(service_that_uses(config.file.as_deref()?)?.1);
     let of_file = config.data_dir_in_file().or_else(of_service);
-    config.origin("node.data_dir") != Origin::Default.to_string()
+    !has_default_data_dir(config)
         && !of_file.is_some_and(|dir| is_same(&dir, &config.settings.node.data_dir))
 }
 
@@ -207,24 +301,6 @@ mod tests {
         let instance = service("aspen-node@a", "/var/lib/aspen-a");
         assert_eq!(of("/etc/aspen/a.toml"), instance);
         assert_eq!(of("/srv/node/config.toml"), None);
-    }
-
-    #[test]
-    fn a_users_own_unit_is_not_taken_for_the_system_unit_of_that_name() {
-        for (cgroups, unit) in [
-            ("0::/system.slice/aspen-node.service\n", Some("aspen-node")),
-            (
-                "2:cpu:/\n1:name=systemd:/a.slice/kv@a.service\n",
-                Some("kv@a"),
-            ),
-            (
-                "0::/user.slice/user@7.service/aspen-node.service\n",
-                Some("user@7"),
-            ),
-            ("0::/\n", None),
-        ] {
-            assert_eq!(system_unit_in(cgroups), unit);
-        }
     }
 
     #[test]

@@ -78,7 +78,10 @@ fn refusal(launch: Launch) -> String {
 /// whether the write after the migration is back, too.
 fn recover(dir: &Path) -> (String, bool) {
     let message = refusal(node_on(dir));
-    assert!(!message.contains("aspenctl join"), "{message}");
+    assert!(
+        !message.contains(common::manual::replacing_a_member()),
+        "{message}"
+    );
     assert_eq!(
         dir.join(S).exists(),
         !message.contains("state-machine.db is missing")
@@ -365,5 +368,43 @@ fn root_without_capabilities_works_in_a_directory_that_all_may_write_to() {
         let mut node = launch().start();
         put(node.ready(), "later", "kept");
         node.stop().with(0);
+    }
+}
+
+#[test(slow)]
+fn after_a_restore_the_advice_names_that_backup_and_not_the_discarded_data() {
+    let root = scratch();
+    let dir = root.join("data");
+    let backup = root.join("monday.db");
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    put(address, "key", "wanted");
+    assert_eq!(
+        common::ctl_at(address, &["backup", backup.to_str().unwrap()]).code,
+        0
+    );
+    put(address, "key", "discarded");
+    node.stop().with(0);
+    let mut restore = format!(
+        "aspenctl restore --from {} --replace --data-dir {} --node-id 1",
+        backup.display(),
+        dir.display()
+    );
+    for lost in [&[S][..], &[S, LOG, "raft-log.journal"], &[]] {
+        let words = Vec::from_iter(restore.split(' ').skip(1).chain(["--yes"]));
+        common::ctl_ok(&words);
+        let mut node = node_on(&dir).start();
+        assert_eq!(value(node.ready(), "key").as_deref(), Some("wanted"));
+        node.stop().with(0);
+        if lost.is_empty() {
+            break;
+        }
+        for name in lost {
+            remove_file(dir.join(name)).unwrap();
+        }
+        let ended = node_on(&dir).start().end().with(65);
+        let message = ended.notifications.last().unwrap();
+        restore = message.trim().rsplit_once(": ").unwrap().1.to_owned();
+        assert!(restore.contains("monday.db"), "{message}");
     }
 }

@@ -110,13 +110,18 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
             (false, false) => Caller::Operator,
         },
     };
-    let decision = JoinFacts::read(file, line, &own, request, intended)?.decide(request)?;
-    if decision.action == JoinAction::Found
-        && let Some(why) = own.loaded.as_ref().and_then(against_founding)
+    let facts = JoinFacts::read(file, line, &own, request, intended)?;
+    let decision = facts.decide(request)?;
+    // Such a node may run already, and wait for a leader. Only a start looks at `start-empty`.
+    let begins_cluster = decision.action == JoinAction::Found && facts.own.peers.is_empty();
+    if begins_cluster
+        && let Some(loaded) = &own.loaded
+        && let Some(why) = against_founding(loaded, &own.service.unit())
     {
         return Err(CtlError::Data(why));
     }
-    let config = config::read(line, &own, &decision)?;
+    let mut config = config::read(line, &own, &decision)?;
+    config.needs_restart |= begins_cluster;
     let plan = plan::plan(&own, line, &decision, config);
     // On a full disk, neither the new node nor the one of an undo would start.
     if plan

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use super::between_clusters;
 use super::commands::{restore_in, set_files_aside, set_node_aside};
+use super::{between_clusters, restored};
 use crate::format::advice::{
     BEFORE_LEGACY_STEP, MissingData, NewCluster, NodeState, RepairCommand, next_step,
 };
@@ -257,6 +257,9 @@ pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
             own.as_ref().map(|own| own.addr.as_str()),
         )
     };
+    if let Some(again) = restored::restore_again(dir, Some(log), &files, restore) {
+        return NodeState::Missing(again);
+    }
     between_clusters::prefer_own(&mut files, log);
     if let Some(choices) = between_clusters::choices(&files, |file| restore(&file.path)) {
         return NodeState::Missing(choices);

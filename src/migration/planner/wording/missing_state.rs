@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::commands::{peer_of, restore_in};
-use super::{CORRUPTION, between_clusters, damage, listed, members_of, own_log};
+use super::{CORRUPTION, between_clusters, damage, listed, members_of, own_log, restored};
 use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
@@ -11,9 +11,9 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
-use crate::migration::planner::machine_signs::{MachineSigns, NodeUnit};
+use crate::migration::planner::machine_signs::{MachineSigns, NightlyBackup};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile, state_file};
+use crate::migration::planner::signs_of_data::{Signs, StateFile, is_legacy_node};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -52,27 +52,21 @@ pub(super) fn data_elsewhere(
 ) -> String {
     let dir = dir.absolute();
     let mut found = described(machine);
-    let mut advice = String::new();
     if !signs.paths().is_empty() {
         found.push(listed(&signs.paths()));
     }
+    let mut advice = Vec::new();
     if !machine.is_empty() {
-        advice = where_to_look(&dir, machine);
+        advice.push(where_to_look(&dir, machine));
     }
-    if machine.former_dir_has_data
-        && machine.upgrade.is_some()
-        && matches!(machine.unit, Some(NodeUnit::Packaged(_)))
-    {
-        advice += ". If the legacy node's file was put back, run: aspenctl upgrade";
+    if machine.former_dir_has_data && machine.upgrade.is_some() && machine.kept_unit.is_none() {
+        advice.push("If the legacy node's file was put back, run: aspenctl upgrade".to_owned());
     }
-    if !machine.former_dir_has_data {
-        let step = nightly_restore(&dir, signs, machine, node)
-            .unwrap_or_else(|| NodeState::Missing(data_without_log(&dir, signs, node)));
-        if !advice.is_empty() {
-            advice += ". ";
-        }
-        advice += &next_step(&step);
+    let is_other_dir = machine.unexamined_service.is_some() && !machine.is_empty();
+    if !machine.former_dir_has_data && !is_other_dir {
+        advice.push(next_step(&recovery_step(&dir, signs, machine, node)));
     }
+    let advice = advice.join(". ");
     format!(
         "{} is missing, but there are signs of data: {}. The node does not start empty \
          unless you create the file {}. {advice}",
@@ -95,13 +89,13 @@ pub(super) fn founds_nothing(dir: &DataDir, machine: &MachineSigns) -> String {
     )
 }
 
-/// Why the node of `config`, whose directory is empty, would form no cluster. `None` if it would, or has files.
-pub(crate) fn against_founding(config: &LoadedConfig) -> Option<String> {
+/// Why the service `unit`, which has `config` and no cluster, would form none. `None` if it would.
+pub(crate) fn against_founding(config: &LoadedConfig, unit: &str) -> Option<String> {
     let dir = DataDir::new(&config.settings.node.data_dir);
-    if durable::has_node_data(dir.path()) || durable::exists(&dir.start_empty()) {
+    if is_legacy_node(dir.path()) || durable::exists(&dir.start_empty()) {
         return None;
     }
-    let machine = MachineSigns::read(config);
+    let machine = MachineSigns::in_unit(config, Some(unit.trim_end_matches(".service")));
     if machine.is_empty() {
         return None;
     }
@@ -122,79 +116,97 @@ fn described(machine: &MachineSigns) -> Vec<String> {
     if let Some(file) = &machine.migration {
         found.push(format!("the migration that {} records", file.display()));
     }
-    if let Some(file) = machine.backups.first() {
-        found.push(format!("the nightly backup {}", file.display()));
+    if let Some(backup) = machine.backups.first() {
+        found.push(format!("the nightly backup {}", backup.path.display()));
     }
     found
 }
 
 /// The operator may have moved the data on purpose and left a copy, so the mount is always named.
 fn where_to_look(dir: &DataDir, machine: &MachineSigns) -> String {
+    let former = machine.former_dir.as_ref().map(|former| {
+        let tense = if machine.former_dir_has_data {
+            "is"
+        } else {
+            "was"
+        };
+        format!("The data {tense} in {}", former.display())
+    });
+    if let Some(unit) = &machine.unexamined_service {
+        return format!(
+            "These signs are about the service {unit}, which may have its data elsewhere: this command \
+             sees no setting for the data directory, so it has looked only at the default. {}. Name that \
+             directory with --data-dir",
+            former.unwrap_or_else(|| "`aspenctl status` names the service's".to_owned())
+        );
+    }
     let mount = format!(
         "If {} belongs on another disk, check that the disk is mounted",
         dir.path().display()
     );
-    match (&machine.former_dir, &machine.unit) {
+    match (former, &machine.kept_unit) {
         (Some(former), _) => format!(
-            "{mount}. The migrated data {} in {}. Unless you have moved it, the configuration has \
-             lost that path: set node.data_dir to it, also in the tool that manages the file",
-            if machine.former_dir_has_data {
-                "is"
-            } else {
-                "was"
-            },
-            former.display()
+            "{mount}. {former}. Unless you have moved it, the configuration has lost that path: set \
+             node.data_dir to it, also in the tool that manages the file"
         ),
-        (None, Some(NodeUnit::Kept(unit))) => format!(
+        (None, Some(unit)) => format!(
             "{mount}. The upgrade has noted the data directory as data_dir in \
              /etc/aspen-upgrade/{unit}.service.json"
         ),
-        (None, _) => mount,
+        (None, None) => mount,
     }
 }
 
-/// What to do with the newest nightly backup that can be opened. `None` if a file nearby is as recent.
-fn nightly_restore(
+/// How `dir`, which has neither a state machine nor a Raft log, gets the latest data that is left.
+fn recovery_step(
     dir: &DataDir,
     signs: &Signs,
     machine: &MachineSigns,
     node: &ConfiguredNode,
-) -> Option<NodeState> {
+) -> NodeState {
     let mut files = signs.state_files();
     let nearby = files.len();
-    files.extend(
-        machine
-            .backups
-            .iter()
-            .filter_map(|path| state_file(path.clone(), 0)),
-    );
-    let backup = files.get(nearby)?;
-    let command = |file: &StateFile| match &machine.unit {
-        _ if !file.is_backup => put_back(file, dir),
+    files.extend(machine.backups.iter().filter_map(NightlyBackup::state_file));
+    let restore = |backup: &Path| match &machine.packaged_unit {
         // This form also makes a missing directory for the service's user.
-        Some(NodeUnit::Packaged(unit)) => format!(
+        Some(unit) => format!(
             "aspenctl restore --from {} --replace --unit {}",
-            shell_quote::path(&file.path),
+            shell_quote::path(backup),
             shell_quote::word(unit)
         ),
-        _ => restore_of(file, dir, node).restore,
+        None => restore_in(dir.path(), backup, node.id, peer_of(node).as_deref()),
     };
-    let is_as_recent =
-        |file: &StateFile| file.cluster == backup.cluster && file.applied >= backup.applied;
-    if files[..nearby].iter().any(is_as_recent) {
-        return None;
+    if let Some(again) = restored::restore_again(dir, None, &files, restore) {
+        return NodeState::Missing(again);
     }
+    let is_as_recent = |file: &StateFile, backup: &StateFile| {
+        file.cluster == backup.cluster && file.applied >= backup.applied
+    };
+    let backup = files.get(nearby).filter(|backup| {
+        let mut nearby = files[..nearby].iter();
+        !nearby.any(|file| is_as_recent(file, backup))
+    });
+    let Some(backup) = backup else {
+        return NodeState::Missing(data_without_log(dir, signs, node));
+    };
     // A restore would begin a second cluster.
     if backup.has_other_members {
-        return Some(NodeState::LostMember);
+        return NodeState::LostMember;
     }
-    if let Some(choices) = between_clusters::choices(&files, command) {
-        return Some(NodeState::Missing(choices));
-    }
-    Some(NodeState::Missing(MissingData::BackupLeft(NewCluster {
-        data: backup.with_loss(),
-        restore: command(backup),
-    })))
+    let command = |file: &StateFile| {
+        if file.is_backup {
+            restore(&file.path)
+        } else {
+            put_back(file, dir)
+        }
+    };
+    let choices = between_clusters::choices(&files, command);
+    NodeState::Missing(choices.unwrap_or_else(|| {
+        MissingData::BackupLeft(NewCluster {
+            data: backup.with_loss(),
+            restore: command(backup),
+        })
+    }))
 }
 
 /// The state machine is missing or empty, as `problem` says, and its log was purged.

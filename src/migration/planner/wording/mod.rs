@@ -14,6 +14,7 @@ mod files;
 pub(crate) mod misfit;
 pub(crate) mod missing_state;
 pub(crate) mod report;
+mod restored;
 pub(crate) mod settings;
 
 use std::path::{Path, PathBuf};
