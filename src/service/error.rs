@@ -43,6 +43,15 @@ pub(super) enum NodeError {
         "cannot create the data directory; create it for the node's user, or correct node.data_dir"
     )]
     DataDir(#[source] DurableError),
+    #[error(
+        "ProtectHome= in the unit hides the data directory {} from the node. No data was changed. {fix}",
+        dir.display()
+    )]
+    HiddenHome {
+        dir: PathBuf,
+        fix: String,
+        exit: Exit,
+    },
     /// An obstacle in the plan of the start.
     #[error(transparent)]
     Refused(#[from] Explained),
@@ -118,6 +127,7 @@ impl NodeError {
     pub(super) fn exit(&self) -> Exit {
         match self {
             Self::DataDir(error) => error.exit(),
+            Self::HiddenHome { exit, .. } => *exit,
             Self::Lock(error) => error.exit(),
             Self::System { source, .. } | Self::Listen { source, .. } | Self::Serve(source) => {
                 Exit::of_io(source)
@@ -140,7 +150,7 @@ impl NodeError {
         match self {
             Self::Refused(obstacle) => obstacle.text.contains("\n    "),
             Self::BesideNode { problems, .. } => !problems.is_empty(),
-            other => matches!(other, Self::Obstacles(_)),
+            other => matches!(other, Self::Obstacles(_) | Self::HiddenHome { .. }),
         }
     }
 

@@ -15,7 +15,8 @@
 //! - `cluster` has the cluster file, and the ways to the other members. `member_setup` turns that file
 //!   into a member's settings, and `reports` makes a plan of what the members answer.
 //! - `figures` and `summary` describe the data, before and after a command.
-//! - `environment` finds this machine's node for all commands, and `status` says why it is down.
+//! - `environment` finds this machine's node for all commands, and `status` says why it is down, with
+//!   the help of `unit_paths`.
 //! - `backend_choice` edits the files that choose redb.
 
 mod backend_choice;
@@ -51,6 +52,7 @@ mod step_names;
 mod steps;
 mod summary;
 mod systemd;
+mod unit_paths;
 pub(super) mod upgrade;
 mod wait;
 

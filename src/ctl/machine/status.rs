@@ -9,7 +9,8 @@ use super::facts::nodes::MachineFacts;
 use super::service::PackagedService;
 use super::systemd::unit_file::UnitSettings;
 use super::systemd::{self, UnitFacts};
-use super::{drop_ins, environment};
+use super::unit_paths::NamedPath;
+use super::{drop_ins, environment, unit_paths};
 use crate::config::known_members::KnownMembers;
 use crate::config::{DEFAULT_FILE, LoadedConfig};
 use crate::ctl::ConnectionOptions;
@@ -202,7 +203,22 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
         // The node was killed, or never ran. What it has said last is no reason.
         None => unit.complaints().unwrap_or_default(),
     };
+    let mut missing = Vec::new();
+    let mut hidden = None;
+    if unit.has_ended() && is_root() {
+        missing = unit_paths::missing(unit);
+        hidden = dir
+            .as_ref()
+            .and_then(|dir| unit_paths::describe_hidden(unit, dir));
+    }
+    // The node's own message may take data that it cannot see for lost.
+    let reason = hidden.unwrap_or(reason);
     lines.extend(reason.lines().map(str::to_owned));
+    lines.extend(missing.iter().map(NamedPath::describe_missing));
+    // If a command before the node's own has failed, or a mount, the unit has no exit code.
+    let lacks_data_dir = dir
+        .as_ref()
+        .is_some_and(|dir| missing.iter().any(|named| dir.starts_with(&named.path)));
     if durable::exists(&drop_ins::guard_file(&unit.name)) {
         lines.push(
             "An unfinished command of aspenctl keeps it from starting. Run that command again."
@@ -211,7 +227,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
     } else if unit.has_ended() && !is_root() {
         // Only root can tell whether a start is safe.
         lines.push("For the next step, run this command as root.".into());
-    } else if [Exit::NoInput.code(), SANDBOX_FAILED].contains(&unit.exit_code)
+    } else if (lacks_data_dir || [Exit::NoInput.code(), SANDBOX_FAILED].contains(&unit.exit_code))
         // A node that has refused to start empty names its data, or the right restore, itself.
         && !reason.contains(names::START_EMPTY)
         && dir.is_some_and(|dir| has_lost_all(&dir))

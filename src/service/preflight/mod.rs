@@ -11,12 +11,14 @@ pub(super) mod check_manual_start;
 pub(super) mod dry_run;
 pub(super) mod forecast;
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::error::NodeError;
 use super::migration_options;
 use crate::config::LoadedConfig;
+use crate::format::advice;
 use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, sqlite_vfs};
@@ -29,6 +31,7 @@ use crate::migration::planner::wording;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rehearsal::Rehearsal;
 use crate::os::exit::Exit;
+use crate::os::own_unit;
 use crate::raft::{self, StartError};
 use crate::storage::log;
 use crate::telemetry::Chain;
@@ -89,10 +92,21 @@ pub(super) fn run(
 
 /// Adds the refusal of an empty start to the `error` of a data directory that cannot be made or locked.
 /// A bare mount point usually belongs to root, and the error alone would only advise changing that.
+///
+/// A directory that this process cannot look into may have all its data, so that gets no such advice.
 pub(super) fn with_missing_data(error: NodeError, loaded: &LoadedConfig) -> NodeError {
-    if error.exit() == Exit::TemporaryFailure
-        || durable::has_node_data(&loaded.settings.node.data_dir)
-    {
+    let dir = &loaded.settings.node.data_dir;
+    if own_unit::is_in_hidden_home(dir) {
+        let unit = own_unit::enclosing_service().unwrap_or("UNIT");
+        return NodeError::HiddenHome {
+            dir: dir.clone(),
+            fix: advice::show_home(unit, dir),
+            exit: error.exit(),
+        };
+    }
+    let is_closed =
+        durable::list(dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    if error.exit() == Exit::TemporaryFailure || is_closed || durable::has_node_data(dir) {
         return error;
     }
     sqlite_vfs::install();
