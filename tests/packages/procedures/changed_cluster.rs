@@ -248,7 +248,7 @@ fn a_second_cluster_is_reported_on_both_sides_and_only_the_operator_chooses() {
             assert_reported(returning);
             assert_reported(first);
         }
-        refused(first, &format!("aspenctl join {COPY} --replace {VIA}"), 65);
+        refused(second, &format!("aspenctl join {COPY} --replace {VIA}"), 65);
         // As a learner, the second can be replaced without the third.
         run(
             second,

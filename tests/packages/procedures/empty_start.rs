@@ -1,11 +1,21 @@
 //! A node does not start empty where its machine shows that it had data.
 
 use aspen::telemetry::events;
+use common::manual;
 use common::operator::confirmed;
 
-use super::legacy_node::refused;
+use super::clusters::{VIA, members, on_machines, run};
+use super::legacy_node::{self, UNITS, refused};
 use super::unit_settings::{node_in, on_host};
 use crate::packages::host::Host;
+
+const INSTALL: &str = include_str!("../../../docs/get-started/install.md");
+const DROP_INS: &str = "/etc/systemd/system/aspen-node.service.d";
+
+/// Runs the command with which `advice` ends.
+fn follow(host: &Host, advice: &str) {
+    host.ok(&confirmed(advice.rsplit_once(": ").unwrap().1));
+}
 
 /// The message with which a restart of `unit` is refused.
 fn refusal(host: &Host, unit: &str) -> String {
@@ -63,9 +73,13 @@ fn only_its_own_nightly_backups_stop_an_empty_node_and_the_printed_command_resto
         ("aspen-node@b", "aspen-b", 8081),
     ] {
         host.ok(&format!("systemctl stop {unit}; rm -r /var/lib/{dir}/*"));
+        if port == 8081 {
+            // Release 0.8.0 has not recorded where a backup came from.
+            host.ok("rm /var/backups/aspen-origins/var-backups-aspen-b.json");
+        }
         let message = refusal(&host, unit);
         assert!(message.contains("mounted"), "{message}");
-        host.ok(&confirmed(message.rsplit_once(": ").unwrap().1));
+        follow(&host, &message);
         assert_eq!(
             host.ok(&format!("aspenctl --endpoint 127.0.0.1:{port} get key")),
             unit
@@ -93,4 +107,145 @@ fn join_founds_no_cluster_on_a_machine_with_backups_until_the_operator_says_so()
     host.ok(&format!(
         "touch /var/lib/aspen/start-empty; {join}; aspenctl put key new"
     ));
+}
+
+#[test]
+fn a_node_that_has_migrated_in_the_operators_own_unit_is_stopped_by_its_backups() {
+    on_host(|host| {
+        let mut node = node_in(host, "/srv/kv", "", "--config /etc/kv/node.toml");
+        host.write("/etc/kv/node.toml", "data_dir = '/srv/kv'\n");
+        host.dpkg("-i /root/this");
+        host.ok(&format!(
+            "sed -i 's|/usr/local/bin|/usr/bin|; s|=redb|=sqlite|' {UNITS}/kv.service
+             systemctl daemon-reload; systemctl start kv"
+        ));
+        node.wait_for("healthy");
+        node.assert_upgraded();
+        node.write("later");
+        host.ok("systemctl start aspen-backup; systemctl stop kv; rm -r /srv/kv/*");
+
+        // The backups are not those of the packaged node, although they are in its directory.
+        host.ok("systemctl start aspen-node; systemctl stop aspen-node; systemctl start kv");
+        host.wait_until("systemctl is-failed kv");
+        assert_eq!(host.property("kv", "ExecMainStatus"), "65");
+        let message = host.ok("journalctl --sync; journalctl -u kv -o cat | grep 'signs of data'");
+        assert!(!message.contains("--unit"), "{message}");
+        follow(host, &message);
+        host.ok("systemctl start kv");
+        node.wait_for("healthy");
+        node.assert_upgraded();
+    });
+}
+
+#[test]
+fn data_in_a_home_gets_advice_that_keeps_it() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    let drop_in = manual::block(INSTALL, "RequiresMountsFor");
+    let move_to = |dir: &str| {
+        let text = drop_in.replace("/srv/disk/aspen", dir);
+        host.write(&format!("{DROP_INS}/override.conf"), text);
+        host.ok("systemctl daemon-reload");
+    };
+    move_to("/srv/disk/aspen");
+    host.ok(
+        "install -d -o aspen /srv/disk/aspen; systemctl start aspen-node; aspenctl put key old
+             systemctl start aspen-backup; aspenctl put key new; systemctl stop aspen-node",
+    );
+
+    // A shell does not see the drop-in, with or without a record of the backup's origin.
+    let printed = refused(&host, "aspen-node --dry-run", 65);
+    assert!(printed.contains("data is in /srv/disk/aspen"), "{printed}");
+    let unrecorded = "rm /var/backups/aspen-origins/*; aspen-node --dry-run";
+    for printed in [printed, refused(&host, unrecorded, 65)] {
+        assert!(printed.contains("--data-dir"), "{printed}");
+        assert!(!printed.contains("restore"), "{printed}");
+    }
+
+    host.ok("mv /srv/disk /home/data");
+    move_to("/home/data/aspen");
+    refused(&host, "systemctl start aspen-node", 1);
+    let journal = host.ok("journalctl --sync; journalctl -u aspen-node -o cat");
+    let status = refused(&host, "aspenctl status", 69);
+    println!("{journal}\n{status}");
+    for printed in [&journal, &status] {
+        assert!(printed.contains("ProtectHome="), "{printed}");
+        assert!(!printed.contains("aspenctl restore"), "{printed}");
+    }
+    let printed = Vec::from_iter(status.lines().filter(|line| line.starts_with("      ")));
+    for lines in [
+        printed.join("\n").as_str(),
+        manual::block(INSTALL, "ProtectHome"),
+    ] {
+        host.write(&format!("{DROP_INS}/home.conf"), lines);
+        host.ok("systemctl daemon-reload; systemctl restart aspen-node");
+        assert_eq!(host.ok("aspenctl get key"), "new");
+    }
+}
+
+#[test]
+fn status_names_the_missing_directory_if_systemd_fails_the_start() {
+    on_host(|host| {
+        let node = legacy_node::usual(host, "aspen-node", "young");
+        node.ctl("upgrade");
+        host.ok(
+            "systemctl start aspen-backup; systemctl stop aspen-node; rm -r /var/lib/aspen/data",
+        );
+        refused(host, "systemctl start aspen-node", 1);
+        // Between two attempts, systemd may just be starting the unit.
+        host.wait_until("aspenctl status >/run/said 2>&1 || grep -q 'does not exist' /run/said");
+        let status = host.ok("cat /run/said");
+        println!("{status}");
+        for words in ["10-aspenctl-upgrade.conf", "mounted"] {
+            assert!(status.contains(words), "{status}");
+        }
+        follow(host, &status);
+        node.assert_upgraded();
+    });
+}
+
+#[test]
+fn a_cluster_is_restored_by_the_commands_of_release_0_7_and_emptied_only_on_purpose() {
+    on_machines(2, |machines| {
+        let first = &machines[0];
+        let join = format!("aspenctl join all.toml {VIA}");
+        run(
+            first,
+            "aspenctl cluster-file all.toml 1=10.0.0.1 2=10.0.0.2",
+        );
+        run(first, &join);
+        for machine in machines {
+            for event in [events::PEER_REFUSED, events::REQUEST_DENIED] {
+                let warnings = machine.journal(&format!("MESSAGE_ID={event}"));
+                assert!(warnings.is_empty(), "{warnings:?}");
+            }
+            machine.ok("aspenctl put key old; systemctl start aspen-backup");
+        }
+
+        run(
+            first,
+            "aspenctl put key lost; aspenctl restore --from /var/backups/aspen --replace --yes",
+        );
+        let copy = "/etc/credstore/aspen-node.cluster.toml";
+        let printed = run(first, &format!("aspenctl join {copy} --replace {VIA}"));
+        assert!(!printed.contains("not replaced"), "{printed}");
+        assert_eq!(members(first).len(), 2);
+        assert_eq!(machines[1].ok("aspenctl get key"), "old");
+
+        for machine in machines {
+            machine.ok("systemctl stop aspen-node; rm -r /var/lib/aspen/*
+                        sed -i '/^join *=/d' /etc/aspen/config.toml");
+        }
+        for machine in machines {
+            machine.ok("systemctl start aspen-node");
+        }
+        let printed = refused(first, &format!("cd /root; {join}"), 65);
+        assert!(printed.contains("/var/lib/aspen/start-empty"), "{printed}");
+        for machine in machines {
+            machine.ok("touch /var/lib/aspen/start-empty");
+        }
+        run(first, &join);
+        assert_eq!(members(first).len(), 2);
+    });
 }

@@ -4,6 +4,7 @@
 //! an answer names.
 //!
 //! After a restore, two clusters answer. The survey lists both, and follows one only if the caller names it.
+//! An operator who runs the command on the restored machine has named that machine's cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -239,6 +240,32 @@ impl ClusterSurvey {
         Clusters::among(&self.answers)
     }
 
+    /// Among several clusters, the one that a restore or `new-cluster` has begun on one of `own_lines`, in
+    /// place of all the others. Each of those must still count that line as a member, which rules out a
+    /// restore on a spare machine. Each must also be older: a recovery skips ahead in the Raft log.
+    pub(crate) fn recovered_at(
+        &self,
+        file: &ClusterFile,
+        own_lines: impl IntoIterator<Item = u64>,
+    ) -> Option<String> {
+        if !self.clusters().are_several() {
+            return None;
+        }
+        own_lines.into_iter().find_map(|line| {
+            let own = self.answers.get(&http_of(file, line))?.as_ref().ok()?;
+            let id = own.serving_cluster()?;
+            let peer = &file.members[&line].peer;
+            let is_own_line =
+                |member: &Member| member.address == *peer || is_same_place(&member.address, peer);
+            let strangers = Clusters::without_member(&self.answers, is_own_line);
+            let is_latest = self.serving().all(|(_, other)| {
+                other.cluster_id == own.cluster_id || other.last_log_index < own.last_log_index
+            });
+            let replaces_all = is_latest && strangers.0.keys().all(|other| other == id);
+            (own.recovery.is_some() && own.is_member() && replaces_all).then(|| id.clone())
+        })
+    }
+
     /// Fails unless it is clear which cluster a machine is to join. `own` is the cluster of its data.
     pub(crate) fn require_clear_choice(
         &self,
@@ -368,6 +395,45 @@ fn use_spelling_of_file(member: &mut Member, file: &ClusterFile) {
 mod tests {
     use super::*;
     use crate::ctl::machine::samples;
+    use crate::format::wire::api::answers::Recovery;
+
+    #[test]
+    fn only_the_latest_restore_of_a_member_chooses_between_clusters() {
+        let file = samples::cluster_file();
+        let node = |cluster: &str, id: u64, members: &[u64], index: u64| {
+            let member = |id: &u64| Member {
+                id: *id,
+                address: file.members[id].peer.clone(),
+                ..Member::default()
+            };
+            Status {
+                node_id: id,
+                cluster_id: Some(cluster.to_owned()),
+                membership: "voter".into(),
+                members: members.iter().map(member).collect(),
+                last_log_index: Some(index),
+                ..Status::default()
+            }
+        };
+        let cases: [(&[u64], u64, u64, Option<&str>); 4] = [
+            (&[1, 2, 3], 5, 1, Some("restored")),
+            // The command runs on another machine, node 1 is a spare one, or the other cluster is later.
+            (&[1, 2, 3], 5, 2, None),
+            (&[2, 3], 5, 1, None),
+            (&[1, 2, 3], 200, 1, None),
+        ];
+        for (members, index, own_line, expected) in cases {
+            let mut restored = node("restored", 1, &[1], 100);
+            restored.recovery = Some(Recovery::default());
+            let answers = [(1, restored), (2, node("other", 2, members, index))];
+            let answers = answers.map(|(line, status)| (http_of(&file, line), Ok(status)));
+            let survey = ClusterSurvey {
+                answers: answers.into(),
+                ..ClusterSurvey::default()
+            };
+            assert_eq!(survey.recovered_at(&file, [own_line]).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn a_stored_loopback_address_is_not_taken_for_the_machine_that_asks() {

@@ -316,7 +316,8 @@ impl JoinFacts {
                 decision.cluster_lines = Some(cluster.lines.clone());
             }
         }
-        if request.may_replace {
+        // `--via` gives the option to all members, and means those that need it.
+        if request.may_replace && request.caller == Caller::Operator {
             let warning =
                 "This member works, so its data is not replaced. To replace it, stop it first.";
             decision.warnings.push(warning.to_owned());

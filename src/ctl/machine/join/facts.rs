@@ -125,14 +125,15 @@ impl JoinFacts {
             access = access.with_local(line, settings);
         }
         let known = KnownMembers::read(&service.config_file());
-        let survey = ClusterSurvey::read(
-            &access,
-            &mut file,
-            Some(line),
-            counts,
-            known.lines(),
-            intended,
-        );
+        let read = |file: &mut ClusterFile, intended: Option<&str>| {
+            ClusterSurvey::read(&access, file, Some(line), counts, known.lines(), intended)
+        };
+        let mut survey = read(&mut file, intended);
+        let recovered = survey.recovered_at(&file, [line]);
+        if intended.is_none() && recovered.is_some() {
+            survey = read(&mut file, recovered.as_deref());
+        }
+        let intended = intended.or(recovered.as_deref());
         survey.require_clear_choice(intended, own.cluster_id.as_deref(), &known, &file)?;
         let unfinished = read_text(&service.service.unfinished_join_file());
         let unfinished: Option<UnfinishedJoin> =

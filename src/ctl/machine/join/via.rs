@@ -8,6 +8,7 @@ use crate::config::cluster_file::ClusterFile;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::ClusterAccess;
+use crate::ctl::machine::cluster::is_local;
 use crate::ctl::machine::cluster::survey::ClusterSurvey;
 use crate::ctl::machine::cluster::via::{MemberReports, RemoteMachines};
 use crate::ctl::machine::plan::Plan;
@@ -23,30 +24,29 @@ pub(super) fn run_on_all(
     consent: &ConsentOptions,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let replace = if may_replace { " --replace" } else { "" };
-    let choice = intended.map(|id| format!(" --cluster-id {id}"));
-    let arguments = &format!("join -{replace}{}", choice.unwrap_or_default());
-    let read = |file: &mut ClusterFile| {
-        ClusterSurvey::read(
-            &ClusterAccess::to_all(file),
-            file,
-            None,
-            false,
-            [],
-            intended,
-        )
+    let read = |file: &mut ClusterFile, intended: Option<&str>| {
+        let access = ClusterAccess::to_all(file);
+        ClusterSurvey::read(&access, file, None, false, [], intended)
     };
-    let mut survey = read(&mut file);
+    let mut survey = read(&mut file, intended);
     if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
         // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
         let reports: MemberReports<MemberFacts> =
-            RemoteMachines::of_file(template, &file).ask(arguments)?;
+            RemoteMachines::of_file(template, &file).ask(&arguments_of(may_replace, intended))?;
         reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
-        survey = read(&mut file);
+        survey = read(&mut file, intended);
     }
+    let mut intended = intended.map(str::to_owned);
     if intended.is_none() && survey.clusters().are_several() {
-        return Err(Refusal::SeveralClusters(survey.clusters().to_string()).into());
+        let lines = file.members.keys().copied();
+        let own_lines = lines.filter(|line| is_local(&file.members[line].peer));
+        intended = survey.recovered_at(&file, own_lines);
+        if intended.is_none() {
+            return Err(Refusal::SeveralClusters(survey.clusters().to_string()).into());
+        }
+        survey = read(&mut file, intended.as_deref());
     }
+    let arguments = &arguments_of(may_replace, intended.as_deref());
     let reports: MemberReports<MemberFacts> =
         RemoteMachines::of_file(template, &file).dry_run(arguments)?;
     reports::take_ports(&mut file, |id| Some(reports[&id].found.port));
@@ -68,6 +68,13 @@ pub(super) fn run_on_all(
         headline = reports::SAME_DATA;
     }
     plan.carry_out(consent, json, || reports::summary(headline, &file))
+}
+
+/// The command line of each member.
+fn arguments_of(may_replace: bool, intended: Option<&str>) -> String {
+    let replace = if may_replace { " --replace" } else { "" };
+    let choice = intended.map(|id| format!(" --cluster-id {id}"));
+    format!("join -{replace}{}", choice.unwrap_or_default())
 }
 
 /// Members with data and founders go first. The others are added one at a time, so that each gets an id
