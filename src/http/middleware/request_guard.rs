@@ -65,6 +65,13 @@ impl RequestGuard {
             let message = "the node has reached its connection limit; try again";
             return Err(ApiError::new(Code::TooManyConnections, message));
         }
+        // The status page asks for a token only once it has met this refusal, so that is no fault.
+        let lacks_token = !request.headers().contains_key(header::AUTHORIZATION);
+        if lacks_token && is_of_status_page(request) && !self.access.auth().are_keys_open() {
+            return Err(
+                ApiError::new(Code::Unauthorized, "this request needs a token").uncounted(),
+            );
+        }
         // A page of another site can send a GET without an `Origin`, for example as the address of
         // an image. The page does not see the answer, but a request under `/admin` can make the
         // node read all its data. `Sec-Fetch-Site` reveals such a request. Browsers send that
@@ -79,7 +86,7 @@ impl RequestGuard {
         }
         let auth = self.access.auth();
         let caller = match need_of(path) {
-            Some(need) if is_aspenctl_probe(request) => {
+            Some(need) if is_aspenctl_probe(request) || is_of_status_page(request) => {
                 auth.admit_probe(need, request.headers())?
             }
             need => auth.admit(need, request.headers())?,
@@ -107,6 +114,15 @@ fn is_aspenctl_probe<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/status" | "/admin/members")
         && request.method() == Method::GET
         && agent().is_some_and(|agent| agent.as_bytes().starts_with(b"aspenctl/"))
+}
+
+/// Whether the status page asks for what it shows. It tries `/admin/members` with any token.
+fn is_of_status_page<B>(request: &Request<B>) -> bool {
+    matches!(
+        request.uri().path(),
+        "/status" | "/metrics" | "/admin/members"
+    ) && request.method() == Method::GET
+        && request.headers().contains_key("aspen-status-page")
 }
 
 /// The host that a proxy's client asked for. A web page of another site cannot set this header:

@@ -164,6 +164,12 @@ async fn run_handshake(
         }
         // The peer only asked for this node's identity.
         Ok(None) => None,
+        // It has passed TLS and left, as `aspenctl` does when it checks the cluster's secret.
+        Err(HandshakeError::Io(error))
+            if certificates.is_some() && error.kind() == std::io::ErrorKind::UnexpectedEof =>
+        {
+            None
+        }
         Err(error) => {
             let why = Chain(&error).to_string();
             log_refusal(from, local.refusals.line_for(&network, &why));

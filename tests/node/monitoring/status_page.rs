@@ -230,6 +230,24 @@ fn a_node_with_a_token_asks_for_it_and_keeps_it_in_the_tab() {
 }
 
 #[test(slow)]
+fn opening_the_page_of_a_node_with_tokens_logs_no_denied_request() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    let mut node = node_on(&dir)
+        .env("ASPEN_HTTP__TOKEN", TOKEN)
+        .env("ASPEN_HTTP__ADMIN_TOKEN", format!("admin-{TOKEN}"))
+        .start();
+    browser.navigate(&format!("http://{}/", node.ready()));
+    browser.wait_for_text(&["A token, please"]);
+    browser.enter(TOKEN);
+    browser.wait_for_text(&["Aspen node 1", "healthy"]);
+    let log = node.stop().with(0).log;
+    assert!(!log.contains("is denied"), "{log}");
+}
+
+#[test(slow)]
 fn every_node_shows_the_cluster_and_a_lost_majority() {
     let Some(mut browser) = Browser::open() else {
         return;

@@ -141,7 +141,8 @@ fn start_node(
     plan.add(UnitStep::AwaitCredentials(Box::new(ExpectedCredentials {
         unit,
         settings: config.settings.clone(),
-        former: own.loaded.as_ref().map(|loaded| loaded.settings.clone()),
+        // Each new value takes the place of a former one. Trying that one would log a warning.
+        former: None,
     })));
 }
 

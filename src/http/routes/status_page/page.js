@@ -519,7 +519,9 @@ function migrating({ percent, seconds_left }, live) {
 
 async function request(path) {
   const token = sessionStorage.getItem(TOKEN);
-  const headers = token ? { Authorization: "Bearer " + token } : {};
+  // The page finds out by trying which token it needs, so the node must not log that as an attack.
+  const headers = new Headers({ "Aspen-Status-Page": "1" });
+  if (token) headers.set("Authorization", "Bearer " + token);
   // A proxy may show the page below a path of its own. Unlike the address, the origin has no password.
   const url = new URL("." + path, location.origin + location.pathname);
   const answer = await fetch(url, { headers, cache: "no-store", signal: AbortSignal.timeout(10000) });
