@@ -136,6 +136,7 @@ fn reinstalling_restores_the_node_and_purging_keeps_the_data() {
     // Nothing ran, so nothing is started; but it is still enabled, for the next boot.
     host.dpkg("-i /root/this");
     assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
+    host.ok("systemctl is-active aspen-backup.timer");
     host.ok("systemctl start aspen-node");
     assert_eq!(host.ok(GET), KEPT);
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
