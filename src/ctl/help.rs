@@ -63,6 +63,7 @@ const KEYS: &[Entry] = &[
 
 const CLUSTER: &[Entry] = &[
     online("status", &["aspenctl status"]),
+    local("health", &["aspenctl health"]),
     local(
         "cluster-file",
         &["aspenctl cluster-file cluster.toml 1=db1 2=db2 3=db3"],

@@ -26,8 +26,8 @@ use serde_json::json;
 #[cfg(feature = "fuzzing")]
 pub use self::commands::import::imported_pairs;
 use self::commands::{
-    backup, cluster, compare_members, import, keys, lock, maintenance, restore, rolling_restart,
-    verify_backup, wait_migration, watch,
+    backup, cluster, compare_members, health, import, keys, lock, maintenance, restore,
+    rolling_restart, verify_backup, wait_migration, watch,
 };
 use self::connection::client::Client;
 use self::error::CtlError;
@@ -99,6 +99,12 @@ enum CtlCommand {
     /// problem with the next step. Run it first, whatever is wrong: if this machine's node is down, it
     /// says why. Exits 1 if anything is wrong, and 69 if no node answers.
     Status,
+    /// Check whether this machine's node is ready
+    ///
+    /// It asks only the local node, whose address it takes from the node's configuration file and
+    /// variables. Exits 0 if that node is ready, and 1 if not. Use it as the health check of a
+    /// container: status also fails if another member has a problem.
+    Health,
     /// Print the value of a key
     ///
     /// Exits 1 if the key does not exist.
@@ -385,7 +391,8 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         | CtlCommand::Salvage(_)
         | CtlCommand::Restore(_)
         | CtlCommand::NewCluster(_) => "works on files and asks no node",
-        CtlCommand::Upgrade(_)
+        CtlCommand::Health
+        | CtlCommand::Upgrade(_)
         | CtlCommand::Rollback(_)
         | CtlCommand::Join(_)
         | CtlCommand::Rotate(_)
@@ -422,6 +429,7 @@ fn run_command(arguments: &CtlArguments) -> Result<ExitCode, CtlError> {
     require_no_connection_for_local_work(arguments)?;
     let is_well = match &arguments.command {
         CtlCommand::Status => machine::status::run(&connection, json),
+        CtlCommand::Health => health::health(&machine::environment::of_local_node(), json),
         CtlCommand::Get(options) => keys::get(&client()?, options, json),
         CtlCommand::Put(options) => keys::put(&client()?, options, json),
         CtlCommand::Watch(options) => watch::watch(&client()?, options, json),

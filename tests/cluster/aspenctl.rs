@@ -3,6 +3,7 @@
 mod backups;
 mod closed_output;
 mod elections;
+mod health;
 mod hung_nodes;
 mod import_and_prefixes;
 mod invalid_input;
