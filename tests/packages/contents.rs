@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 54] = [
+const COMMON: [&str; 55] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspen-rolling-restart",
@@ -76,6 +76,7 @@ const COMMON: [&str; 54] = [
     "/usr/share/doc/aspen/docs/reference/metrics.md",
     "/usr/share/doc/aspen/examples/python/app.py",
     "/usr/share/doc/aspen/packaging/examples/Caddyfile",
+    "/usr/share/doc/aspen/packaging/examples/compose.yaml",
     "/usr/share/doc/aspen/packaging/examples/haproxy.cfg",
     "/usr/share/doc/aspen/packaging/examples/nginx.conf",
     "/usr/share/fish/vendor_completions.d/aspen-migrate.fish",

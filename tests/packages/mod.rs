@@ -8,6 +8,7 @@ mod cluster;
 mod contents;
 mod environment;
 pub(crate) mod host;
+mod image;
 mod instances;
 mod legacy_installation;
 mod lifecycle;

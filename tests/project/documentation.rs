@@ -13,6 +13,7 @@ const TOP_PAGES: [&str; 3] = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 /// Options of other programs that the documentation shows.
 const FOREIGN: &[&str] = &[
     "--allow-downgrades",
+    "--base",
     "--bench",
     "--cacert",
     "--configure",
@@ -28,12 +29,14 @@ const FOREIGN: &[&str] = &[
     "--key",
     "--locked",
     "--manifest-path",
+    "--name",
     "--no-install-recommends",
     "--now",
     "--parents",
     "--pipe",
     "--quick",
     "--release",
+    "--rm",
     "--rounds",
     "--rows",
     "--runs",
@@ -42,6 +45,7 @@ const FOREIGN: &[&str] = &[
     "--test",
     "--update-catalog",
     "--value-bytes",
+    "--volumes-from",
     "--wait",
 ];
 /// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
@@ -50,6 +54,8 @@ const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
     "ASPEN_SECTION__KEY",
     "ASPEN_HTTP__CLIENTS__SHOP__WRITE",
+    "ASPEN_CLUSTER__INITIAL_MEMBERS__1__PEER",
+    "ASPEN_CLUSTER__INITIAL_MEMBERS__1__HTTP",
     "ASPEN_ADMIN_TOKEN",
     "ASPEN_REQUIRE_ALL_TESTS",
     "ASPEN_TEST_ALL_CASES",
