@@ -124,7 +124,7 @@ groups:
           severity: critical
         annotations:
           summary: "The data of Aspen on {{ $labels.instance }} is corrupt"
-          description: "A member repairs itself; /health says whether it can. Check the disk. docs/operate/disaster-recovery.md has the ways out for a node without a sound member."
+          description: "A member repairs itself; /health says whether it can. Check the disk. docs/operate/disaster-recovery.md says how to recover if no member is intact."
 
       # A repair may be over between two scrapes.
       - alert: AspenStorageWasDamaged
@@ -135,7 +135,7 @@ groups:
           severity: warning
         annotations:
           summary: "The data of Aspen on {{ $labels.instance }} was corrupt or unreadable within the last day"
-          description: "It is sound again. Unless somebody has edited it, check the disk (journalctl -k, smartctl) and the memory."
+          description: "It is intact again. Unless somebody has edited it, check the disk (journalctl -k, smartctl) and the memory."
 
       - alert: AspenScrubOld
         expr: >
