@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use tokio::sync::watch;
 
@@ -86,9 +86,9 @@ impl Auth {
     pub(crate) fn admit(
         &self,
         need: Option<Need<'_>>,
-        headers: &HeaderMap,
+        token: Option<&[u8]>,
     ) -> Result<Caller, ApiError> {
-        let caller = self.caller(headers);
+        let caller = self.caller(token);
         if let Some(need) = need {
             caller.require(need)?;
         }
@@ -100,16 +100,16 @@ impl Auth {
     pub(crate) fn admit_probe(
         &self,
         need: Need<'_>,
-        headers: &HeaderMap,
+        token: Option<&[u8]>,
     ) -> Result<Caller, ApiError> {
-        let caller = self.caller(headers);
+        let caller = self.caller(token);
         caller.decide(need, true)?;
         Ok(caller)
     }
 
-    fn caller(&self, headers: &HeaderMap) -> Caller {
+    fn caller(&self, token: Option<&[u8]>) -> Caller {
         let is_known = |token| self.0.borrow().roles.contains_key(&sha256(token));
-        let token = bearer_token(headers).map(|token| match token {
+        let token = token.map(|token| match token {
             // The node removes the quotes that an environment file leaves. Its clients may not.
             [b'"', bare @ .., b'"'] | [b'\'', bare @ .., b'\''] if !is_known(token) => sha256(bare),
             _ => sha256(token),
@@ -208,17 +208,35 @@ impl Caller {
     }
 }
 
-/// The token of `Authorization: Bearer TOKEN`, if the request has one. Also `None` if there are
-/// several `Authorization` headers: a proxy in front of the node may have checked a different one.
-fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
+/// The token of `Authorization: Bearer TOKEN`, if the request has one.
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
+    non_empty(credentials(headers, "Bearer ")?)
+}
+
+/// The password of `Authorization: Basic` (RFC 7617), if the request has one.
+pub(crate) fn basic_password(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let encoded = credentials(headers, "Basic ")?.trim_ascii();
+    let decoded = STANDARD.decode(encoded).ok()?;
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
+    non_empty(&decoded[colon + 1..]).map(<[u8]>::to_vec)
+}
+
+/// What follows `scheme` in the `Authorization` header. `None` if there are several such headers: a
+/// proxy in front of the node may have checked a different one.
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a [u8]> {
     let mut all = headers.get_all(header::AUTHORIZATION).iter();
     let (first, None) = (all.next()?, all.next()) else {
         return None;
     };
-    let (scheme, token) = first.as_bytes().split_at_checked("Bearer ".len())?;
-    let token = token.trim_ascii();
-    // An empty token can never match. It counts as no token.
-    (scheme.eq_ignore_ascii_case(b"Bearer ") && !token.is_empty()).then_some(token)
+    let (given, rest) = first.as_bytes().split_at_checked(scheme.len())?;
+    given
+        .eq_ignore_ascii_case(scheme.as_bytes())
+        .then_some(rest)
+}
+
+/// An empty token can never match. It counts as no token.
+fn non_empty(token: &[u8]) -> Option<&[u8]> {
+    Some(token.trim_ascii()).filter(|token| !token.is_empty())
 }
 
 #[cfg(test)]
@@ -239,7 +257,7 @@ mod tests {
             format!("Bearer {shown}").parse().unwrap(),
         );
         [Need::SomeKeys, Need::Admin].map(|need| {
-            let refusal = auth.admit(Some(need), &headers).err();
+            let refusal = auth.admit(Some(need), bearer_token(&headers)).err();
             refusal.map_or(200, |it| it.code().status().as_u16())
         })
     }
@@ -267,12 +285,11 @@ mod tests {
             "listen": "127.0.0.1:1", "insecure": false, "max_connections": 1,
             "token": "same", "admin_token": "same",
         });
-        let (auth, mut headers) = (Auth::default(), HeaderMap::new());
+        let auth = Auth::default();
         auth.set(&serde_json::from_value(http).unwrap());
-        headers.insert(header::AUTHORIZATION, "Bearer same".parse().unwrap());
         for need in [Need::SomeKeys, Need::Monitor, Need::Admin] {
-            assert!(auth.admit(Some(need), &HeaderMap::new()).is_err());
-            assert!(auth.admit(Some(need), &headers).is_ok());
+            assert!(auth.admit(Some(need), None).is_err());
+            assert!(auth.admit(Some(need), Some(b"same")).is_ok());
         }
     }
 
@@ -311,6 +328,29 @@ mod tests {
             &["Bearer abc", "Bearer abc"],
         ] {
             assert_eq!(read(none), None, "{none:?}");
+        }
+    }
+
+    #[test]
+    fn the_password_is_what_follows_the_first_colon() {
+        let basic = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
+        for (values, expected) in [
+            (vec![basic("user:abc")], Some("abc")),
+            (vec![basic(":a:b")], Some("a:b")),
+            (vec![basic("üser:abc\n")], Some("abc")),
+            (vec![basic("u:abc").replace("Basic", "bASIC ")], Some("abc")),
+            (vec![basic("abc")], None),
+            (vec![basic("abc:")], None),
+            (vec![basic("u:abc").replace("Basic", "Bearer")], None),
+            (vec!["Basic u:abc".to_owned()], None),
+            (vec![basic("u:abc"), basic("u:abc")], None),
+        ] {
+            let mut headers = HeaderMap::new();
+            for value in &values {
+                headers.append(header::AUTHORIZATION, value.parse().unwrap());
+            }
+            let expected = expected.map(Vec::from);
+            assert_eq!(basic_password(&headers), expected, "{values:?}");
         }
     }
 }

@@ -7,8 +7,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
 
 use super::path_needs::need_of;
 use super::version_prefix;
+use crate::http::access::authorization::{basic_password, bearer_token};
 use crate::http::access::reload_tls_and_tokens::ListenerAccess;
 use crate::http::messages::error::{ApiError, Code};
+use crate::http::messages::input::RAW_PREFIX;
 use crate::http::routes::legacy::paths as legacy_paths;
 
 /// Checks each request. The server calls it before the router. It is not a layer of the router, so
@@ -84,12 +86,20 @@ impl RequestGuard {
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
+        // A browser may keep a Basic password, and add it to the requests of foreign pages. So no
+        // response asks for one, and it counts only for raw values, which such a page cannot change.
+        let password = if path.starts_with(RAW_PREFIX) {
+            basic_password(request.headers())
+        } else {
+            None
+        };
+        let token = password.as_deref().or(bearer_token(request.headers()));
         let auth = self.access.auth();
         let caller = match need_of(path) {
             Some(need) if is_aspenctl_probe(request) || is_of_status_page(request) => {
-                auth.admit_probe(need, request.headers())?
+                auth.admit_probe(need, token)?
             }
-            need => auth.admit(need, request.headers())?,
+            need => auth.admit(need, token)?,
         };
         request.extensions_mut().insert(caller);
         Ok(())

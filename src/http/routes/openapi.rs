@@ -44,7 +44,7 @@ use crate::http::middleware::version_prefix;
     components(schemas(Failure)),
     tags(
         (name = "keys", description = "Keys and values"),
-        (name = "raw", description = "A value as a plain HTTP resource"),
+        (name = "raw", description = "A value as a plain HTTP resource. These paths also accept the token as the password of Basic authentication"),
         (name = "health", description = "For load balancers and supervisors"),
         (name = "node", description = "What this node is doing"),
         (name = "members", description = "Who belongs to the cluster, and who leads it"),

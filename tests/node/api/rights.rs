@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use common::client::{Client, eventually, until};
 use common::cluster::Cluster;
 use common::events::Events;
@@ -34,6 +36,11 @@ pub(crate) fn header(who: &str) -> String {
         "nobody" => String::new(),
         _ => format!("Authorization: Bearer {who}{SECRET}\r\n"),
     }
+}
+
+fn basic_header(who: &str) -> String {
+    let pair = STANDARD.encode(format!("anyone:{who}{SECRET}"));
+    format!("Authorization: Basic {pair}\r\n")
 }
 
 /// `request` is a method and a target.
@@ -107,6 +114,7 @@ fn every_route_admits_exactly_the_tokens_of_its_rule() {
                 .replace("{key}", "shop/k")
                 .replace("{id}", "9");
             for who in EVERYBODY.split(' ') {
+                let basic = ask(address, &basic_header(who), &request, &body);
                 let expected = match who {
                     _ if allowed.contains(who) => None,
                     "nobody" | "wrong" => Some(401),
@@ -118,6 +126,19 @@ fn every_route_admits_exactly_the_tokens_of_its_rule() {
                     expected,
                     "{who}: {request}"
                 );
+                // Elsewhere, a Basic password counts as no token.
+                let expected_for_basic = if path.starts_with("/api/raw/") || allowed == EVERYBODY {
+                    expected
+                } else {
+                    Some(401)
+                };
+                assert_eq!(
+                    Some(basic.status).filter(|status| [401, 403].contains(status)),
+                    expected_for_basic,
+                    "{who} with Basic: {request}"
+                );
+                let challenge = (basic.status == 401).then_some("Bearer");
+                assert_eq!(basic.header("www-authenticate"), challenge, "{request}");
             }
         }
     }
