@@ -14,6 +14,7 @@ use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
+use super::build_answer;
 use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
 use crate::config::settings::MIN_NODE_ID;
@@ -216,28 +217,50 @@ pub(crate) fn raw_value(bytes: &[u8]) -> Result<String, ApiError> {
     Ok(value.to_owned())
 }
 
-/// The query of a raw GET.
-pub(crate) fn raw_get(query: Option<&str>) -> Result<Consistency, ApiError> {
-    let [consistency, max_lag, _] = parameters(query, ["consistency", "max_lag", LOCK_ID])?;
-    parse_consistency(consistency.as_deref(), max_lag.as_deref())
+/// The query of a raw GET: how fresh the value has to be, and the content type to send it as.
+pub(crate) fn raw_get(query: Option<&str>) -> Result<(Consistency, HeaderValue), ApiError> {
+    let names = ["consistency", "max_lag", "type", LOCK_ID];
+    let [consistency, max_lag, content_type, _] = parameters(query, names)?;
+    let consistency = parse_consistency(consistency.as_deref(), max_lag.as_deref())?;
+    match content_type.as_deref() {
+        None => Ok((consistency, build_answer::TEXT)),
+        Some("json") => Ok((consistency, build_answer::JSON)),
+        Some(_) => Err(ApiError::bad_request(
+            "type must be json; leave it out for plain text",
+        )),
+    }
 }
 
-/// The query of a raw PUT: the TTL, and the flag `absent`.
-pub(crate) fn raw_put(query: Option<&str>) -> Result<(Option<u32>, bool), ApiError> {
-    let [ttl, absent, _] = parameters(query, ["ttl", "absent", LOCK_ID])?;
+/// What the query of a raw PUT asks for.
+pub(crate) enum RawPut {
+    Value { ttl: Option<u32>, absent: bool },
+    Lock,
+}
+
+pub(crate) fn raw_put(query: Option<&str>) -> Result<RawPut, ApiError> {
+    let [ttl, absent, lock, _] = parameters(query, ["ttl", "absent", "lock", LOCK_ID])?;
     let ttl = ttl.map(|text| {
         text.parse()
             .map_or(Err(InvalidWrite::Ttl), limits::check_ttl)
     });
-    match ttl.transpose() {
-        Ok(ttl) => Ok((ttl, flag("absent", absent.as_deref())?)),
-        Err(invalid) => Err(ApiError::bad_request(invalid.to_string())),
+    let ttl = ttl
+        .transpose()
+        .map_err(|invalid| ApiError::bad_request(invalid.to_string()))?;
+    let absent = flag("absent", absent.as_deref())?;
+    if !flag("lock", lock.as_deref())? {
+        return Ok(RawPut::Value { ttl, absent });
     }
+    if ttl.is_some() || absent {
+        let message = "lock=true cannot be combined with ttl or absent";
+        return Err(ApiError::bad_request(message));
+    }
+    Ok(RawPut::Lock)
 }
 
-/// Checks the query of a raw DELETE.
-pub(crate) fn raw_delete(query: Option<&str>) -> Result<(), ApiError> {
-    parameters(query, [LOCK_ID]).map(drop)
+/// The flag `lock` of a raw DELETE.
+pub(crate) fn raw_delete(query: Option<&str>) -> Result<bool, ApiError> {
+    let [lock, _] = parameters(query, ["lock", LOCK_ID])?;
+    flag("lock", lock.as_deref())
 }
 
 /// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or

@@ -274,8 +274,8 @@ failures! {
     WriteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow PreconditionFailed BodyTooLarge ValueTooLarge PathTooLong
         Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
     /// Errors of a removal of a raw value.
-    DeleteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey KeyNotFound PreconditionFailed PathTooLong
-        IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
+    DeleteRawErrors = BadRequest InvalidKey InvalidIdempotencyKey KeyNotFound BodyTooSlow PreconditionFailed BodyTooLarge PathTooLong
+        Compressed IdempotencyKeyReused UpgradeNeeded NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage DataCorrupt CorruptNode CorruptLeader;
     /// Errors of a watch.
     WatchErrors = BadRequest HistoryGone TooManyWatchers NoLeader NotMember Timeout DiskStalled StorageLocked Storage DataCorrupt CorruptNode;
     /// Errors of a compaction.

@@ -13,6 +13,7 @@ mod legacy_members;
 mod proxies;
 mod raw;
 mod raw_clients;
+mod raw_lock;
 mod reads;
 pub(super) mod rights;
 mod schemathesis;

@@ -13,7 +13,12 @@ use serde_json::json;
 const MAX_VALUE_BYTES: usize = 8 << 20;
 
 /// `request` is a method and a key. It is repeated as a proxy would.
-fn raw(address: SocketAddr, request: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+pub(super) fn raw(
+    address: SocketAddr,
+    request: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Answer {
     let (method, key) = request.split_once(' ').unwrap();
     let once = || {
         let (head, body) = exchange(address, method, &format!("/api/raw/{key}"), headers, body);
@@ -72,6 +77,35 @@ fn a_value_comes_back_byte_for_byte_as_plain_text() {
             assert_eq!((refused.status, &refused.body), (409, &held));
             assert_eq!(raw(address, "DELETE lock?ID=1", &[], "ignored").status, 200);
         }
+    }
+}
+
+#[test]
+fn json_is_the_only_other_type_that_a_value_is_sent_as() {
+    let dir = quick_scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let page = "<script>alert(1)</script>";
+    let written = raw(address, "PUT k", &[], page);
+    for (request, header, status, body) in [
+        ("GET k?type=json", ("Accept", "text/html"), 200, page),
+        ("HEAD k?type=json", ("Accept", "*/*"), 200, ""),
+        ("GET k?type=json", ("If-None-Match", tag(&written)), 304, ""),
+    ] {
+        let read = raw(address, request, &[header], "");
+        assert_eq!((read.status, &*read.body), (status, body));
+        assert_eq!(tag(&read), tag(&written));
+        assert_eq!(read.header("content-type"), Some("application/json"));
+        assert_eq!(read.header("x-content-type-options"), Some("nosniff"));
+    }
+    for query in [
+        "type=html",
+        "type=text/html",
+        "type=",
+        "type=json&type=html",
+    ] {
+        let refused = raw(address, &format!("GET k?{query}"), &[], "");
+        assert_eq!(refused.status, 400, "{query}");
     }
 }
 

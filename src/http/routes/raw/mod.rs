@@ -1,8 +1,9 @@
 //! `/api/raw/KEY`: a value as a plain HTTP resource.
 //!
-//! A value is always sent as plain text, so a stored page never runs in a browser. There is no
-//! POST, because a foreign web page can send one without a preflight.
+//! A value is sent only as plain text or as JSON, so a stored page never runs in a browser. There is
+//! no POST, because a foreign web page can send one without a preflight.
 
+mod lock;
 mod write;
 
 use axum::body::Body;
@@ -21,16 +22,20 @@ use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::messages::build_answer::{self, Share};
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::messages::input;
+use crate::http::messages::input::{self, RawPut};
 use crate::http::messages::limits::ReceivedBody;
 use crate::http::messages::preconditions::{EntityTag, Preconditions};
 use crate::raft::{Consistency, KeyAt};
 
 /// The value of a key, byte for byte.
 #[utoipa::path(get, path = "/api/raw/{*key}", operation_id = "get_raw", tag = "raw",
-    params(RawParams, ConsistencyParams),
+    params(
+        RawParams,
+        ConsistencyParams,
+        ("type" = Option<String>, Query, description = "`json`: the same bytes are sent as `application/json`, whether or not they are valid JSON", pattern = "^json$"),
+    ),
     responses(
-        (status = 200, description = "The value", body = String, content_type = "text/plain",
+        (status = 200, description = "The value", content((String = "text/plain"), (String = "application/json")),
             headers(
                 ("ETag" = String, description = "The SHA-256 of the value, in hexadecimal and in quotes"),
                 ("Aspen-Index" = u64, description = "The last entry of the Raft log that the read saw: the `after` of a watch. A 304 and a 404 have it too"))),
@@ -44,7 +49,7 @@ pub(super) async fn get(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let key = input::raw_key(request.uri().path())?;
-    let consistency = input::raw_get(request.uri().query())?;
+    let (consistency, content_type) = input::raw_get(request.uri().query())?;
     let conditions = Preconditions::parse(request.headers())?;
     drop(request);
     let KeyAt { index, value, .. } = read(&node, &caller, &key, consistency).await?;
@@ -55,11 +60,14 @@ pub(super) async fn get(
             let mut response = if conditions.hold(Some(&tag)) {
                 build_answer::text(StatusCode::OK, value, share)
             } else if conditions.if_match_holds(Some(&tag)) {
-                let without_length = build_answer::without_body(build_answer::TEXT);
+                let without_length = build_answer::without_body(content_type.clone());
                 (StatusCode::NOT_MODIFIED, without_length).into_response()
             } else {
                 return Err(precondition_failed());
             };
+            response
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, content_type);
             tag.add_to(response.headers_mut());
             response
         }
@@ -75,6 +83,7 @@ pub(super) async fn get(
         ("ttl" = Option<u32>, Query, description = "Seconds after which the key is removed, unless it is written again", minimum = 1, maximum = 315_360_000),
         ("absent" = Option<bool>, Query, description = "Write only if the key does not exist; not with If-Match or If-None-Match"),
         IdempotencyKeyHeader,
+        ("lock" = Option<bool>, Query, description = "Takes the state lock of OpenTofu or Terraform. The body is a JSON object with a unique `ID`, and a request with the same body gets the first result unless that was 409. Not with `ttl` or another condition"),
     ),
     request_body(content = String, content_type = "text/plain", description = "At most 8 MiB of UTF-8"),
     responses(
@@ -83,7 +92,7 @@ pub(super) async fn get(
                 ("ETag" = String, description = "The tag of the new value"),
                 ("Aspen-Index" = u64, description = "The entry of the Raft log that made this change"),
                 ("Idempotent-Replayed" = bool, description = "`true` if this answer repeats the first one under this Idempotency-Key"))),
-        (status = 409, description = "With `absent`: the key exists, and the body is its value; nothing was changed", body = String, content_type = "text/plain"),
+        (status = 409, description = "With `absent` or `lock`: the key exists, and the body is its value; nothing was changed", body = String, content_type = "text/plain"),
         WriteRawErrors,
     ))]
 pub(super) async fn put(
@@ -93,7 +102,11 @@ pub(super) async fn put(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let key = input::raw_key(request.uri().path())?;
-    let (ttl, absent) = input::raw_put(request.uri().query())?;
+    let (ttl, absent) = match input::raw_put(request.uri().query())? {
+        RawPut::Value { ttl, absent } => (ttl, absent),
+        // Boxed, or each plain write would copy this large future.
+        RawPut::Lock => return Box::pin(lock::handle(&app, &caller, key, request)).await,
+    };
     let mut write = write_of(key, request.headers())?;
     if absent {
         if !write.conditions.is_empty() {
@@ -123,14 +136,19 @@ pub(super) async fn put(
     Ok(mark_if_replayed(result, written.replayed))
 }
 
-/// Removes a key. A body is ignored.
+/// Removes a key. A body is ignored, except with `lock`.
 #[utoipa::path(delete, path = "/api/raw/{*key}", operation_id = "delete_raw", tag = "raw",
-    params(RawParams, IdempotencyKeyHeader),
+    params(
+        RawParams,
+        IdempotencyKeyHeader,
+        ("lock" = Option<bool>, Query, description = "Releases the state lock of OpenTofu or Terraform if it has the `ID` of the JSON body, or any lock if there is no body. A missing key gets 200. Not with a condition"),
+    ),
     responses(
         (status = 200, description = "The key existed, and its removal is durable on a majority",
             headers(
                 ("Aspen-Index" = u64, description = "The entry of the Raft log that made this change"),
                 ("Idempotent-Replayed" = bool, description = "`true` if this answer repeats the first one under this Idempotency-Key"))),
+        (status = 409, description = "With `lock`: the lock has another ID, and the body is its value; nothing was changed", body = String, content_type = "text/plain"),
         DeleteRawErrors,
     ))]
 pub(super) async fn delete(
@@ -140,7 +158,10 @@ pub(super) async fn delete(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let key = input::raw_key(request.uri().path())?;
-    input::raw_delete(request.uri().query())?;
+    let is_unlock = input::raw_delete(request.uri().query())?;
+    if is_unlock {
+        return Box::pin(lock::handle(&app, &caller, key, request)).await;
+    }
     let write = write_of(key, request.headers())?;
     drop(request);
     let written = write.run(&app, &node, &caller, None).await?;
@@ -218,6 +239,11 @@ async fn present_value(
             found.value.unwrap_or_default()
         }
     };
+    conflict_with(app, value)
+}
+
+/// A 409 whose body is the value of the key.
+fn conflict_with(app: &AppState, value: String) -> Result<Response, ApiError> {
     let share = app.limits().answer_share(value.len())?;
     Code::Conflict.count();
     Ok(build_answer::text(StatusCode::CONFLICT, value, share))

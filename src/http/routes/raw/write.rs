@@ -110,7 +110,7 @@ impl RawWrite {
 
     /// A compare-and-set needs no feature level, but its failure is final. So an attempt that may
     /// have to be repeated is a transaction, which fails with [`Outcome::Unmet`].
-    fn change(&self, expect: Option<Option<String>>, value: Option<NewValue>) -> Plain {
+    pub(super) fn change(&self, expect: Option<Option<String>>, value: Option<NewValue>) -> Plain {
         let key = self.key.clone();
         match (expect, value.map(|value| (value.text, value.ttl))) {
             (None, None) => Plain::Delete { key },
@@ -133,7 +133,7 @@ impl RawWrite {
         }
     }
 
-    fn certain_conflict(&self) -> Plain {
+    pub(super) fn certain_conflict(&self) -> Plain {
         let unguessable = rand::random::<u128>().to_string();
         Plain::CompareAndSet {
             key: self.key.clone(),
@@ -144,7 +144,7 @@ impl RawWrite {
 
     /// The idempotency key and the fingerprint of an attempt. Both are stored, and a retry may reach
     /// a node of another release, so their form must not change.
-    fn identity(
+    pub(super) fn identity(
         &self,
         caller: &Caller,
         value: Option<&NewValue>,
@@ -168,7 +168,7 @@ impl RawWrite {
 }
 
 /// The entry for `change`, if the caller may make it and it is within the limits.
-fn checked(
+pub(super) fn checked(
     caller: &Caller,
     change: Plain,
     identity: Option<(String, u128)>,
