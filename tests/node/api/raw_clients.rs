@@ -1,17 +1,19 @@
-//! curl, Traefik and OpenTofu, set up as docs/develop/plain-http.md says: with TLS, and a token for
-//! one prefix. Each test has a network namespace, so the tools can reach only its node.
+//! curl, Prometheus, Caddy, Traefik and OpenTofu, set up as docs/develop/plain-http.md says: with TLS,
+//! and a token for one prefix. Each test has a network namespace, so the tools can reach only its nodes.
 
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 use common::authority::Authority;
-use common::client::eventually;
+use common::client::{eventually, value};
 use common::fixture::{Scratch, quick_scratch};
 use common::needs::skip_until_release;
 use common::node::{Node, bare_node};
 use common::{Run, finished};
 use nix::sched::{CloneFlags, unshare};
 use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
+
+use super::raw_lock::{FOLLOWER, cluster_for_failovers, while_the_leader_hangs};
 
 const TOKEN: &str = "shop-0123456789abcdef";
 
@@ -140,6 +142,49 @@ fn curl_uploads_downloads_and_compares_tags() {
 }
 
 #[test(slow)]
+fn prometheus_discovers_the_targets_in_a_key() {
+    if !common::has(&["prometheus"]) {
+        return;
+    }
+    let Some(site) = Site::new() else { return };
+    site.write("prometheus.yml", manual("http_sd_configs"));
+    site.write(
+        "targets",
+        manual(r#""targets""#).replace("web1", "127.0.0.2"),
+    );
+    site.ok("kv -T targets $raw/shop/");
+    let prometheus = site
+        .shell("exec prometheus --config.file=prometheus.yml --storage.tsdb.path=tsdb")
+        .spawn();
+    let _prometheus = KilledOnDrop(prometheus.unwrap());
+    eventually("the target", || {
+        let targets = site.run("curl 127.0.0.1:9090/api/v1/targets").out;
+        targets.contains("http://127.0.0.2:9100/metrics")
+    });
+}
+
+#[test(slow)]
+fn caddy_loads_its_configuration_from_a_key() {
+    if !common::has(&["caddy"]) {
+        return;
+    }
+    let Some(site) = Site::new() else { return };
+    site.write("caddy.json", manual("root_ca_pem_files"));
+    let route = r#"{"handle": [{"handler": "static_response", "body": "loaded"}]}"#;
+    let server = format!(r#"{{"listen": ["127.0.0.1:8000"], "routes": [{route}]}}"#);
+    site.write(
+        "caddy",
+        format!(r#"{{"apps": {{"http": {{"servers": {{"shop": {server}}}}}}}}}"#),
+    );
+    site.ok("kv -T caddy $raw/shop/");
+    let caddy = site.shell("exec caddy run --config caddy.json").spawn();
+    let _caddy = KilledOnDrop(caddy.unwrap());
+    eventually("the route", || {
+        site.run("curl 127.0.0.1:8000").out == "loaded"
+    });
+}
+
+#[test(slow)]
 fn traefik_follows_the_routes_in_a_key() {
     let Some(site) = Site::with_tool("traefik") else {
         return;
@@ -186,6 +231,47 @@ resource "terraform_data" "greeting" {
     site.assert_refused("kv $raw/shop/lock", 404);
     site.ok(r#"echo '{"ID": "left"}' | kv -T - $raw/shop/lock"#);
     site.ok(&format!(
-        "rm -r .terraform\n{init}tofu force-unlock -force left\ntofu plan -detailed-exitcode"
+        "rm -r .terraform\n{init}tofu force-unlock -force other 2>&1 | grep 409\n\
+         tofu force-unlock -force left\ntofu force-unlock -force left\ntofu plan -detailed-exitcode"
     ));
+}
+
+#[test(slow)]
+fn opentofu_leaves_the_token_in_no_file() {
+    let Some(site) = Site::with_tool("tofu") else {
+        return;
+    };
+    site.write("main.tf", manual("backend"));
+    site.ok(&format!("{}tofu plan -out saved", manual("tofu init")));
+    site.ok("python3 -m zipfile -e saved plan");
+    // A plan holds the settings of the backend.
+    assert!(site.ok("grep -rl shop/state plan").contains("tfplan"));
+    let found = site.ok(&format!("grep -rl --exclude-dir=data {TOKEN} ."));
+    assert_eq!(found, "./shop.token\n");
+}
+
+#[test(slow)]
+fn opentofu_locks_and_unlocks_while_the_leader_fails() {
+    let Some(site) = Site::with_tool("tofu") else {
+        return;
+    };
+    let mut cluster = cluster_for_failovers();
+    let follower = cluster.address(FOLLOWER);
+    let backend =
+        manual("backend").replace("https://127.0.0.1:8080", &format!("http://{follower}"));
+    site.write("main.tf", backend);
+    site.ok("tofu init");
+    // The console holds the lock until its input ends.
+    let mut console = while_the_leader_hangs(&mut cluster, "shop/lock", || {
+        let mut shell = site.shell("exec tofu console");
+        let console = shell.stdin(Stdio::piped()).spawn();
+        KilledOnDrop(console.unwrap())
+    });
+    assert!(value(follower, "shop/lock").is_some());
+    let status = while_the_leader_hangs(&mut cluster, "shop/lock", || {
+        drop(console.0.stdin.take());
+        console.0.wait().unwrap()
+    });
+    assert!(status.success());
+    assert_eq!(value(follower, "shop/lock"), None);
 }
