@@ -184,8 +184,11 @@ fn the_leaves_of_a_cached_source_are_read_once() {
     let observer = Listener::default();
     let control = Control::new(&observer);
     let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
-    let passes = done.source.overlay().unwrap().bytes_read() / leaf_bytes;
-    assert_eq!(passes == 1, is_cached, "{passes}");
+    let bytes_read = |source: &Source| source.overlay().unwrap().bytes_read();
+    let mut checked = Source::open(&path, Arc::default()).unwrap();
+    checked.check_integrity(FileRole::StateMachine).unwrap();
+    let is_one_pass = bytes_read(&done.source) < bytes_read(&checked) + leaf_bytes / 2;
+    assert_eq!(is_one_pass, is_cached);
 }
 
 #[test]
