@@ -169,7 +169,12 @@ fn is_root() -> bool {
 
 /// A legacy unit, which reports no readiness, may have failed when it was replaced.
 fn is_in_use(unit: &UnitFacts) -> bool {
-    unit.is_up() || unit.is_enabled || unit.active_state == "failed" && unit.reports_readiness
+    let is_this_release = unit.reports_readiness || has_refused_data(unit);
+    unit.is_up() || unit.is_enabled || unit.active_state == "failed" && is_this_release
+}
+
+fn has_refused_data(unit: &UnitFacts) -> bool {
+    unit.exit_code == Exit::Data.code()
 }
 
 fn runs_node(unit: &UnitFacts) -> bool {
@@ -200,6 +205,8 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
         Some(reason) => reason.to_owned(),
         None if !unit.has_ended() => unit.status_text.clone(),
         None if unit.active_state == "inactive" => String::new(),
+        // A unit of the operator's may not take the node's status line.
+        None if has_refused_data(unit) && !unit.reports_readiness => unit.last_words(),
         // The node was killed, or never ran. What it has said last is no reason.
         None => unit.complaints().unwrap_or_default(),
     };

@@ -113,7 +113,7 @@ fn join_founds_no_cluster_on_a_machine_with_backups_until_the_operator_says_so()
 fn a_node_that_has_migrated_in_the_operators_own_unit_is_stopped_by_its_backups() {
     on_host(|host| {
         let mut node = node_in(host, "/srv/kv", "", "--config /etc/kv/node.toml");
-        host.write("/etc/kv/node.toml", "data_dir = '/srv/kv'\n");
+        host.write("/etc/kv/node.toml", "node_id = 1\ndata_dir = '/srv/kv'\n");
         host.dpkg("-i /root/this");
         host.ok(&format!(
             "sed -i 's|/usr/local/bin|/usr/bin|; s|=redb|=sqlite|' {UNITS}/kv.service
@@ -128,7 +128,7 @@ fn a_node_that_has_migrated_in_the_operators_own_unit_is_stopped_by_its_backups(
         host.ok("systemctl start aspen-node; systemctl stop aspen-node; systemctl start kv");
         host.wait_until("systemctl is-failed kv");
         assert_eq!(host.property("kv", "ExecMainStatus"), "65");
-        let message = host.ok("journalctl --sync; journalctl -u kv -o cat | grep 'signs of data'");
+        let message = host.ok("aspenctl status 2>&1 | grep 'signs of data'");
         assert!(!message.contains("--unit"), "{message}");
         follow(host, &message);
         host.ok("systemctl start kv");
