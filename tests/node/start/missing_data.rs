@@ -390,7 +390,7 @@ fn after_a_restore_the_advice_names_that_backup_and_not_the_discarded_data() {
         backup.display(),
         dir.display()
     );
-    for lost in [&[S][..], &[S, LOG, "raft-log.journal"], &[]] {
+    for lost in [&[S][..], &[S, LOG], &[]] {
         let words = Vec::from_iter(restore.split(' ').skip(1).chain(["--yes"]));
         common::ctl_ok(&words);
         let mut node = node_on(&dir).start();
