@@ -62,7 +62,7 @@ async def keep_cancelling():
             cancelled += 1
         else:
             holder.result()
-        limit = 2 * limit if recorded == before else 0.001
+        limit = 4 * limit if recorded == before else limit / 8
 
 
 async def main():
