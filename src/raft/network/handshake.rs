@@ -110,6 +110,23 @@ pub(crate) async fn connect(
     connected.map_err(HandshakeError::Connect)
 }
 
+/// A peer that refuses this node's certificate sends a TLS alert and closes. The first write may then fail
+/// with `error`, but the alert has the reason, and can still be read.
+async fn alert_or(
+    error: HandshakeError,
+    stream: &mut (impl AsyncRead + Unpin),
+    local: &LocalNode,
+) -> HandshakeError {
+    let closed = [io::ErrorKind::BrokenPipe, io::ErrorKind::ConnectionReset];
+    if matches!(&error, HandshakeError::Io(cause) if closed.contains(&cause.kind()))
+        && let Err(alert) = stream.read_u8().await
+        && local.connector.explain(&alert).is_some()
+    {
+        return HandshakeError::Io(alert);
+    }
+    error
+}
+
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
 /// protocol version. Bars this node if the peer says so. For [`Purpose::Requests`], also checks and
 /// records the peer's identity and the cluster id.
@@ -131,7 +148,9 @@ where
     let is_for_requests = purpose == Purpose::Requests;
     let session_before = local.known.session(to);
     let hello = Introduced::by(local, hello(local, cluster, to, purpose));
-    write(stream, &hello).await?;
+    if let Err(error) = write(stream, &hello).await {
+        return Err(alert_or(error, stream, local).await);
+    }
     let mut answer = read_introduced(stream).await?;
     if matches!(answer, (Verdict::Again, _)) {
         write(stream, &hello).await?;

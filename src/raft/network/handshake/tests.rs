@@ -60,6 +60,23 @@ async fn meet(
 }
 
 #[tokio::test]
+async fn a_refusal_has_its_reason_if_the_peer_closes_before_the_hello() {
+    let other = "f0e7d24938a1b2c3d4e5f60718b6c5a1";
+    let client = protected(1, SECRET, Some(other));
+    let server = protected(2, other, None);
+    let (here, there) = tokio::io::duplex(4096);
+    let (connected, accepted) = tokio::join!(
+        client.connector.connect_tls(Box::new(here), 2),
+        server.connector.accept(Box::new(there))
+    );
+    assert!(accepted.is_err());
+    let (mut here, _) = connected.unwrap();
+    let asked = ask(&mut here, &client, 2, Purpose::Requests).await;
+    let error = asked.unwrap_err().explained(&client).to_string();
+    assert!(error.contains("does not accept this node"), "{error}");
+}
+
+#[tokio::test]
 async fn nodes_of_one_cluster_know_each_other_by_either_of_two_secrets() {
     let other = "f0e7d24938a1b2c3d4e5f60718b6c5a1";
     for (client, server) in [
