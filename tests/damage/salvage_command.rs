@@ -188,7 +188,7 @@ fn a_member_is_salvaged_only_after_it_has_left_its_cluster() {
     zero_page(&state_machine(&cluster, 1));
     let refused = repair(&cluster.data(1), &["--salvage"]);
     assert!(
-        refused.code == 65 && refused.err.contains("--replace"),
+        refused.code == 65 && refused.err.contains(common::manual::replacing_a_member()),
         "{refused:?}"
     );
     let (_, command) = refused.err.rsplit_once("aspenctl ").unwrap();

@@ -9,6 +9,8 @@ use common::{ctl_command, finished};
 /// The exit code for the node at `local`, while the variable for other commands names `other`.
 fn health(local: SocketAddr, other: SocketAddr) -> i32 {
     let mut command = ctl_command(&["health"]);
+    // The command reads the node's settings, and the variables of a test run are none.
+    command.env_clear();
     command.env("ASPEN_HTTP_ADDR", local.to_string());
     command.env("ASPENCTL_ENDPOINTS", other.to_string());
     finished(&command.output().unwrap()).code
