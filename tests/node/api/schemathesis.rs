@@ -41,13 +41,8 @@ fn every_answer_matches_the_openapi_description() {
             .current_dir(&*work)
             .arg("--config-file")
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/node/api/schemathesis.toml"))
-            .args([
-                "run",
-                "--checks=all",
-                "--no-color",
-                "--max-examples",
-                examples(),
-            ])
+            // All checks run by default. Naming them here would override the exceptions in the file.
+            .args(["run", "--no-color", "--max-examples", examples()])
             .arg(format!("--seed={}", common::seed::seed()))
             // A shutdown would make all later requests fail.
             .args(["--exclude-path", "/admin/shutdown"])
