@@ -110,21 +110,22 @@ pub(crate) async fn connect(
     connected.map_err(HandshakeError::Connect)
 }
 
-/// A peer that refuses this node's certificate sends a TLS alert and closes. The first write may then fail
-/// with `error`, but the alert has the reason, and can still be read.
-async fn alert_or(
-    error: HandshakeError,
-    stream: &mut (impl AsyncRead + Unpin),
+/// A peer that refuses this node's certificate sends a TLS alert and closes. The first write may then fail,
+/// but the alert has the reason, and can still be read.
+async fn write_first<T: Serialize>(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    message: &T,
     local: &LocalNode,
-) -> HandshakeError {
+) -> Result<(), HandshakeError> {
+    let written = write(stream, message).await;
     let closed = [io::ErrorKind::BrokenPipe, io::ErrorKind::ConnectionReset];
-    if matches!(&error, HandshakeError::Io(cause) if closed.contains(&cause.kind()))
+    if matches!(&written, Err(HandshakeError::Io(cause)) if closed.contains(&cause.kind()))
         && let Err(alert) = stream.read_u8().await
         && local.connector.explain(&alert).is_some()
     {
-        return HandshakeError::Io(alert);
+        return Err(HandshakeError::Io(alert));
     }
-    error
+    written
 }
 
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
@@ -148,9 +149,7 @@ where
     let is_for_requests = purpose == Purpose::Requests;
     let session_before = local.known.session(to);
     let hello = Introduced::by(local, hello(local, cluster, to, purpose));
-    if let Err(error) = write(stream, &hello).await {
-        return Err(alert_or(error, stream, local).await);
-    }
+    write_first(stream, &hello, local).await?;
     let mut answer = read_introduced(stream).await?;
     if matches!(answer, (Verdict::Again, _)) {
         write(stream, &hello).await?;
