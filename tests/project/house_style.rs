@@ -1,21 +1,9 @@
-//! Rules that keep the tree readable: one module changes files, one uses bincode, and functions stay
-//! short.
+//! Rules for the source that Clippy does not check, such as which module may use which library.
 
 use std::path::{Path, PathBuf};
 
-use super::imports::imports_of;
-
-/// Most lines of a function: what fits a tall screen.
-const MAX_FUNCTION_LINES: usize = 80;
-
-/// Calls that change files durably, or open them in a way that `clippy.toml` does not catch.
-const CHANGES_FILES: [&str; 14] = [
-    "fs::rename",
-    "fs::remove_file",
-    "fs::remove_dir",
-    "fs::copy",
-    "fs::hard_link",
-    "fs::write",
+/// Calls that sync, change or open files, and that `clippy.toml` does not list.
+const CHANGES_FILES: [&str; 8] = [
     ".sync_all(",
     ".sync_data(",
     "renameat",
@@ -25,8 +13,6 @@ const CHANGES_FILES: [&str; 14] = [
     "unistd::unlink",
     "fcntl::open",
 ];
-/// The same in a `use std::fs::{...}`.
-const CHANGES_FILES_IMPORTED: [&str; 5] = ["rename", "remove_file", "copy", "hard_link", "write"];
 
 /// A source file.
 pub(crate) struct Source {
@@ -48,14 +34,15 @@ impl Source {
     }
 }
 
-/// Every Rust file below `dir`, fixtures and what only tests compile left out.
-fn sources(dir: &str) -> Vec<Source> {
+/// Every Rust file below `src`.
+fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut found, mut left) = (Vec::new(), vec![root.join(dir)]);
+    let mut found = Vec::new();
+    let mut left = vec![root.join("src")];
     while let Some(dir) = left.pop() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() && !path.ends_with("tests/fixtures") {
+            if path.is_dir() {
                 left.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let text = std::fs::read_to_string(&path).unwrap();
@@ -73,7 +60,7 @@ fn sources(dir: &str) -> Vec<Source> {
 
 /// The code of the library and the programs, without their tests.
 pub(crate) fn code_of_src() -> Vec<Source> {
-    let mut found = sources("src");
+    let mut found = sources();
     let is_test = |path: &Path| {
         path.iter()
             .any(|part| part == "tests" || part == "tests.rs" || part == "samples.rs")
@@ -186,8 +173,10 @@ fn one_module_changes_files() {
         if source.module() == "fs" {
             continue;
         }
-        for call in changes(&source.code) {
-            wrong.push(format!("{}: {call}", source.path.display()));
+        for call in CHANGES_FILES {
+            if source.code.contains(call) {
+                wrong.push(format!("{}: {call}", source.path.display()));
+            }
         }
     }
     assert_none(&wrong, "only src/fs may");
@@ -206,24 +195,11 @@ fn one_module_starts_threads() {
     assert_none(&wrong, "only src/os/threads.rs may");
 }
 
-/// What in `code` changes files.
-fn changes(code: &str) -> Vec<String> {
-    let called = CHANGES_FILES.iter().filter(|call| code.contains(**call));
-    let mut found: Vec<_> = called.map(|call| (*call).to_owned()).collect();
-    for path in imports_of(&format!("\n{code}")) {
-        let name = path.strip_prefix("std::fs::").unwrap_or_default();
-        if CHANGES_FILES_IMPORTED.contains(&name) {
-            found.push(path);
-        }
-    }
-    found
-}
-
 #[test]
 fn the_source_has_no_marks_of_unfinished_work() {
-    let marks = ["todo!(", "unimplemented!(", "dbg!(", "TODO", "FIXME", "XXX"];
+    let marks = ["TODO", "FIXME", "XXX"];
     let mut wrong = Vec::new();
-    for source in sources("src") {
+    for source in sources() {
         for (number, line) in source.text.lines().enumerate() {
             for mark in marks.iter().filter(|mark| line.contains(**mark)) {
                 wrong.push(format!("{}:{}: {mark}", source.path.display(), number + 1));
@@ -231,41 +207,6 @@ fn the_source_has_no_marks_of_unfinished_work() {
         }
     }
     assert_none(&wrong, "unfinished");
-}
-
-#[test]
-fn functions_stay_within_their_line_limit() {
-    let mut wrong = Vec::new();
-    for source in sources("src").into_iter().chain(sources("tests")) {
-        let path = source.path.display();
-        for (name, lines) in functions(&source.text) {
-            if lines > MAX_FUNCTION_LINES {
-                wrong.push(format!("{path}: {name}: {lines} lines"));
-            }
-        }
-    }
-    assert_none(&wrong, "too long");
-}
-
-/// Functions with their lines, recognized by the indentation that rustfmt gives.
-fn functions(text: &str) -> Vec<(String, usize)> {
-    let lines: Vec<_> = text.lines().collect();
-    let mut found = Vec::new();
-    for (start, line) in lines.iter().enumerate() {
-        let indent = line.len() - line.trim_start().len();
-        let words: Vec<_> = line.split_whitespace().take(5).collect();
-        let Some(at) = words.iter().position(|word| *word == "fn") else {
-            continue;
-        };
-        if line.trim_start().starts_with("//") || line.ends_with(';') || line.ends_with('}') {
-            continue;
-        }
-        let end = format!("{}}}", " ".repeat(indent));
-        let length = lines[start..].iter().position(|line| *line == end);
-        let name = words.get(at + 1).unwrap_or(&"");
-        found.push(((*name).to_owned(), length.map_or(1, |length| length + 1)));
-    }
-    found
 }
 
 /// `journalctl -x` explains only messages that have a `MESSAGE_ID`. The one exception is the
@@ -308,34 +249,9 @@ fn the_scanner_looks_at_code_and_not_at_comments_or_tests() {
 }
 
 #[test]
-fn the_scanner_notices_calls_that_change_files() {
-    for text in [
-        "std::fs::rename(a, b)",
-        "use std::fs::{self, remove_file};",
-        "use std::fs::{File, copy};",
-        "file.sync_all()",
-        "nix::fcntl::renameat2(",
-    ] {
-        assert_ne!(changes(text), [""; 0], "{text}");
-    }
-    assert_eq!(
-        changes("use std::fs::File; fn sync_data(&self) {}"),
-        [""; 0]
-    );
-}
-
-#[test]
 fn the_scanner_reads_a_call_to_its_end() {
     let code = "a!(b(c), \"(d)\"); a!(e)";
     assert_eq!(calls(code, &["a!("]), ["b(c), \"(d)\"", "e"]);
-}
-
-#[test]
-fn the_scanner_measures_functions() {
-    let text = "fn a() {\n}\nimpl B {\n    pub(crate) fn c(\n    ) {\n        d();\n    }\n}\n";
-    let found = functions(text);
-    let found: Vec<_> = found.iter().map(|(name, n)| (name.as_str(), *n)).collect();
-    assert_eq!(found, [("a()", 2), ("c(", 4)]);
 }
 
 /// Two types of one name in the API's description: one would silently stand for both.

@@ -41,7 +41,7 @@ fn imports() -> BTreeMap<Module, Vec<String>> {
 }
 
 /// The paths that `code` imports, re-exports, or writes out where it uses them.
-pub(super) fn imports_of(code: &str) -> Vec<String> {
+fn imports_of(code: &str) -> Vec<String> {
     let uses = code.match_indices('\n').filter_map(|(at, _)| {
         let line = &code[at + 1..];
         let line = match line.strip_prefix("pub(") {
