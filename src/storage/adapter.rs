@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::compaction::ReadLog;
 use super::digest::{Digesting, Scrub};
 use super::disk_reserve::{PageGauge, Pages};
-use super::engine::{EngineFile, EngineWal, StorageEngine, WholeView};
+use super::engine::{EngineFile, EngineWal, SpeculativeApply, StorageEngine, WholeView};
 use super::running_checksum::Correction;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Sizes, StateDigests, StateMachine,
@@ -87,6 +87,10 @@ impl<E: StorageEngine> StateMachine for E {
 
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         StorageEngine::apply_entries(self, entries)
+    }
+
+    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
+        StorageEngine::speculative(self)
     }
 
     fn finish_apply(&self) {

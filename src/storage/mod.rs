@@ -49,6 +49,7 @@ pub use self::compaction::ReadLog;
 pub use self::digest::Scrub;
 pub(crate) use self::digest::digest_file;
 use self::disk_reserve::{PageGauge, Pages};
+use self::engine::SpeculativeApply;
 pub use self::error::StorageError;
 pub(crate) use self::fault::Fault;
 pub use self::live::{CatchUp, LiveEngine};
@@ -228,6 +229,12 @@ pub trait StateMachine: Send + Sync {
     /// As `apply`.
     fn apply_entries(&self, entries: &[Entry]) -> Result<Vec<Effect>, StorageError> {
         Ok(self.apply(entries)?.into_iter().map(Effect::from).collect())
+    }
+
+    /// `None` if the engine cannot hold back a commit. Only for this crate. Does not access the disk.
+    #[doc(hidden)]
+    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
+        None
     }
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their

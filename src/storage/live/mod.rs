@@ -23,6 +23,7 @@ use self::layers::Layers;
 use self::tally::{Brake, Tally};
 use super::compaction::{Follower, ReadLog};
 use super::disk_reserve::PageGauge;
+use super::engine::SpeculativeApply;
 use super::{
     Applied, Checkpoint, Effect, Query, QueryResult, Range, Scrub, Sizes, StateDigests,
     StateMachine, StorageError,
@@ -240,6 +241,10 @@ impl StateMachine for LiveEngine {
             Ok(outcomes)
         };
         self.either(on_layers, |sqlite| sqlite.apply_entries(entries))
+    }
+
+    fn speculative(&self) -> Option<&dyn SpeculativeApply> {
+        self.sqlite().ok()?.speculative()
     }
 
     fn finish_apply(&self) {
