@@ -7,17 +7,27 @@ use std::path::{Path, PathBuf};
 use crate::config::ConfigError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
+use crate::http::TlsError;
 use crate::migration::MigrationError;
 use crate::migration::planner::wording::{self, Explained};
 use crate::os::exit::{Exit, cannot_listen};
+use crate::os::system_resources::TooFewFiles;
 use crate::os::threads::NoThread;
 use crate::raft::StartError;
 use crate::storage::StorageError;
-use crate::telemetry::{Chain, events};
+use crate::telemetry::{Chain, TelemetryError, events};
 
 /// Why a node ends with an error: while it starts, serves or stops.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NodeError {
+    #[error(transparent)]
+    FileLimit(#[from] TooFewFiles),
+    #[error(transparent)]
+    WatchdogThread(NoThread),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Logging(#[from] TelemetryError),
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error("the node cannot start")]
@@ -126,6 +136,10 @@ impl NodeError {
 
     pub(super) fn exit(&self) -> Exit {
         match self {
+            Self::FileLimit(error) => error.exit(),
+            Self::WatchdogThread(_) => Exit::Io,
+            Self::Tls(error) => error.exit(),
+            Self::Logging(error) => error.exit(),
             Self::DataDir(error) => error.exit(),
             Self::HiddenHome { exit, .. } => *exit,
             Self::Lock(error) => error.exit(),

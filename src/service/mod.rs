@@ -1,20 +1,24 @@
-//! `aspen-node`: the node's lifecycle.
+//! `aspen-node`: the node's lifecycle. Begin with `start_order`, where one function calls all steps.
 //!
-//! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
-//! - `http_socket`, `migration`, `log_replay`, `serve`, `stop`: steps 3, 4, 6, 7 and 8.
+//! - `setup`: loads the configuration and sets up logging, before the first step.
+//! - `start_steps`, `http_server`, `migration`, `serve`, `stop`: the steps.
+//! - `http_socket`: keeps the API's socket open across a restart.
+//! - `log_replay`: watches the replay of the Raft log.
 //! - `preflight`: all checks before the first change, and the dry run that prints their result.
 //! - `progress`: how far a migration or a replay is, for all who ask.
 //! - `arguments`, `reload`: the command line and the configuration.
 //! - `api_protection`: what other members learn of the configuration.
 //! - `record_members`: keeps the list of members outside the data directory.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
-//! - `error`: why a node ends with an error.
+//! - `error`: why a node ends with an error. `failure`: reports that error.
 //!
 //! This file holds the state that the steps share.
 
 mod api_protection;
 mod arguments;
 mod error;
+mod failure;
+mod http_server;
 mod http_socket;
 mod log_replay;
 mod migration;
@@ -23,8 +27,10 @@ mod progress;
 mod record_members;
 mod reload;
 mod serve;
+mod setup;
 mod signals;
 mod start_order;
+mod start_steps;
 mod start_watchdog;
 mod stop;
 
@@ -43,17 +49,19 @@ pub use self::start_order::run;
 use self::start_watchdog::StartWatchdog;
 use crate::config::LoadedConfig;
 use crate::config::sections::Sections;
+use crate::fs::names::DataDir;
 use crate::http::AppState;
 use crate::migration::MigrationOptions;
 use crate::os::blocking_pool::blocking;
 use crate::os::systemd_notify::Notify;
 use crate::raft;
+use crate::storage::{LiveEngine, StateMachine};
 use crate::telemetry::events;
 
 /// Name and version, for the record of a migration.
 const PROGRAM: &str = concat!("aspen-node ", env!("CARGO_PKG_VERSION"));
 
-/// The state that steps 2 to 8 share.
+/// The state that the steps share, from the end of the setup to the exit.
 struct Lifecycle {
     configuration: Arc<Configuration>,
     notify: Notify,
@@ -64,6 +72,15 @@ struct Lifecycle {
     began: Instant,
     /// The stage in which a migration failed.
     failed_in: Option<StartStage>,
+}
+
+/// The open state machine, and what the later steps need to know about it.
+struct OpenStorage {
+    state_machine: Arc<dyn StateMachine>,
+    /// The backend when it was opened. A live migration changes that of `state_machine`.
+    backend: &'static str,
+    /// The same state machine, if it is to be migrated while it serves.
+    live_engine: Option<Arc<LiveEngine>>,
     /// See [`raft::Options::waits_for_leader`]. The plan of the start decides it.
     waits_for_leader: bool,
 }
@@ -78,12 +95,15 @@ impl Lifecycle {
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
-            waits_for_leader: false,
         }
     }
 
     fn settings(&self) -> &Sections {
         &self.configuration.loaded.settings
+    }
+
+    fn data_dir(&self) -> DataDir {
+        DataDir::new(&self.settings().node.data_dir)
     }
 
     fn audience(&self) -> StartAudience {

@@ -20,20 +20,38 @@ use crate::telemetry::{self, Chain, counters, events};
 
 /// The arguments and configuration of the start, and the components that a reload updates.
 pub(super) struct Configuration {
-    pub(super) arguments: NodeArguments,
+    arguments: NodeArguments,
     pub(super) loaded: LoadedConfig,
     pub(super) access: ListenerAccess,
     /// What `access` has applied, for the other members.
     pub(super) api_protection: watch::Sender<ApiProtection>,
-    pub(super) log: telemetry::LoggingHandle,
+    log: telemetry::LoggingHandle,
     /// Of a live migration.
     pub(super) throttle: Throttle,
     /// Whether the file has ever set a value. Locked during a reload, so that the newest
     /// configuration is applied last.
-    pub(super) file_had_values: Mutex<bool>,
+    file_had_values: Mutex<bool>,
 }
 
 impl Configuration {
+    pub(super) fn new(
+        arguments: NodeArguments,
+        loaded: LoadedConfig,
+        access: ListenerAccess,
+        log: telemetry::LoggingHandle,
+    ) -> Self {
+        let protection = api_protection::summarize(&loaded.settings.http, &access);
+        Self {
+            api_protection: watch::Sender::new(protection),
+            throttle: Throttle::new(loaded.settings.migration.share_percent),
+            file_had_values: Mutex::new(loaded.has_file_values()),
+            arguments,
+            loaded,
+            access,
+            log,
+        }
+    }
+
     /// Applies the settings that can change while the node runs, and logs those that need a
     /// restart. `node` is `None` during the start. Errors are logged and returned, except a failure
     /// to reopen the log file, which is only logged.

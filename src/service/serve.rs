@@ -1,15 +1,16 @@
-//! Step 7 of a node's lifecycle: it serves until a stop is requested.
+//! What a node does from `READY=1` until a stop is requested: it reloads on SIGHUP, pings the
+//! watchdog, keeps its status line current, and watches for failures.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
 
 use super::error::NodeError;
+use super::http_server::HttpServer;
 use super::signals::{Signal, Signals};
-use super::{Lifecycle, record_members, reload};
+use super::{Lifecycle, OpenStorage, record_members, reload};
 use crate::format::wire::api::answers::without_node_id;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
@@ -29,15 +30,26 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the node checks whether certificates expire soon.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// What the service manager was told with `READY=1`.
+pub(super) struct ReadyStatus {
+    /// The URL of the API, which later status lines repeat.
+    pub(super) url: String,
+    pub(super) line: String,
+}
+
 impl Lifecycle {
     pub(super) async fn serve_until_stopped(
-        &mut self,
+        &self,
         locked: &Arc<LockedDir>,
-        (url, mut status): (&str, String),
-        (node, state_machine): (&Node, &Arc<dyn StateMachine>),
+        node: &Node,
+        storage: &OpenStorage,
+        server: &mut HttpServer,
         signals: &mut Signals,
-        server: &mut JoinHandle<std::io::Result<()>>,
+        ready: ReadyStatus,
     ) -> Result<(), NodeError> {
+        let state_machine = &storage.state_machine;
+        let url = &ready.url;
+        let mut status = ready.line;
         let watchdog = self.notify.watchdog().map(|period| period / 2);
         if let Some(interval) = watchdog {
             let milliseconds = telemetry::milliseconds(interval);
@@ -95,7 +107,7 @@ impl Lifecycle {
                         None => cause_of_failure(reason, state_machine).await,
                     });
                 }
-                ended = &mut *server => {
+                ended = &mut server.task => {
                     return Err(match ended {
                         Ok(Err(error)) => NodeError::Serve(error),
                         _ => NodeError::Bug,
@@ -110,8 +122,10 @@ impl Lifecycle {
     /// [`status_line`], replaces them.
     fn reload_serving(&self, node: &Node, url: &str) {
         self.notify.reloading("Reloading");
-        let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
-        let (notify, url) = (self.notify.clone(), url.to_owned());
+        let configuration = Arc::clone(&self.configuration);
+        let node = node.clone();
+        let notify = self.notify.clone();
+        let url = url.to_owned();
         let app_state = self.app_state.clone();
         tokio::spawn(async move {
             let node_to_reload = node.clone();
@@ -137,7 +151,7 @@ impl Lifecycle {
 /// removed: the other members report such a node only as unreachable.
 fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let migration = app_state.live_migration();
-    let migration = migration.map_or(String::new(), |it| format!("; {it}"));
+    let migration = migration.map_or(String::new(), |state| format!("; {state}"));
     let status = node.status();
     if let Some(damage) = &status.integrity.damage {
         return format!("Degraded: {damage}");
@@ -236,7 +250,8 @@ async fn wait_for_data_loss(
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         polls.tick().await;
-        let (locked, state_machine) = (Arc::clone(locked), Arc::clone(state_machine));
+        let locked = Arc::clone(locked);
+        let state_machine = Arc::clone(state_machine);
         let checked = blocking(move || {
             locked.check()?;
             Ok::<_, NodeError>(state_machine.require_own_content()?)

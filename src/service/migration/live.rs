@@ -31,7 +31,7 @@ use crate::raft::Node;
 use crate::service::error::NodeError;
 use crate::service::progress::StartProgress;
 use crate::service::reload::Configuration;
-use crate::service::{Lifecycle, migration_options};
+use crate::service::{Lifecycle, OpenStorage, migration_options};
 use crate::storage::{CatchUp, LiveEngine, StateMachine};
 use crate::telemetry::events;
 
@@ -39,22 +39,23 @@ use crate::telemetry::events;
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
 impl Lifecycle {
-    /// Call it once the log is replayed, and before clients are served. Without an `engine`, the
+    /// Call it once the log is replayed, and before clients are served. Without a live engine, the
     /// replay has finished what an earlier start may have begun.
     pub(in crate::service) async fn start_live_migration(
         &self,
         locked: &Arc<LockedDir>,
-        (node, state_machine): (&Node, &Arc<dyn StateMachine>),
-        engine: Option<Arc<LiveEngine>>,
+        node: &Node,
+        storage: &OpenStorage,
     ) -> Result<(), NodeError> {
-        let (dir, is_live) = (locked.dir().clone(), engine.is_some());
-        if is_live || !state_machine.relies_on_log() {
+        let is_live = storage.live_engine.is_some();
+        if is_live || !storage.state_machine.relies_on_log() {
+            let dir = locked.dir().clone();
             let marked = blocking(move || live::mark_unfinished(&dir, is_live)).await;
             marked
                 .map_err(|_| NodeError::Bug)?
                 .map_err(MigrationError::from)?;
         }
-        let Some(engine) = engine else {
+        let Some(engine) = storage.live_engine.clone() else {
             return Ok(());
         };
         let owner = LiveOwner {
@@ -67,7 +68,8 @@ impl Lifecycle {
             app_state: self.app_state.clone(),
             stop: Arc::clone(&self.stop),
         };
-        let (state, (commands, inbox)) = (owner.state.subscribe(), channel());
+        let state = owner.state.subscribe();
+        let (commands, inbox) = channel();
         let _ = self
             .app_state
             .live_handle()
@@ -104,7 +106,8 @@ struct LiveOwner {
 impl LiveOwner {
     fn run(mut self, inbox: &Receiver<LiveCommand>) {
         self.configuration.throttle.clone().adopt();
-        let (mut published, mut is_retry) = (None, false);
+        let mut published = None;
+        let mut is_retry = false;
         loop {
             match panics::contained(|| self.attempt(is_retry, &mut published)) {
                 Ok(Ok(())) => return drop(self.state.send_replace(None)),
@@ -134,7 +137,8 @@ impl LiveOwner {
             None if is_retry => {
                 // The advice may have been to change these.
                 let now = self.configuration.current_migration();
-                (options.backup, options.verify) = (now.backup, now.verify);
+                options.backup = now.backup;
+                options.verify = now.verify;
                 published.insert(live::convert_again(
                     &self.locked,
                     &options,
@@ -176,7 +180,7 @@ impl LiveOwner {
         progress.estimate(elapsed, share, client_work);
         let now = progress.for_serving_node();
         let before = self.state.send_replace(Some(now.clone()));
-        if before.is_some_and(|it| now.percent / 10 > it.percent / 10) && elapsed > QUIET_TIME {
+        if before.is_some_and(|old| now.percent / 10 > old.percent / 10) && elapsed > QUIET_TIME {
             tracing::info!(target: "aspen::migration", "Serving, and {now}");
         }
     }

@@ -1,6 +1,7 @@
-//! Step 4 of a start: the migration, on a thread of its own. Other nodes can query its progress.
+//! Runs the migration of a start on a thread of its own. Other nodes can query its progress.
 //!
-//! - `live`: the rest of a live migration, beside step 7. `advice`: its ways out of a failure.
+//! - `live`: the rest of a live migration, while the node serves.
+//! - `advice`: what the operator can do after a failure.
 //! - `reporter`, `messages`: what is reported.
 
 pub(super) mod advice;
@@ -27,7 +28,7 @@ use crate::http::EmptyStart;
 use crate::migration::MigrationError;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
-use crate::migration::planner::plan::Beginning;
+use crate::migration::planner::plan::{Beginning, StartPlan};
 use crate::migration::planner::request::PlanCaller;
 use crate::migration::planner::wording;
 use crate::migration::progress::Control;
@@ -35,28 +36,108 @@ use crate::os::threads;
 use crate::raft;
 use crate::telemetry::events;
 
+/// The work of the migration thread. Its methods block.
+pub(super) struct MigrationTask<'a> {
+    locked: &'a LockedDir,
+    loaded: &'a LoadedConfig,
+    control: Control<'a>,
+}
+
+/// Data files that storage may open, and what the plan has decided about the node.
+pub(super) struct ReadyToOpen {
+    pub(super) begun: Begun,
+    pub(super) waits_for_leader: bool,
+    /// Set if the node starts empty although data was found elsewhere.
+    empty_start: Option<EmptyStart>,
+}
+
+impl MigrationTask<'_> {
+    /// Detects what the data directory holds, such as a legacy redb file, and plans the start. Fails
+    /// if the preflight finds a problem.
+    pub(super) fn detect(&self) -> Result<StartPlan, NodeError> {
+        let stop = Arc::clone(&self.control.stop);
+        let (plan, errors) = preflight::run(self.loaded, PlanCaller::Start, stop);
+        if let Some(error) = NodeError::of_all(errors) {
+            if self.control.stopped() {
+                return Err(MigrationError::Stopped.into());
+            }
+            return Err(error);
+        }
+        for warning in &plan.warnings {
+            messages::warn(warning, self.locked.dir());
+        }
+        Ok(plan)
+    }
+
+    /// Executes `plan` up to the point where storage can be opened. That includes the whole migration,
+    /// unless it is a live one.
+    pub(super) fn migrate_if_needed(&self, plan: &StartPlan) -> Result<ReadyToOpen, NodeError> {
+        let dir = self.locked.dir();
+        let settings = &self.loaded.settings;
+        let options = migration_options(self.loaded);
+        // One of the steps removes this file.
+        let may_start_empty = durable::exists(&dir.start_empty());
+
+        let mut executor = Executor::new(dir, &options, &self.control);
+        executor.log_keep = settings.raft.log_keep;
+        let begun = executor.begin(plan.before_serving())?;
+
+        log_beginning(&plan.beginning, dir.path(), may_start_empty);
+        let migrates = match &begun {
+            Begun::Prepared(prepared) => prepared.migrated_now,
+            Begun::Live(_) => true,
+        };
+        if migrates
+            && options.config_file.is_none()
+            && let Some(file) = self.loaded.regular_file()
+        {
+            let file = file.display();
+            tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
+        }
+        let empty_start = match &plan.beginning {
+            Beginning::Empty(signs) if !signs.is_empty() && !may_start_empty => Some(EmptyStart {
+                signs: wording::listed(signs),
+                joins: settings.cluster.join,
+            }),
+            _ => None,
+        };
+        Ok(ReadyToOpen {
+            begun,
+            waits_for_leader: plan.waits_for_leader,
+            empty_start,
+        })
+    }
+}
+
 impl Lifecycle {
-    /// Prepares the data directory, and migrates it if necessary. Returns `None` if a stop was
-    /// requested.
-    pub(super) async fn migrate(
+    /// Runs `work` on a new thread. Meanwhile the event loop handles signals, and reports the progress
+    /// to other nodes. Returns `None` if a stop was requested.
+    pub(super) async fn on_migration_thread(
         &mut self,
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
-    ) -> Result<Option<Begun>, NodeError> {
-        let configuration = Arc::clone(&self.configuration);
+        work: fn(&MigrationTask<'_>) -> Result<ReadyToOpen, NodeError>,
+    ) -> Result<Option<ReadyToOpen>, NodeError> {
         self.watchdog.step(StartStage::Inspect.name());
         let reporter = Arc::new(Reporter::new(Some(self.audience()), locked.dir()));
-        let (locked, stop) = (Arc::clone(locked), Arc::clone(&self.stop));
+        let configuration = Arc::clone(&self.configuration);
+        let locked = Arc::clone(locked);
+        let stop = Arc::clone(&self.stop);
         let observer = Arc::clone(&reporter);
         let (done, mut finished) = oneshot::channel();
         threads::start("migration", move || {
-            let control = Control {
-                observer: observer.as_ref(),
-                stop,
+            let task = MigrationTask {
+                locked: &locked,
+                loaded: &configuration.loaded,
+                control: Control {
+                    observer: observer.as_ref(),
+                    stop,
+                },
             };
             // The receiver outlives this thread, unless the process ends.
-            let _ = done.send(prepare(&locked, &configuration.loaded, &control));
+            let _ = done.send(work(&task));
         })?;
+
         let app_state = self.app_state.clone();
         // Answers other nodes on the peer address with the progress. It is dropped when this
         // function returns, which frees the address for the node's own listener.
@@ -74,22 +155,21 @@ impl Lifecycle {
                 },
             }
         };
+
         // The channel fails only if the migration's thread panicked. The panic is logged already.
         match result.map_err(|_| NodeError::Bug)? {
-            Ok(ReadyToOpen {
-                begun,
-                waits_for_leader,
-                empty_start,
-            }) => {
-                if let Some(start) = empty_start {
+            Ok(mut files) => {
+                if let Some(start) = files.empty_start.take() {
                     self.app_state.set_empty_start(start);
                 }
-                self.waits_for_leader = waits_for_leader;
-                if let Begun::Prepared(prepared) = &begun {
+                if let Begun::Prepared(prepared) = &files.begun {
                     reporter.completed(prepared);
                 }
                 // A stop that came too late to stop the migration still stops the node.
-                Ok(Some(begun).filter(|_| !self.stop.load(Ordering::Relaxed)))
+                if self.stop.load(Ordering::Relaxed) {
+                    return Ok(None);
+                }
+                Ok(Some(files))
             }
             Err(NodeError::Migration(error)) if error.is_stop() => {
                 reporter.interrupted();
@@ -101,60 +181,6 @@ impl Lifecycle {
             }
         }
     }
-}
-
-/// The result of the steps before the node serves.
-struct ReadyToOpen {
-    begun: Begun,
-    waits_for_leader: bool,
-    empty_start: Option<EmptyStart>,
-}
-
-/// Plans the start, and does its steps up to the one that opens storage.
-fn prepare(
-    locked: &LockedDir,
-    loaded: &LoadedConfig,
-    control: &Control<'_>,
-) -> Result<ReadyToOpen, NodeError> {
-    let dir = locked.dir();
-    let (plan, obstacles) = preflight::run(loaded, PlanCaller::Start, Arc::clone(&control.stop));
-    if let Some(refusal) = NodeError::of_all(obstacles) {
-        return Err(if control.stopped() {
-            MigrationError::Stopped.into()
-        } else {
-            refusal
-        });
-    }
-    for warning in &plan.warnings {
-        messages::warn(warning, dir);
-    }
-    let options = migration_options(loaded);
-    let mut executor = Executor::new(dir, &options, control);
-    executor.log_keep = loaded.settings.raft.log_keep;
-    // One of the steps removes the file.
-    let is_intended = durable::exists(&dir.start_empty());
-    let begun = executor.begin(plan.before_serving())?;
-    log_beginning(&plan.beginning, dir.path(), is_intended);
-    let migrates = !matches!(&begun, Begun::Prepared(prepared) if !prepared.migrated_now);
-    if let Some(file) = loaded
-        .regular_file()
-        .filter(|_| migrates && options.config_file.is_none())
-    {
-        let file = file.display();
-        tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
-    }
-    let empty_start = match &plan.beginning {
-        Beginning::Empty(signs) if !signs.is_empty() && !is_intended => Some(EmptyStart {
-            signs: wording::listed(signs),
-            joins: loaded.settings.cluster.join,
-        }),
-        _ => None,
-    };
-    Ok(ReadyToOpen {
-        begun,
-        waits_for_leader: plan.waits_for_leader,
-        empty_start,
-    })
 }
 
 /// A missing state machine is no cause for a warning if it `is_intended`.

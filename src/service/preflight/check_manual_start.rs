@@ -16,18 +16,18 @@ use crate::service::error::NodeError;
 pub(in crate::service) fn require_data_of_service(loaded: &LoadedConfig) -> Result<(), NodeError> {
     let service = loaded.file.as_deref().and_then(service_that_uses);
     let is_explicit = loaded.origin("node.data_dir") != Origin::Default.to_string();
-    let Some((unit, data)) = service.filter(|_| !is_explicit) else {
+    let Some((unit, data)) = service else {
         return Ok(());
     };
     let own = &loaded.settings.node.data_dir;
-    match has_node_data(&data) && !has_node_data(own) {
-        true => Err(NodeError::ManualStart {
+    if !is_explicit && has_node_data(&data) && !has_node_data(own) {
+        return Err(NodeError::ManualStart {
             unit,
             data,
             own: own.clone(),
-        }),
-        false => Ok(()),
+        });
     }
+    Ok(())
 }
 
 /// The configuration file, unless it names other data than this node's: a rehearsal on a copy must

@@ -5,8 +5,10 @@
 //! change, and the data would be read twice. But once there is an obstacle, it looks for all others.
 //!
 //! - `dry_run` prints the result, and `forecast` returns it.
-//! - `check_manual_start`: a start by hand that would miss the service's data.
+//! - `check_config` checks and prints only the configuration.
+//! - `check_manual_start`: a manual start that would miss the service's data.
 
+pub(super) mod check_config;
 pub(super) mod check_manual_start;
 pub(super) mod dry_run;
 pub(super) mod forecast;
@@ -81,7 +83,7 @@ pub(super) fn run(
     for obstacle in plan.obstacles.drain(..) {
         obstacles.push(wording::explain(obstacle, &dir, &node).into());
     }
-    obstacles.sort_by_key(|it: &NodeError| match it.exit() {
+    obstacles.sort_by_key(|error: &NodeError| match error.exit() {
         Exit::TemporaryFailure => 0,
         Exit::Data => 1,
         Exit::Io => 3,
@@ -94,7 +96,7 @@ pub(super) fn run(
 /// A bare mount point usually belongs to root, and the error alone would only advise changing that.
 ///
 /// A directory that this process cannot look into may have all its data, so that gets no such advice.
-pub(super) fn with_missing_data(error: NodeError, loaded: &LoadedConfig) -> NodeError {
+pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> NodeError {
     let dir = &loaded.settings.node.data_dir;
     if own_unit::is_in_hidden_home(dir) {
         let unit = own_unit::enclosing_service().unwrap_or("UNIT");

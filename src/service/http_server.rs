@@ -1,0 +1,57 @@
+//! The task that serves the API. It starts before the migration, so that `/health` can respond with
+//! 503 and the progress until the node is ready.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::Lifecycle;
+use super::error::NodeError;
+use super::http_socket::HttpSocket;
+use crate::http;
+
+/// A handle to the running server.
+pub(super) struct HttpServer {
+    /// The bound address, which has the real port if the configuration says 0.
+    pub(super) address: SocketAddr,
+    pub(super) task: JoinHandle<io::Result<()>>,
+    /// Dropping this makes the server finish its requests, and accept no more.
+    pub(super) drain: oneshot::Sender<()>,
+    /// A second descriptor of the listening socket, which can be passed to the next process.
+    pub(super) socket: OwnedFd,
+}
+
+impl Lifecycle {
+    pub(super) async fn start_http_server(
+        &self,
+        inherited_socket: Option<TcpListener>,
+    ) -> Result<HttpServer, NodeError> {
+        let address = self.settings().http.listen;
+        let listen_error = |source| NodeError::Listen { address, source };
+        let socket = HttpSocket::open(address, inherited_socket)
+            .await
+            .map_err(listen_error)?;
+        let address = socket.listener.local_addr().map_err(listen_error)?;
+        let duplicate = socket.duplicate().map_err(listen_error)?;
+
+        let (drain, draining) = oneshot::channel();
+        let app = self.app_state.clone();
+        let access = self.configuration.access.clone();
+        let pool_descriptors = self.settings().cluster.pool_descriptors();
+        let task = tokio::spawn(async move {
+            let listener = socket.when_due(&app).await;
+            // A drain request and a dropped sender both mean stop.
+            let stop = async { draining.await.unwrap_or_default() };
+            http::serve(listener, app, access, pool_descriptors, stop).await
+        });
+        Ok(HttpServer {
+            address,
+            task,
+            drain,
+            socket: duplicate,
+        })
+    }
+}

@@ -1,0 +1,72 @@
+//! Prepares the process for a start: loads the configuration, and sets up logging. `--check-config`
+//! and `--dry-run` end here.
+
+use std::net::TcpListener;
+
+use super::error::NodeError;
+use super::http_socket::HttpSocket;
+use super::preflight::{check_config, check_manual_start, dry_run};
+use super::reload::{self, Configuration};
+use super::start_watchdog::StartWatchdog;
+use super::{Lifecycle, NodeArguments};
+use crate::config::{ConfigError, LoadedConfig};
+use crate::fs::names::DataDir;
+use crate::http::ListenerAccess;
+use crate::migration::planner::lone_file;
+use crate::os::system_resources;
+use crate::os::systemd_notify::Notify;
+use crate::telemetry;
+
+/// What remains to be done after the setup.
+pub(super) enum Setup {
+    /// Start the node, on the HTTP socket of the previous process if it has left one.
+    Start(Box<Lifecycle>, Option<TcpListener>),
+    /// Nothing: the command line asked only for a check, and the check has passed.
+    CheckPassed,
+}
+
+pub(super) fn set_up(arguments: &NodeArguments, notify: &Notify) -> Result<Setup, NodeError> {
+    // First, so that the socket closes with this process if the start fails.
+    let inherited_socket = HttpSocket::inherit(notify);
+    system_resources::prepare()?;
+    let watchdog = StartWatchdog::start(notify).map_err(NodeError::WatchdogThread)?;
+    let loaded = load_config(arguments, &watchdog)?;
+    let (access, certificate_warnings) = ListenerAccess::from_section(&loaded.settings.http)?;
+
+    if arguments.check_config {
+        check_config::run(&loaded, certificate_warnings)?;
+        return Ok(Setup::CheckPassed);
+    }
+    check_manual_start::require_data_of_service(&loaded)?;
+    if arguments.dry_run {
+        watchdog.end();
+        dry_run::run(&loaded)?;
+        return Ok(Setup::CheckPassed);
+    }
+
+    watchdog.step("log");
+    let log = telemetry::init_section(&loaded.settings.log)?;
+    reload::warn_of_certificate(&loaded.settings.http, &certificate_warnings);
+    let configuration = Configuration::new(arguments.clone(), loaded, access, log);
+    let lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
+    Ok(Setup::Start(Box::new(lifecycle), inherited_socket))
+}
+
+/// If settings conflict, the error also lists what else would prevent the start, so that the operator
+/// can fix everything at once.
+fn load_config(
+    arguments: &NodeArguments,
+    watchdog: &StartWatchdog,
+) -> Result<LoadedConfig, NodeError> {
+    let (loaded, conflicts) =
+        arguments.load_for_start(&|dir| lone_file::legacy_id(&DataDir::new(dir)))?;
+    if conflicts.is_empty() {
+        return Ok(loaded);
+    }
+    watchdog.end();
+    let error = NodeError::Config(ConfigError::Invalid(conflicts));
+    if arguments.check_config {
+        return Err(error);
+    }
+    Err(dry_run::with_other_obstacles(error, &loaded))
+}
