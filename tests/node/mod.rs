@@ -2,7 +2,7 @@
 //! disks, full disks and locks.
 
 mod api;
-mod disk;
+pub(crate) mod disk;
 pub(crate) mod monitoring;
 mod process;
 pub(crate) mod start;

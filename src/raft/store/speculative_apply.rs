@@ -237,3 +237,6 @@ impl Speculation {
         self.speculator.state_machine.finish_apply();
     }
 }
+
+#[cfg(test)]
+mod tests;
