@@ -1,21 +1,24 @@
-//! Does the steps of a plan. It decides nothing: `planner` has chosen the steps and their order.
+//! Runs the steps that `planner` has chosen. The largest of them is the migration from redb to SQLite:
+//! see [`Executor::migrate`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::backup::{self, Backup};
-use super::convert::{Conversion, Converted, convert_view, redb_open_progress, rename_into_place};
+use super::convert::{
+    Conversion, Converted, Converter, convert_view, redb_open_progress, rename_into_place,
+};
+use super::finish::{self, rewrite_config_and_history};
 use super::hard_links::{break_database_hard_links, break_hard_link};
 use super::history::{Record, RunInfo, Verified};
 use super::legacy::take_over_raft_log::{self, LegacyLog};
 use super::legacy::{end_ttls, file_names};
+use super::original_file::Original;
 use super::planner::decide::plan::Decision;
 use super::planner::lone_file::SourceView;
-use super::planner::plan::{RedbToConvert, StartStep};
+use super::planner::plan::{LogToTakeOver, RedbToConvert, StartStep};
 use super::progress::{Control, MigrationEvent};
-use super::{
-    MigrationError, MigrationOptions, Prepared, StorageLocation, finish, remove_leftovers,
-};
+use super::{MigrationError, MigrationOptions, Prepared, StorageLocation, remove_leftovers};
 use crate::config::rewrite::records_migration;
 use crate::config::settings::{Backend, Verify};
 use crate::format::Kind;
@@ -44,7 +47,7 @@ pub struct LiveSource {
     pub(crate) pairs: CheckedPairs,
 }
 
-/// Does steps, and keeps what one leaves for the next.
+/// Runs the steps of a plan, and holds what one step leaves for a later one.
 pub(crate) struct Executor<'a> {
     dir: &'a DataDir,
     options: &'a MigrationOptions,
@@ -54,10 +57,10 @@ pub(crate) struct Executor<'a> {
     pub(crate) log_keep: u64,
     /// Whether the node serves from the source meanwhile.
     pub(super) is_serving: bool,
+    /// The source of a live migration, once it is open.
     source: Option<LiveSource>,
+    /// A legacy log that was checked, and is not taken over yet.
     log: Option<LegacyLog>,
-    has_taken_over_log: bool,
-    converted: Option<Converted>,
     record: Option<Record>,
     migrated_now: bool,
 }
@@ -78,93 +81,191 @@ impl<'a> Executor<'a> {
             is_serving: false,
             source: None,
             log: None,
-            has_taken_over_log: false,
-            converted: None,
             record: None,
             migrated_now: false,
         }
     }
 
-    /// Does the `steps` before a node serves, in either mode.
-    pub(crate) fn begin(mut self, steps: &[StartStep]) -> Result<Begun, MigrationError> {
-        steps.iter().try_for_each(|step| self.run(step))?;
-        Ok(match self.source.take() {
-            Some(source) => Begun::Live(source.into()),
-            None => Begun::Prepared(self.into_prepared().into()),
-        })
-    }
-
-    /// Does `steps`, which leave storage that needs no migration.
-    pub(super) fn prepare(mut self, steps: &[StartStep]) -> Result<Prepared, MigrationError> {
-        steps.iter().try_for_each(|step| self.run(step))?;
-        debug_assert!(self.source.is_none());
-        Ok(self.into_prepared())
-    }
-
-    fn into_prepared(self) -> Prepared {
-        debug_assert!(self.log.is_none() && self.converted.is_none());
-        Prepared {
-            storage: match self.options.backend {
-                Backend::Sqlite => StorageLocation::Sqlite(self.dir.sqlite()),
-                Backend::Redb => StorageLocation::Redb(self.dir.redb()),
-                Backend::Memory => StorageLocation::Memory(self.dir.memory_snapshot()),
-            },
-            record: self.record,
-            migrated_now: self.migrated_now,
-        }
-    }
-
-    fn run(&mut self, step: &StartStep) -> Result<(), MigrationError> {
+    /// Runs `steps` in order, up to the first that fails.
+    pub(crate) fn execute(&mut self, steps: &[StartStep]) -> Result<(), MigrationError> {
         let dir = self.dir;
-        let control = &self.control;
-        match step {
-            StartStep::UndoPartialRetire => remove_leftovers::undo_partial_retire(dir)?,
-            StartStep::RemoveLeftovers(paths) => {
-                remove_leftovers::remove(dir, paths)?;
-                let removed = MigrationEvent::LeftoversRemoved(paths);
-                control.observer.event(&removed);
+        for step in steps {
+            match step {
+                StartStep::UndoPartialRetire => remove_leftovers::undo_partial_retire(dir)?,
+                StartStep::RemoveLeftovers(paths) => {
+                    remove_leftovers::remove(dir, paths)?;
+                    let removed = MigrationEvent::LeftoversRemoved(paths);
+                    self.control.observer.event(&removed);
+                }
+                StartStep::Rename { from, to } => {
+                    let renamed = file_names::rename(from, to, &self.control);
+                    renamed.map_err(|error| error.normalize(to, 0))?;
+                }
+                StartStep::Announce(decision) => self.announce(decision),
+                StartStep::OpenSource(commit) => self.source = Some(self.open_source(*commit)?),
+                StartStep::CheckLog(log) => self.log = Some(self.check_log(log)?),
+                StartStep::RequireRoomForLog => {
+                    if let Some(log) = &self.log {
+                        log.require_replaceable()?;
+                    }
+                }
+                StartStep::UnshareDatabase => {
+                    break_database_hard_links(&dir.sqlite(), &self.control)?
+                }
+                StartStep::Unshare(path) => break_hard_link(path, &self.control)?,
+                StartStep::EndTtls(keys) => end_ttls::end(&dir.sqlite(), keys)?,
+                StartStep::CreateEmpty(kind) => {
+                    let path = state_machine_path(dir, *kind);
+                    create_empty(&path, *kind)
+                        .map_err(|error| error.normalize(&path, EMPTY_BYTES))?;
+                }
+                StartStep::Convert(redb) if redb.target == Kind::Sqlite => self.migrate(redb)?,
+                StartStep::Convert(redb) => self.upgrade_redb(redb)?,
+                StartStep::TakeOverLog => self.take_over_log()?,
+                StartStep::RetireSource(record) => {
+                    let record = Record::clone(record);
+                    self.record = Some(finish::resume_retiring(dir, record, &self.control)?);
+                }
+                StartStep::RecordMigration(earlier) => {
+                    if let Some(record) = self.record.take().or(earlier.as_deref().cloned()) {
+                        self.record = Some(rewrite_config_and_history(
+                            dir,
+                            record,
+                            self.options,
+                            &self.control,
+                        ));
+                    }
+                }
+                StartStep::RemoveStartEmpty => {
+                    durable::remove(&dir.start_empty())?;
+                    durable::fsync_parent(&dir.start_empty())?;
+                }
+                StartStep::Serve(_) => debug_assert!(false, "the caller opens storage"),
             }
-            StartStep::Rename { from, to } => {
-                file_names::rename(from, to, control).map_err(|error| error.normalize(to, 0))?;
-            }
-            StartStep::Announce(decision) => self.announce(decision),
-            StartStep::OpenSource(commit) => self.source = Some(self.open_source(*commit)?),
-            StartStep::CheckLog(log) => {
-                let path = dir.raft_log();
-                let backup = self.options.backup;
-                let checked = take_over_raft_log::check(&path, log, backup, self.log_keep, control);
-                self.log = Some(checked?);
-            }
-            StartStep::RequireRoomForLog => {
-                self.log
-                    .iter()
-                    .try_for_each(LegacyLog::require_replaceable)?;
-            }
-            StartStep::UnshareDatabase => break_database_hard_links(&dir.sqlite(), control)?,
-            StartStep::Unshare(path) => break_hard_link(path, control)?,
-            StartStep::EndTtls(keys) => end_ttls::end(&dir.sqlite(), keys)?,
-            StartStep::CreateEmpty(kind) => create_empty(&target(dir, *kind), *kind)?,
-            StartStep::Convert(source) => self.converted = Some(self.convert(source)?),
-            StartStep::TakeOverLog => self.take_over_log()?,
-            StartStep::Publish(kind) => self.publish(*kind)?,
-            StartStep::RetireSource(record) => {
-                self.record = Some(finish::retire_source(dir, Record::clone(record), control)?);
-            }
-            StartStep::RecordMigration(earlier) => {
-                debug_assert!(
-                    self.converted.is_none(),
-                    "the configuration changes only after the commit point"
-                );
-                let record = self.record.take().or(earlier.as_deref().cloned());
-                let finish = |it| finish::finish(dir, &dir.sqlite(), it, self.options, control);
-                self.record = record.map(finish);
-            }
-            StartStep::RemoveStartEmpty => {
-                durable::remove(&dir.start_empty())?;
-                durable::fsync_parent(&dir.start_empty())?;
-            }
-            StartStep::Serve(_) => debug_assert!(false, "the caller opens storage"),
         }
+        Ok(())
+    }
+
+    /// The migration from redb to SQLite: back up, copy, verify, rename, rewrite the configuration.
+    /// The [parent module](super) says what happens if the process is killed on the way.
+    fn migrate(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
+        let files = self.conversion_files(Kind::Sqlite);
+        let request = files.request(self.options, &self.info);
+        let view = SourceView::at(redb.commit);
+
+        let converter = Converter::open(&request, &view, &self.control)?;
+        let converted = converter.back_up_during(|converter| {
+            let copy = converter.copy()?;
+            converter.verify(copy)
+        })?;
+
+        let control = self.prepare_commit(&converted)?;
+        let original = Arc::clone(converted.original());
+        // The rename, which is the commit point: from here on, the copy holds the node's data.
+        let (source, mut record, backup) = converted.publish(&files.target, false, &control)?;
+
+        self.retire_source(source, original, backup, &mut record)?;
+        self.unshare_log()?;
+        let record = rewrite_config_and_history(self.dir, record, self.options, &self.control);
+
+        self.record = Some(record);
+        self.migrated_now = true;
+        Ok(())
+    }
+
+    /// Replaces a legacy redb file by a copy in the current format, for a node that stays on redb.
+    fn upgrade_redb(&mut self, redb: &RedbToConvert) -> Result<(), MigrationError> {
+        let files = self.conversion_files(Kind::Redb);
+        let request = files.request(self.options, &self.info);
+        let converted = convert_view(&request, &SourceView::at(redb.commit), &self.control)?;
+        let control = self.prepare_commit(&converted)?;
+        converted.publish(&files.target, true, &control)?;
+        self.unshare_log()
+    }
+
+    /// The files of a conversion to `target`, and the space that the log and the catch-up need besides.
+    fn conversion_files(&self, target: Kind) -> ConversionFiles {
+        let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), target);
+        if self.is_serving {
+            durable::hold_point("convert", &self.dir.redb());
+            // The catch-up may add as much to the copy as the changes take.
+            let changes = durable::metadata(&self.dir.changes_path());
+            files.extra_bytes = changes.map_or(0, |changes| changes.len());
+        }
+        if let Some(log) = &self.log {
+            files.retired.push(log.path().to_owned());
+            files.extra_bytes += log.needed_bytes();
+        }
+        files
+    }
+
+    /// Checks that the copy may be published, and takes over a legacy Raft log, which is renamed first.
+    /// Returns the control with which to publish the copy.
+    fn prepare_commit(&mut self, converted: &Converted) -> Result<Control<'a>, MigrationError> {
+        converted.require_verified_with_backup()?;
+        let mut control = self.control.clone();
+        if self.log.is_some() {
+            // A changed source would prevent the second rename, so it must also prevent the first.
+            converted.original().check()?;
+            self.take_over_log()?;
+            // A stop must not come between the two renames.
+            control.stop = Arc::default();
+        }
+        Ok(control)
+    }
+
+    /// Removes the redb file, so that only its backup remains, and notes the backup in `record`.
+    /// `_source` holds the file's lock until then.
+    fn retire_source(
+        &self,
+        _source: Source,
+        original: Arc<Original>,
+        backup: Option<Backup>,
+        record: &mut Record,
+    ) -> Result<(), MigrationError> {
+        let redb = self.dir.redb();
+        let sqlite = self.dir.sqlite();
+        let control = &self.control;
+        let backup_path = backup.as_ref().and_then(Backup::path_if_present);
+        match original.retire(backup_path, || backup::free_name(&redb, self.info.at)) {
+            Ok(backup) => finish::record_backup(&sqlite, record, backup, control),
+            // There are two state machines now, and a person has to decide.
+            Err(error @ MigrationError::Replaced(_)) => return Err(error),
+            // The copy is published, so the node can serve. The next start tries again to retire
+            // the source.
+            Err(error) => control.observer.event(&MigrationEvent::NotRetired {
+                source: &redb,
+                error: &error,
+            }),
+        }
+        Ok(())
+    }
+
+    /// Keeps the node from writing to a Raft log that has another hard link, such as a backup. A live
+    /// migration has done this before the node began to serve.
+    fn unshare_log(&self) -> Result<(), MigrationError> {
+        if self.is_serving {
+            return Ok(());
+        }
+        break_hard_link(&self.dir.raft_log(), &self.control)
+    }
+
+    fn check_log(&self, log: &LogToTakeOver) -> Result<LegacyLog, MigrationError> {
+        let path = self.dir.raft_log();
+        let backup = self.options.backup;
+        take_over_raft_log::check(&path, log, backup, self.log_keep, &self.control)
+    }
+
+    /// Surplus backups of the log are removed now, because a later start cannot tell which backup the
+    /// log was made from.
+    fn take_over_log(&mut self) -> Result<(), MigrationError> {
+        let Some(log) = self.log.take() else {
+            return Ok(());
+        };
+        let done = log.take_over(self.info.at, &self.control)?;
+        let taken_over = MigrationEvent::LogTakenOver(&done);
+        self.control.observer.event(&taken_over);
+        finish::prune_backups(&done.path, &done.fingerprint, self.options, &self.control);
         Ok(())
     }
 
@@ -195,82 +296,26 @@ impl<'a> Executor<'a> {
         Ok(LiveSource { source, pairs })
     }
 
-    fn convert(&self, source: &RedbToConvert) -> Result<Converted, MigrationError> {
-        debug_assert!(
-            !self.has_taken_over_log,
-            "the copy, which may fail, comes before the first rename"
-        );
-        let mut files = ConversionFiles::new(self.dir, &self.dir.redb(), source.target);
-        if self.is_serving {
-            durable::hold_point("convert", &self.dir.redb());
-            // The catch-up may add as much to the copy as the changes take.
-            let changes = durable::metadata(&self.dir.changes_path());
-            files.extra_bytes = changes.map_or(0, |changes| changes.len());
+    /// The result of the steps before a node serves, in either mode.
+    pub(crate) fn into_begun(mut self) -> Begun {
+        match self.source.take() {
+            Some(source) => Begun::Live(source.into()),
+            None => Begun::Prepared(self.into_prepared().into()),
         }
-        if let Some(log) = &self.log {
-            files.retired.push(log.path().to_owned());
-            files.extra_bytes += log.needed_bytes();
-        }
-        let request = files.request(self.options, &self.info);
-        convert_view(&request, &SourceView::at(source.commit), &self.control)
     }
 
-    /// Surplus backups of the log are removed now, because a later start cannot tell which backup the
-    /// log was made from.
-    fn take_over_log(&mut self) -> Result<(), MigrationError> {
-        let Some(log) = self.log.take() else {
-            return Ok(());
-        };
-        if let Some(converted) = &self.converted {
-            // The log is replaced first, so a copy that cannot be published must be noticed here.
-            converted.require_verified_with_backup()?;
-            converted.original().check()?;
+    /// The result of a plan without a live migration, or of the second half of one.
+    pub(super) fn into_prepared(self) -> Prepared {
+        debug_assert!(self.log.is_none() && self.source.is_none());
+        Prepared {
+            storage: match self.options.backend {
+                Backend::Sqlite => StorageLocation::Sqlite(self.dir.sqlite()),
+                Backend::Redb => StorageLocation::Redb(self.dir.redb()),
+                Backend::Memory => StorageLocation::Memory(self.dir.memory_snapshot()),
+            },
+            record: self.record,
+            migrated_now: self.migrated_now,
         }
-        let done = log.take_over(self.info.at, &self.control)?;
-        self.has_taken_over_log = true;
-        let taken_over = MigrationEvent::LogTakenOver(&done);
-        self.control.observer.event(&taken_over);
-        finish::prune_backups(&done.path, &done.fingerprint, self.options, &self.control);
-        Ok(())
-    }
-
-    fn publish(&mut self, kind: Kind) -> Result<(), MigrationError> {
-        let Some(converted) = self.converted.take() else {
-            return Ok(());
-        };
-        converted.require_verified_with_backup()?;
-        if self.log.is_some() {
-            return Err(converted.cannot_publish("the legacy Raft log was not taken over"));
-        }
-        let redb = self.dir.redb();
-        let mut control = self.control.clone();
-        if self.has_taken_over_log {
-            // A stop must not come between the two renames.
-            control.stop = Arc::default();
-        }
-        if kind == Kind::Redb {
-            converted.publish(&redb, true, &control)?;
-            return Ok(());
-        }
-        let sqlite = self.dir.sqlite();
-        let original = Arc::clone(converted.original());
-        // `_source` keeps the lock until the source is retired.
-        let (_source, mut record, backup) = converted.publish(&sqlite, false, &control)?;
-        let backup_path = backup.as_ref().and_then(Backup::path_if_present);
-        match original.retire(backup_path, || backup::free_name(&redb, self.info.at)) {
-            Ok(backup) => finish::record_backup(&sqlite, &mut record, backup, &control),
-            // There are two state machines now, and a person has to decide.
-            Err(error @ MigrationError::Replaced(_)) => return Err(error),
-            // The copy is published, so the node can serve. The next start tries again to retire
-            // the source.
-            Err(error) => control.observer.event(&MigrationEvent::NotRetired {
-                source: &redb,
-                error: &error,
-            }),
-        }
-        self.record = Some(record);
-        self.migrated_now = true;
-        Ok(())
     }
 }
 
@@ -288,7 +333,7 @@ impl ConversionFiles {
     pub(super) fn new(dir: &DataDir, source: &Path, target_kind: Kind) -> Self {
         Self {
             source: source.to_owned(),
-            target: target(dir, target_kind),
+            target: state_machine_path(dir, target_kind),
             target_kind,
             retired: vec![source.to_owned()],
             extra_bytes: 0,
@@ -317,8 +362,7 @@ impl ConversionFiles {
     }
 }
 
-/// The state machine of this `kind`.
-fn target(dir: &DataDir, kind: Kind) -> PathBuf {
+fn state_machine_path(dir: &DataDir, kind: Kind) -> PathBuf {
     match kind {
         Kind::Sqlite => dir.sqlite(),
         _ => dir.redb(),
@@ -327,17 +371,14 @@ fn target(dir: &DataDir, kind: Kind) -> PathBuf {
 
 /// Creates an empty state machine.
 fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
-    let created = (|| {
-        let temporary = TemporaryFile::create(path)?;
-        match kind {
-            Kind::Sqlite => writer::sqlite::create_empty(&temporary.path)?,
-            _ => writer::redb::create_empty(&temporary.path, &temporary.file)?,
-        }
-        durable::fsync(&temporary.file, &temporary.path)?;
-        rename_into_place(&temporary, path, None)?;
-        Ok(durable::fsync_parent(path)?)
-    })();
-    created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))
+    let temporary = TemporaryFile::create(path)?;
+    match kind {
+        Kind::Sqlite => writer::sqlite::create_empty(&temporary.path)?,
+        _ => writer::redb::create_empty(&temporary.path, &temporary.file)?,
+    }
+    durable::fsync(&temporary.file, &temporary.path)?;
+    rename_into_place(&temporary, path, None)?;
+    Ok(durable::fsync_parent(path)?)
 }
 
 #[cfg(test)]
@@ -375,9 +416,10 @@ mod tests {
                 backup,
                 ..files.request(&options, &executor.info)
             };
-            executor.converted = Some(convert(&request, &control).unwrap());
+            let converted = convert(&request, &control).unwrap();
 
-            let error = executor.run(&StartStep::Publish(Kind::Sqlite)).unwrap_err();
+            let error = executor.prepare_commit(&converted).err().unwrap();
+            drop(converted);
             let cause = std::error::Error::source(&error).unwrap().to_string();
             assert!(cause.contains(reason), "{cause}");
             assert_eq!(common::contents(scratch.path()), before);

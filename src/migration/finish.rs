@@ -32,7 +32,7 @@ use crate::statefile::reader::{identify, lock_shared};
 /// migrated; when the directory cannot be read or synced; or when `control` says to stop. If the
 /// source cannot be retired, that is only reported: the node does not need the source, and the next
 /// start tries again.
-pub(super) fn retire_source(
+pub(super) fn resume_retiring(
     dir: &DataDir,
     mut record: Record,
     control: &Control<'_>,
@@ -59,10 +59,10 @@ pub(super) fn retire_source(
         Ok(path) => path,
         Err(error @ MigrationError::Replaced(_)) => return Err(error),
         Err(error) => {
-            let (source, error) = (&redb, &error);
-            control
-                .observer
-                .event(&MigrationEvent::NotRetired { source, error });
+            control.observer.event(&MigrationEvent::NotRetired {
+                source: &redb,
+                error: &error,
+            });
             if existing_backup.is_none() {
                 // Retiring failed, so the recorded backup may not exist. Remove its path.
                 record.backup = None;
@@ -94,9 +94,8 @@ pub(super) fn record_backup(
 
 /// Completes the record, rewrites the configuration, appends the record to the history, and removes
 /// old backups.
-pub(super) fn finish(
+pub(super) fn rewrite_config_and_history(
     dir: &DataDir,
-    database: &Path,
     mut record: Record,
     options: &MigrationOptions,
     control: &Control<'_>,
@@ -107,13 +106,11 @@ pub(super) fn finish(
     if record.backup.is_none()
         && let Some(path) = backup::with_fingerprint(&dir.redb(), &record.source_fingerprint)
     {
-        record_backup(database, &mut record, path, control);
+        record_backup(&dir.sqlite(), &mut record, path, control);
     }
     // A restore from a SQLite file leaves a record, too, but has not changed the backend.
-    if let Some(file) = options
-        .config_file
-        .as_ref()
-        .filter(|_| record.from == "redb")
+    if record.from == "redb"
+        && let Some(file) = &options.config_file
     {
         rewrite_config_once(dir, file, &record, control);
     }
@@ -135,7 +132,8 @@ pub(super) fn finish(
 /// that, so it must be written after this. Only an attempt that has failed and may have left the old
 /// backend in the file is repeated.
 fn rewrite_config_once(dir: &DataDir, file: &Path, record: &Record, control: &Control<'_>) {
-    let (observer, pending) = (control.observer, dir.path().join(names::CONFIG_PENDING));
+    let observer = control.observer;
+    let pending = dir.path().join(names::CONFIG_PENDING);
     let is_wrong = || names_other_backend(file, Backend::Sqlite);
     let was_pending = durable::exists(&pending);
     if !history::contains(&dir.history(), record) || was_pending && is_wrong() {
@@ -175,7 +173,8 @@ pub(super) fn prune_backups(
     control: &Control<'_>,
 ) {
     let now = OffsetDateTime::now_utc();
-    let (observer, keep) = (control.observer, options.keep_backups);
+    let observer = control.observer;
+    let keep = options.keep_backups;
     let mut removed = Vec::new();
     let result = retention::prune(source, keep, current, now, |path| removed.push(path));
     if !removed.is_empty() {
@@ -231,7 +230,7 @@ mod tests {
         let control = Control::new(&NoObserver);
         let writes_line = || {
             let record = history::sample_record();
-            finish(&dir, &dir.sqlite(), record, &options, &control);
+            rewrite_config_and_history(&dir, record, &options, &control);
             dir.history().exists()
         };
         for source in [dir.redb(), names::retired(&dir.redb())] {

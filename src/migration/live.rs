@@ -37,7 +37,8 @@ pub fn begin(
     let plan = super::plan_without_node(locked.dir(), options, MigrationMode::Live, control)?;
     let mut executor = Executor::new(locked.dir(), options, control);
     executor.log_keep = log_keep;
-    executor.begin(plan.before_serving())
+    executor.execute(plan.before_serving())?;
+    Ok(executor.into_begun())
 }
 
 /// Does all steps that [`begin`] has left out. The copy has what the source has, and no later write.
@@ -63,7 +64,7 @@ pub(crate) fn convert_at(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let steps = RedbToConvert::served(locked.dir(), commit).while_serving();
-    run(locked.dir(), options, &steps, control)
+    execute_while_serving(locked.dir(), options, &steps, control)
 }
 
 /// Like [`convert_at`], after a failure: looks at the directory anew, and tidies it, as a start would.
@@ -74,11 +75,11 @@ pub(crate) fn convert_again(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
-    let steps = planner::plan_retry(dir, commit).map_err(|it| as_migration_error(it, dir))?;
-    run(dir, options, &steps, control)
+    let steps = planner::plan_retry(dir, commit).map_err(|error| as_migration_error(error, dir))?;
+    execute_while_serving(dir, options, &steps, control)
 }
 
-fn run(
+fn execute_while_serving(
     dir: &DataDir,
     options: &MigrationOptions,
     steps: &[StartStep],
@@ -86,10 +87,10 @@ fn run(
 ) -> Result<Prepared, MigrationError> {
     let mut executor = Executor::new(dir, options, control);
     executor.is_serving = true;
-    let prepared = executor.prepare(steps)?;
+    executor.execute(steps)?;
     Ok(Prepared {
         migrated_now: true,
-        ..prepared
+        ..executor.into_prepared()
     })
 }
 
@@ -107,11 +108,12 @@ pub(crate) fn mark_unfinished(dir: &DataDir, is_unfinished: bool) -> Result<(), 
 /// Fails if `path` is the state machine of a directory with the marker.
 pub(crate) fn require_finished(path: &Path) -> Result<(), SourceError> {
     let dir = DataDir::new(durable::parent(path));
-    let (path, marker) = (path.to_owned(), dir.live_migration_unfinished());
+    let path = path.to_owned();
+    let marker = dir.live_migration_unfinished();
     let own = [dir.redb(), dir.sqlite()];
     let is_own = own.iter().any(|own| own.file_name() == path.file_name());
-    match is_own && durable::exists(&path) && durable::exists(&marker) {
-        true => Err(SourceError::BehindItsLog { path, marker }),
-        false => Ok(()),
+    if is_own && durable::exists(&path) && durable::exists(&marker) {
+        return Err(SourceError::BehindItsLog { path, marker });
     }
+    Ok(())
 }

@@ -1,35 +1,27 @@
 //! Prepares the files of a data directory, so that storage may open them.
 //!
-//! Inputs: the data directory, whose lock the caller holds, and the backend
-//! that the configuration wants. [`prepare`] does, in this order:
+//! The caller holds the directory's lock. `planner` detects what the directory holds, and plans the
+//! steps or refuses. `executor` runs the steps. **Begin with `Executor::migrate`**, which is the
+//! migration from redb to SQLite: back up, copy, verify, rename, rewrite the configuration.
 //!
-//! 1. Read the facts: the names of the files, their headers, and a few records.
-//! 2. Plan: `planner` turns the facts into a list of steps, or refuses. `executor` does the steps.
-//! 3. Give a source that a killed run left half retired its name back. Remove leftovers: files with
-//!    reserved names, an outdated restore marker, and an unused SQLite database beside the state
-//!    machine. Give legacy files the names that fit their content.
-//! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
-//! 5. [`convert`](mod@convert): check the state machine, back it up, copy it into a temporary file,
-//!    and verify the copy.
-//! 6. Take the Raft log over: back up, copy, verify, rename. This rename is a separate commit
-//!    point. The new log reaches back to the last applied entry, so it matches both the
-//!    old and the new state machine.
-//! 7. Publish: rename the copy. This is **the commit point**: before it the source holds the node's
-//!    data, after it the copy does.
-//! 8. Retire the source: only its durable backup remains.
-//! 9. Rewrite the configuration.
-//! 10. Record: add a line to the history; remove old backups.
+//! The rename of the copy is **the commit point**: before it the source holds the node's data, after it
+//! the copy does. A legacy Raft log is replaced just before, by a rename that is a commit point of its
+//! own ([`take_over_raft_log`]). The process may be killed at any time:
 //!
-//! The process may be killed at any point. Before step 6, no file that a node reads has changed,
-//! and the next start begins again. Between steps 6 and 7, the next start finds a log that needs no
-//! work. After step 7, the copy itself records its source, so the next start sees which of steps 8
-//! to 10 are missing and does them. Repeating one of these steps has no effect. No separate file
-//! tracks the progress, because such a file could disagree with the directory. The reserved names
-//! and the record in the copy show how far a run came.
+//! - **Before the log's rename**, no file that a node reads has changed. The next start removes the
+//!   leftovers, which have reserved names, and begins again.
+//! - **Between the two renames**, the next start finds a log that needs no work. The new log reaches
+//!   back to the last applied entry, so it matches both the old and the new state machine.
+//! - **After the copy's rename**, the copy itself records its source. So the next start sees what is
+//!   left to do: retire the source, so that only its backup remains; rewrite the configuration; add a
+//!   line to the history; remove old backups. Repeating one of these steps has no effect.
 //!
-//! All work that is likely to fail or to take long comes before the rename in step 6, for both log
-//! and state machine. So a start that fails or is stopped during that work has changed neither
-//! file. Between the renames of steps 6 and 7, stop requests are ignored.
+//! No separate file tracks the progress, because such a file could disagree with the directory. The
+//! reserved names and the record in the copy show how far a run came.
+//!
+//! All work that is likely to fail or to take long comes before the first rename, for both log and
+//! state machine. So a start that fails or is stopped during that work has changed neither file.
+//! Between the two renames, stop requests are ignored.
 //!
 //! [`live`] does the same steps in another order, so that the node can serve meanwhile.
 //!
@@ -167,7 +159,8 @@ pub fn prepare_keeping(
     let plan = plan_without_node(locked.dir(), options, MigrationMode::Offline, control)?;
     let mut executor = Executor::new(locked.dir(), options, control);
     executor.log_keep = log_keep;
-    executor.prepare(plan.before_serving())
+    executor.execute(plan.before_serving())?;
+    Ok(executor.into_prepared())
 }
 
 /// Plans a start for a program that embeds the migration, and tells its observer the warnings.
@@ -209,7 +202,8 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
         return Ok(0);
     }
     let state = DataDir::new(durable::parent(path)).redb();
-    let metadata = Source::peek(&state, FileRole::StateMachine).and_then(|it| it.metadata());
+    let metadata =
+        Source::peek(&state, FileRole::StateMachine).and_then(|source| source.metadata());
     let log = LogToTakeOver {
         path: path.to_owned(),
         commit: SourceView::of(&state).log_commit,

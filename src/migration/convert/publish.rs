@@ -74,7 +74,7 @@ impl Unpublished {
             return Err(MigrationError::Stopped);
         }
         self.check()?;
-        let replaced = replace.then_some(&*self.original);
+        let replaced = if replace { Some(&*self.original) } else { None };
         rename_into_place(&self.temporary, target, replaced)?;
         if let Err(error) = durable::fsync_parent(target) {
             if !replace && self.original.is_at_its_path()? {
@@ -122,11 +122,10 @@ impl NewBackup {
             source: original.path(),
             backup: &backup.path,
         });
-        let (original, kept) = (Arc::clone(original), !backup.new);
         Self {
+            kept: !backup.new,
             backup,
-            original,
-            kept,
+            original: Arc::clone(original),
         }
     }
 

@@ -1,11 +1,12 @@
 //! Copies of sources whose rows were sorted, or that are damaged.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
+use crate::fs::durable;
 use crate::migration::legacy::rollback_to_legacy::{self, CheckedLog};
-use crate::migration::progress::Observer;
+use crate::migration::progress::{Observer, Phase};
 use crate::statefile::reader::Unsortable;
 use crate::statefile::reader::tests::{scan, some_leaves, sorted};
 
@@ -73,7 +74,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
         let listener = Listener::default();
         let control = Control::new(&listener);
         let metadata = source.metadata().unwrap();
-        let made = copy(&mut source, 2_000, &metadata, &request, &control);
+        let made = converter::write_copy(&mut source, 2_000, &metadata, &request, &control);
         let (copy, _, _) = made.unwrap();
         assert!(listener.0.load(Ordering::Relaxed));
         let copy = rusqlite::Connection::open(&copy.path).unwrap();

@@ -1,14 +1,14 @@
 //! Rollback to the legacy release: makes a state machine and a Raft log that the legacy release can
 //! open. They include every write since the migration.
 //!
-//! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
-//!    the state machine lacks. Those writes would be lost. `inspect` does that, and also finds the
-//!    limits of the legacy release that matter for this data.
-//! 2. [`convert`](crate::migration::convert::convert) makes the state machine in SQLite or in
-//!    redb's format v2, under a temporary name, and reads it back.
-//! 3. [`publish`] makes the log, which has no entries: it begins after the last
-//!    applied one. The log is published before the state machine. So if the state machine exists,
-//!    both files are complete.
+//! - [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
+//!   the state machine lacks. Those writes would be lost. `inspect` does that, and also finds the
+//!   limits of the legacy release that matter for this data.
+//! - [`convert`](crate::migration::convert::convert) makes the state machine in SQLite or in
+//!   redb's format v2, under a temporary name, and reads it back.
+//! - [`publish`] makes the log, which has no entries: it begins after the last
+//!   applied one. The log is published before the state machine. So if the state machine exists,
+//!   both files are complete.
 //!
 //! The same two files may be put on every node of a cluster. The only node-specific data in them is
 //! the vote, which does no harm on another node.

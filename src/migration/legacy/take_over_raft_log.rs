@@ -2,12 +2,12 @@
 //! that holds its last entries, byte for byte, and its metadata. A legacy node never purges its log,
 //! and this node would at once: so the older entries count as purged, and only the backup has them.
 //!
-//! 1. `examine`: lock the log and open it read-only; verify its own
-//!    checksums; read the last entries and all metadata. Writes nothing. It runs before the
-//!    state machine is converted, so a damaged log fails the start before any data has changed.
-//! 2. `LegacyLog::take_over`: back the log up, copy it into a temporary file,
-//!    read that back and compare it.
-//! 3. Publish: rename over the log, sync the directory.
+//! - `examine`: lock the log and open it read-only; verify its own
+//!   checksums; read the last entries and all metadata. Writes nothing. It runs before the
+//!   state machine is converted, so a damaged log fails the start before any data has changed.
+//! - `LegacyLog::take_over`: back the log up, copy it into a temporary file,
+//!   read that back and compare it.
+//! - Publish: rename over the log, sync the directory.
 //!
 //! The process may be killed at any point. Until the rename, the log is unchanged, and a killed run
 //! leaves only files with reserved names, or a backup that the next run finds. After the rename,
@@ -66,7 +66,7 @@ pub(crate) struct LegacyLog {
     examination_time: Duration,
 }
 
-/// Does step 1 for `log`, which is now at `path`, and is to be backed up as `backup` says. The entries
+/// Examines `log`, which is now at `path`, and is to be backed up as `backup` says. The entries
 /// that its state machine lacks are to be taken over, and `keep` bytes before them: see
 /// [`applied_bytes`].
 ///
@@ -240,7 +240,8 @@ impl LegacyLog {
         fail_on_problems(problems)
     }
 
-    /// Does steps 2 and 3, with a backup named after the time `at`.
+    /// Backs the log up, copies it, and verifies and publishes the copy. The backup is named
+    /// after the time `at`.
     ///
     /// # Errors
     /// When anything fails or `control` says to stop. Nothing has changed then, with one exception:

@@ -1,13 +1,13 @@
 //! Decides a start. Every reason for which a node refuses its data or its settings for that data is
 //! in this folder.
 //!
-//! 1. `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
-//!    a few records of each, `damaged_records` checks those, and `signs_of_data` and `machine_signs`
-//!    look around if there are no files.
-//! 2. `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
-//!    obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
-//!    and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
-//! 3. `wording` turns obstacles, warnings and steps into text for the operator.
+//! - `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
+//!   a few records of each, `damaged_records` checks those, and `signs_of_data` and `machine_signs`
+//!   look around if there are no files.
+//! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
+//!   obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
+//!   and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
+//! - `wording` turns obstacles, warnings and steps into text for the operator.
 //!
 //! The start and the live start hand the steps to the `executor`, and the dry run to the `rehearsal`.
 //! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.

@@ -55,14 +55,14 @@ pub(crate) enum StartStep {
     /// Makes these keys permanent.
     EndTtls(Vec<String>),
     CreateEmpty(Kind),
-    /// Checks the redb state machine, backs it up, copies it and verifies the copy.
+    /// The whole migration of a redb state machine, or its upgrade to the current format of redb. It
+    /// also takes over a log that was checked and not yet taken over.
     Convert(RedbToConvert),
     TakeOverLog,
-    /// Renames the copy, which is the commit point, and retires the source.
-    Publish(Kind),
     /// Retires the source of a copy that is published already.
     RetireSource(Box<Record>),
-    /// Does what is missing of the record of a migration: this start's, or the given earlier one.
+    /// Does what is missing of the record of a migration: the given one, or else the one whose source
+    /// this start has retired.
     RecordMigration(Option<Box<Record>>),
     /// The permission to start empty holds for one start. It must not cover a later loss.
     RemoveStartEmpty,
@@ -207,8 +207,6 @@ impl RedbToConvert {
         vec![
             StartStep::Announce(Decision::Migrate),
             StartStep::Convert(self),
-            StartStep::Publish(Kind::Sqlite),
-            StartStep::RecordMigration(None),
         ]
     }
 }

@@ -125,17 +125,16 @@ fn prepare_storage(
         _ => {}
     }
     if let Some(target) = target {
+        // A conversion includes the steps below, because its commit point lies between them.
         steps.push(StartStep::Convert(source(files, contents, target)));
+        return steps;
     }
     if has_log {
         steps.push(StartStep::TakeOverLog);
     }
-    steps.extend(target.map(StartStep::Publish));
     steps.push(StartStep::Unshare(dir.raft_log()));
     match files.decision {
-        Decision::Migrate | Decision::FinishRetiring => {
-            steps.push(StartStep::RecordMigration(None))
-        }
+        Decision::FinishRetiring => steps.push(StartStep::RecordMigration(None)),
         Decision::OpenSqlite if earlier.is_some() => {
             steps.push(StartStep::RecordMigration(earlier))
         }

@@ -80,7 +80,8 @@ impl MigrationTask<'_> {
 
         let mut executor = Executor::new(dir, &options, &self.control);
         executor.log_keep = settings.raft.log_keep;
-        let begun = executor.begin(plan.before_serving())?;
+        executor.execute(plan.before_serving())?;
+        let begun = executor.into_begun();
 
         log_beginning(&plan.beginning, dir.path(), may_start_empty);
         let migrates = match &begun {

@@ -19,39 +19,55 @@ pub(crate) fn steps(
     config_file: Option<&Path>,
 ) -> Vec<String> {
     let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
+    let record_migration = |file: &Path| format!("record the migration in {}", file.display());
+    // The line for a checked log, until a step takes that log over.
+    let mut pending_log = None;
     let mut lines = Vec::new();
     for step in &plan.steps {
         match step {
             StartStep::RemoveLeftovers(paths) => {
-                lines.extend(paths.iter().map(|it| format!("remove the leftover {}", name(it))));
+                lines.extend(
+                    paths
+                        .iter()
+                        .map(|it| format!("remove the leftover {}", name(it))),
+                );
             }
             StartStep::Rename { from, to } => {
                 lines.push(format!("rename {} to {}", name(from), name(to)));
             }
             StartStep::Announce(decision) => lines.extend(opening(decision, &plan.beginning)),
+            StartStep::CheckLog(_) => {
+                pending_log = Some("back up the Raft log, and take it over".to_owned());
+            }
             StartStep::EndTtls(keys) => lines.push(format!("end the ttl of {}", count(keys.len()))),
             StartStep::Convert(source) if source.target == Kind::Sqlite => {
-                let meanwhile = if plan.is_live() { ", while it serves" } else { "" };
+                let meanwhile = if plan.is_live() {
+                    ", while it serves"
+                } else {
+                    ""
+                };
                 lines.push(format!(
                     "back up state-machine.redb, copy its {} keys to state-machine.db, and verify \
                      them{meanwhile}",
                     source.keys
                 ));
+                lines.extend(pending_log.take());
+                lines.extend(config_file.map(record_migration));
             }
-            StartStep::Convert(source) => lines.push(format!(
-                "back up state-machine.redb, and convert its {} keys to the current format of redb, \
-                 not to SQLite; for SQLite, set {}",
-                source.keys,
-                config.setting_for_sqlite()
-            )),
-            StartStep::TakeOverLog => lines.push("back up the Raft log, and take it over".into()),
+            StartStep::Convert(source) => {
+                lines.push(format!(
+                    "back up state-machine.redb, and convert its {} keys to the current format of \
+                     redb, not to SQLite; for SQLite, set {}",
+                    source.keys,
+                    config.setting_for_sqlite()
+                ));
+                lines.extend(pending_log.take());
+            }
+            StartStep::TakeOverLog => lines.extend(pending_log.take()),
             StartStep::RetireSource(_) => lines.push(
                 "keep state-machine.redb as a backup, and open its copy state-machine.db".into(),
             ),
-            StartStep::RecordMigration(None) => {
-                let record = |file: &Path| format!("record the migration in {}", file.display());
-                lines.extend(config_file.map(record));
-            }
+            StartStep::RecordMigration(None) => lines.extend(config_file.map(record_migration)),
             StartStep::Serve(_) if plan.waits_for_leader => lines.push(format!(
                 "wait for a leader, and then serve on {}",
                 config.settings.http.listen

@@ -1,0 +1,358 @@
+//! The steps of a conversion: open, back up, copy, verify.
+//!
+//! The types enforce the order. Only [`Converter::verify`] makes a [`VerifiedCopy`], and only
+//! [`Converter::back_up_during`] turns that into a [`Converted`], which can be published.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
+
+use super::preflight::{self, FreeSpace};
+use super::publish::{NewBackup, Unpublished, file_for_copy};
+use super::{Conversion, Converted, fail_on_problems, redb_open_progress};
+use crate::format::Kind;
+use crate::format::checksum::RowSum;
+use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
+use crate::fs::durable;
+use crate::fs::temporary_file::TemporaryFile;
+use crate::migration::history::{self, Record, Seconds, Verified};
+use crate::migration::original_file::Original;
+use crate::migration::planner::lone_file::SourceView;
+use crate::migration::progress::{Control, MigrationEvent, Phase};
+use crate::migration::{MigrationError, backup};
+use crate::os::threads::{self, SetOnDrop};
+use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
+use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
+use crate::statefile::writer::{self, Expected, TargetError};
+
+/// A conversion whose source is open and locked, and has passed the preflight.
+pub(crate) struct Converter<'a> {
+    request: &'a Conversion<'a>,
+    view: &'a SourceView,
+    control: &'a Control<'a>,
+    source: Source,
+    original: Arc<Original>,
+    /// Whether the preflight has verified the source's checksums already.
+    is_source_checked: bool,
+    seconds: Seconds,
+}
+
+/// A complete copy in a temporary file, with a summary of what was read from the source.
+pub(crate) struct UnverifiedCopy {
+    temporary: TemporaryFile,
+    read: ReadSummary,
+    pair_sum: RowSum,
+    metadata: Metadata,
+}
+
+/// A copy that has passed the verification that the request asks for.
+pub(crate) struct VerifiedCopy(UnverifiedCopy);
+
+impl<'a> Converter<'a> {
+    /// Opens the source read-only, under a shared lock, and runs the preflight.
+    pub(crate) fn open(
+        request: &'a Conversion<'a>,
+        view: &'a SourceView,
+        control: &'a Control<'a>,
+    ) -> Result<Self, MigrationError> {
+        control.observer.event(&MigrationEvent::Opening);
+        let normalize = |error: MigrationError| error.normalize(request.target, 0);
+        let mut source = redb_open_progress::open(request.source, view.commit, control)
+            .map_err(|error| normalize(error.into()))?;
+        let original = Original::of(&source).map_err(|error| normalize(error.into()))?;
+        source.sort_in(durable::parent(request.target));
+        let mut converter = Self {
+            request,
+            view,
+            control,
+            source,
+            original: Arc::new(original),
+            is_source_checked: false,
+            seconds: Seconds::default(),
+        };
+        match converter.preflight() {
+            Ok(()) => Ok(converter),
+            Err(error) => Err(converter.explain(error)),
+        }
+    }
+
+    /// Backs the source up on another thread, if the request asks for a backup, while `make_copy` runs on
+    /// this one. Returns when both the backup and the copy are durable.
+    pub(crate) fn back_up_during(
+        mut self,
+        make_copy: impl FnOnce(&mut Self) -> Result<VerifiedCopy, MigrationError>,
+    ) -> Result<Converted, MigrationError> {
+        let request = self.request;
+        let control = self.control;
+        let original = Arc::clone(&self.original);
+        let cancelled = &AtomicBool::new(false);
+        let back_up = move || -> Result<_, MigrationError> {
+            let Some(kind) = request.backup else {
+                return Ok(None);
+            };
+            let backup = backup::make(&original, kind, request.run_info.at, control, cancelled)?;
+            Ok(Some(NewBackup::new(backup, &original, control)))
+        };
+
+        let result = std::thread::scope(|scope| {
+            let thread = threads::start_in(scope, "backup", back_up).map_err(SourceError::from)?;
+            // A guard, so that a panic cancels the backup too.
+            let cancel_backup = SetOnDrop(cancelled);
+            let copy = make_copy(&mut self);
+            if copy.is_ok() {
+                std::mem::forget(cancel_backup);
+            } else {
+                drop(cancel_backup);
+            }
+
+            let wait_started = Instant::now();
+            let backup = thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            self.seconds.backup = wait_started.elapsed().as_secs_f64();
+            // The copy's error comes first: the backup may have failed only because it was cancelled.
+            self.record_and_sync(copy?, backup?)
+        });
+        match result {
+            Ok((record, unpublished)) => Ok(Converted {
+                source: self.source,
+                record,
+                unpublished,
+            }),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Checks the source, and copies it into a temporary file beside the target.
+    pub(crate) fn copy(&mut self) -> Result<UnverifiedCopy, MigrationError> {
+        if !self.is_source_checked {
+            self.check_source()?;
+        }
+        let request = self.request;
+        let observer = self.control.observer;
+        let rows = self.source.rows()?;
+        observer.event(&MigrationEvent::Counted(rows));
+        let metadata = self.metadata_for_copy()?;
+        observer.event(&MigrationEvent::Metadata(&metadata));
+
+        observer.work(Phase::Copy, 0, rows);
+        observer.event(&MigrationEvent::Creating);
+        let started = Instant::now();
+        let (temporary, read, pair_sum) =
+            write_copy(&mut self.source, rows, &metadata, request, self.control)?;
+        let found = read.rows_digest.rows;
+        if found != rows {
+            return Err(TargetError::Count {
+                wanted: rows,
+                found,
+            }
+            .into());
+        }
+        let contents = metadata.contents(read.rows_digest, read.idempotency_digest);
+        metadata.require_intact_backup(request.source, &contents)?;
+        temporary.claim()?;
+        // Most of the data is being written back already; the rest follows during verification.
+        durable::start_writeback(&temporary.file, 0, 0);
+        self.seconds.copy = started.elapsed().as_secs_f64();
+        observer.event(&MigrationEvent::Finished(Phase::Copy));
+        Ok(UnverifiedCopy {
+            temporary,
+            read,
+            pair_sum,
+            metadata,
+        })
+    }
+
+    /// Reads the copy back and compares it with the source, which must not have changed meanwhile.
+    pub(crate) fn verify(&mut self, copy: UnverifiedCopy) -> Result<VerifiedCopy, MigrationError> {
+        let request = self.request;
+        let observer = self.control.observer;
+        let is_requested = request.verify != Verified::None;
+        durable::hold_point("verify", &copy.temporary.path);
+        let started = Instant::now();
+        observer.work(Phase::Verify, 0, copy.read.rows_digest.rows);
+        observer.event(&MigrationEvent::Verifying(is_requested));
+
+        let sample = match request.verify {
+            Verified::Sample => Some(sample_of(&self.source, &copy.read.sample)?),
+            _ => None,
+        };
+        compare(request, &copy, sample.as_deref(), self.control)?;
+        if is_requested {
+            observer.event(&MigrationEvent::Finished(Phase::Verify));
+        }
+        copy.temporary.claim()?;
+        self.source.require_unchanged()?;
+        self.seconds.verify = started.elapsed().as_secs_f64();
+        Ok(VerifiedCopy(copy))
+    }
+
+    /// Checks disk space, permissions and file systems. If space is tight, the rows are measured before
+    /// the backup takes any of it. They are also checked after any problem, so that the operator sees
+    /// all problems at once.
+    fn preflight(&mut self) -> Result<(), MigrationError> {
+        let planned = self.request.planned_writes();
+        let (space, mut problems) = preflight::check(&self.source, planned)?;
+        if space == FreeSpace::Tight || !problems.is_empty() {
+            let started = Instant::now();
+            redb_open_progress::check(&mut self.source, FileRole::StateMachine, self.control)?;
+            problems.extend(preflight::check_rows(&mut self.source, planned)?);
+            self.seconds.check = started.elapsed().as_secs_f64();
+            self.is_source_checked = true;
+        }
+        fail_on_problems(problems)
+    }
+
+    /// Verifies the source's own checksums, and that no row is too large. The checksums of cached pairs
+    /// are left to the copy, which verifies each page that it reads.
+    fn check_source(&mut self) -> Result<(), MigrationError> {
+        let source = &mut self.source;
+        let started = Instant::now();
+        redb_open_progress::check_before_copy(source, self.control)?;
+        self.seconds.check = started.elapsed().as_secs_f64();
+        if self.request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES) {
+            let planned = self.request.planned_writes();
+            fail_on_problems(preflight::check_row_sizes(source, planned)?)?;
+        }
+        Ok(())
+    }
+
+    /// The source's metadata, with the corrections that the view asks for.
+    fn metadata_for_copy(&self) -> Result<Metadata, SourceError> {
+        let mut metadata = self.source.metadata()?;
+        for key in &self.view.stale_ttls {
+            metadata.expiries.remove(key);
+        }
+        metadata
+            .rename_members(&self.view.renamed_members)
+            .map_err(std::io::Error::other)
+            .map_err(SourceError::read(self.request.source))?;
+        Ok(metadata)
+    }
+
+    /// Writes the record of the conversion into a SQLite copy, and makes the copy durable.
+    fn record_and_sync(
+        &self,
+        VerifiedCopy(copy): VerifiedCopy,
+        backup: Option<NewBackup>,
+    ) -> Result<(Record, Unpublished), MigrationError> {
+        let request = self.request;
+        let mut record = request.record(&self.source, &copy.read, &copy.metadata, self.seconds);
+        record.backup = backup.as_ref().map(|new| new.backup.path.clone());
+        if request.target_kind == Kind::Sqlite && !request.for_legacy {
+            store_record(&copy.temporary.path, &record)?;
+        }
+        durable::fsync(&copy.temporary.file, &copy.temporary.path)?;
+        let unpublished = Unpublished {
+            original: Arc::clone(&self.original),
+            backup,
+            temporary: copy.temporary,
+        };
+        Ok((record, unpublished))
+    }
+
+    /// Ends a failed conversion. Names a changed source as the cause of `error`, or adds how much space
+    /// is needed.
+    fn explain(self, error: MigrationError) -> MigrationError {
+        let error = self.original.explain(error, self.request.backup.is_some());
+        preflight::with_needed_bytes(error, self.source, self.request.planned_writes())
+    }
+}
+
+/// Makes the copy. If the sorted rows cannot be read, or differ from the rows that the source's
+/// engine reads, starts again and lets the engine read all rows. Also returns the sum of the pairs.
+pub(super) fn write_copy(
+    source: &mut Source,
+    rows: u64,
+    metadata: &Metadata,
+    request: &Conversion<'_>,
+    control: &Control<'_>,
+) -> Result<(TemporaryFile, ReadSummary, RowSum), MigrationError> {
+    loop {
+        if let Some(why) = source.left_to_engine() {
+            let source = source.path();
+            let event = MigrationEvent::ReadInKeyOrder { source, why };
+            control.observer.event(&event);
+        }
+        let temporary = file_for_copy(source, request.target)?;
+        control.observer.work(Phase::Copy, 0, rows);
+        let path = &temporary.path;
+        let file = &temporary.file;
+        let stop = &control.stop;
+        let copy_control = control.copy_control();
+        let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
+            let sums = feed.sums();
+            let built = match request.target_kind {
+                kind if request.for_legacy => {
+                    writer::for_legacy::build(kind, path, file, feed, metadata, stop)
+                }
+                Kind::Sqlite => writer::sqlite::build_unchecked(path, feed, metadata, stop),
+                _ => writer::redb::build(path, file, feed, metadata, stop),
+            };
+            built.map(|()| sums)
+        });
+        match copied {
+            Ok((sums, read)) => {
+                // Without them the copy is incomplete, and its verification fails.
+                let sums = sums.get().copied().unwrap_or_default();
+                return Ok((temporary, read, sums.pairs));
+            }
+            Err(TargetError::Source(error)) => source.fall_back_to_engine(error)?,
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Compares the copy with the data that was read: all rows, or only the `sample`. A copy for the
+/// legacy release is always compared in full. The pages of a SQLite copy are checked even if the request
+/// asks for no verification.
+fn compare(
+    request: &Conversion<'_>,
+    copy: &UnverifiedCopy,
+    sample: Option<&[SampledRow]>,
+    control: &Control<'_>,
+) -> Result<(), TargetError> {
+    let path = &copy.temporary.path;
+    let file = &copy.temporary.file;
+    let control = &control.copy_control();
+    let expected = Expected {
+        read: &copy.read,
+        pair_sum: copy.pair_sum,
+        metadata: &copy.metadata,
+    };
+    match (request.target_kind, sample) {
+        (Kind::Sqlite, _) if request.verify == Verified::None => {
+            writer::sqlite::verify_pages(path, expected, control)
+        }
+        _ if request.verify == Verified::None => Ok(()),
+        (kind, _) if request.for_legacy => {
+            writer::for_legacy::verify(kind, path, file, expected, control)
+        }
+        (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
+        (Kind::Sqlite, Some(sample)) => {
+            writer::sqlite::verify_sample(path, expected, sample, control)
+        }
+        (_, sample) => writer::redb::verify(path, file, expected, sample, control),
+    }
+}
+
+/// The sampled keys with the values that the source has for them now.
+fn sample_of(source: &Source, keys: &[(u64, String)]) -> Result<Vec<SampledRow>, SourceError> {
+    let rows = keys.iter().map(|(number, key)| {
+        Ok(SampledRow {
+            number: *number,
+            key: key.clone(),
+            value: source.get(key)?,
+        })
+    });
+    rows.collect()
+}
+
+fn store_record(path: &Path, record: &Record) -> Result<(), MigrationError> {
+    let connection = sqlite::open(path, Access::Write).map_err(TargetError::from)?;
+    let failed = TargetError::sqlite("write the record to", path);
+    history::store(&connection, record).map_err(failed)?;
+    connection.close().map_err(|(_, source)| failed(source))?;
+    Ok(())
+}
