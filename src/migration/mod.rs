@@ -29,6 +29,7 @@
 
 pub mod backup;
 pub mod convert;
+pub(crate) mod dry_run;
 pub(crate) mod executor;
 pub mod history;
 pub(crate) mod legacy;
@@ -37,7 +38,6 @@ pub(crate) mod live_state;
 pub mod original_file;
 pub(crate) mod planner;
 pub mod progress;
-pub(crate) mod rehearsal;
 pub(crate) mod summary;
 
 mod error;

@@ -9,7 +9,7 @@
 //!   and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
 //! - `wording` turns obstacles, warnings and steps into text for the operator.
 //!
-//! The start and the live start hand the steps to the `executor`, and the dry run to the `rehearsal`.
+//! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
 //! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
 //!
 //! `lone_file` gives the same answers to the tools that read one state machine.

@@ -16,7 +16,7 @@ use crate::statefile::reader::{CommitChoice, FileRole, Metadata};
 /// The plan of a start. Its steps may be done only if there is no obstacle.
 #[derive(Debug, Default)]
 pub(crate) struct StartPlan {
-    /// Empty if an obstacle hides which files hold the data. Otherwise a rehearsal of the steps may
+    /// Empty if an obstacle hides which files hold the data. Otherwise a dry run of the steps may
     /// find further obstacles.
     pub(crate) steps: Vec<StartStep>,
     pub(crate) obstacles: Vec<StartObstacle>,
@@ -135,7 +135,7 @@ pub(crate) enum StartWarning {
     UnlistedMembers(Vec<u64>),
     /// SQLite's files without their database, beside a state machine in redb.
     CompanionsLeft(Vec<PathBuf>),
-    /// A rehearsal has found what the node would meet only while it serves.
+    /// A dry run has found what the node would meet only while it serves.
     WouldServe(MigrationError),
     /// A dry run has found that the migration would leave less than the disk reserve free.
     LowSpace(String),

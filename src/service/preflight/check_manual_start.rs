@@ -30,7 +30,7 @@ pub(in crate::service) fn require_data_of_service(loaded: &LoadedConfig) -> Resu
     Ok(())
 }
 
-/// The configuration file, unless it names other data than this node's: a rehearsal on a copy must
+/// The configuration file, unless it names other data than this node's: a trial run on a copy must
 /// not switch the backend of the original.
 pub(in crate::service) fn file_that_names_own_data(loaded: &LoadedConfig) -> Option<&Path> {
     let file = loaded.regular_file()?;

@@ -20,7 +20,7 @@ use crate::service::migration_options;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
-    let (plan, mut obstacles) = rehearse(loaded);
+    let (plan, mut obstacles) = check_start(loaded);
     let node = &loaded.settings.node;
     let dir = DataDir::new(&node.data_dir);
     let mut lines = vec![format!(
@@ -85,7 +85,7 @@ pub(in crate::service) fn with_other_obstacles(
     conflicts: NodeError,
     loaded: &LoadedConfig,
 ) -> NodeError {
-    let (_, mut obstacles) = rehearse(loaded);
+    let (_, mut obstacles) = check_start(loaded);
     // The address that a conflict concerns need not be free.
     obstacles.retain(|it| {
         !matches!(
@@ -101,7 +101,7 @@ pub(in crate::service) fn with_other_obstacles(
 }
 
 /// The obstacles are in the order in which a start would meet them.
-pub(super) fn rehearse(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
+pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
     sqlite_vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);

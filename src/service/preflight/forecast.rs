@@ -1,6 +1,6 @@
 //! The result of a dry run as a value, for the commands that are about to start a node.
 
-use super::dry_run::rehearse;
+use super::dry_run::check_start;
 use crate::config::LoadedConfig;
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
@@ -23,7 +23,7 @@ pub(crate) struct StartForecast {
 impl StartForecast {
     /// If `replaces_running_node`, the node that uses the data directory now is no obstacle.
     pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
-        let (plan, errors) = rehearse(loaded);
+        let (plan, errors) = check_start(loaded);
         let dir = DataDir::new(&loaded.settings.node.data_dir);
         let mut obstacles = Vec::new();
         for error in errors {

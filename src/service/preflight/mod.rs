@@ -1,7 +1,7 @@
-//! Finds all that would stop a start, before the start changes anything: it has the start planned, and
-//! its steps rehearsed. `aspen-node --dry-run` runs the same code.
+//! Finds all that would stop a start, before the start changes anything: it plans the start, and
+//! makes a dry run of its steps. `aspen-node --dry-run` runs the same code.
 //!
-//! A start leaves the rehearsal out, because its steps make the same checks before their own first
+//! A start leaves the dry run out, because its steps make the same checks before their own first
 //! change, and the data would be read twice. But once there is an obstacle, it looks for all others.
 //!
 //! - `dry_run` prints the result, and `forecast` returns it.
@@ -24,6 +24,7 @@ use crate::format::advice;
 use crate::format::entry::Entry;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, sqlite_vfs};
+use crate::migration::dry_run::DryRun;
 use crate::migration::planner;
 use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
@@ -31,7 +32,6 @@ use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording;
 use crate::migration::progress::{Control, NoObserver};
-use crate::migration::rehearsal::Rehearsal;
 use crate::os::exit::Exit;
 use crate::os::own_unit;
 use crate::raft::{self, StartError};
@@ -67,7 +67,7 @@ pub(super) fn run(
     // In the live mode, clients would wait for what the node is going to find while it serves.
     let changes_files_first = plan.tidies_legacy_files(&dir) && !plan.is_live();
     if caller != PlanCaller::Start || is_refused || changes_files_first {
-        let rehearsal = Rehearsal {
+        let dry_run = DryRun {
             dir: &dir,
             options: &migration_options(loaded),
             log_keep: settings.raft.log_keep,
@@ -77,7 +77,7 @@ pub(super) fn run(
                 stop,
             },
         };
-        rehearsal.run(&mut plan);
+        dry_run.run(&mut plan);
     }
     let node = ConfiguredNode::of(loaded);
     for obstacle in plan.obstacles.drain(..) {

@@ -17,8 +17,8 @@ use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::statefile::reader::{FileRole, Source};
 
-/// The start that is rehearsed.
-pub(crate) struct Rehearsal<'a> {
+/// The settings of the start whose steps are checked.
+pub(crate) struct DryRun<'a> {
     pub(crate) dir: &'a DataDir,
     pub(crate) options: &'a MigrationOptions,
     pub(crate) log_keep: u64,
@@ -39,7 +39,7 @@ struct StepsSoFar {
     low_space: Option<String>,
 }
 
-impl Rehearsal<'_> {
+impl DryRun<'_> {
     /// Adds what the steps of `plan` would fail at to its obstacles, or to its warnings if the node
     /// would serve all the same.
     pub(crate) fn run(&self, plan: &mut StartPlan) {
@@ -48,10 +48,10 @@ impl Rehearsal<'_> {
             let result = match &step {
                 StartStep::Serve(files) => {
                     so_far.is_serving = true;
-                    self.open(files, plan);
+                    self.check_redb_files(files, plan);
                     continue;
                 }
-                step => self.rehearse(step, &mut so_far),
+                step => self.check_step(step, &mut so_far),
             };
             match result
                 .err()
@@ -77,7 +77,7 @@ impl Rehearsal<'_> {
         }
     }
 
-    fn rehearse(&self, step: &StartStep, so_far: &mut StepsSoFar) -> Result<(), MigrationError> {
+    fn check_step(&self, step: &StartStep, so_far: &mut StepsSoFar) -> Result<(), MigrationError> {
         match step {
             StartStep::RemoveLeftovers(paths) => so_far.removed.clone_from(paths),
             StartStep::CheckLog(log) => {
@@ -104,13 +104,13 @@ impl Rehearsal<'_> {
                     )?)?;
                 }
             }
-            StartStep::Convert(source) => self.convert(source, so_far)?,
+            StartStep::Convert(source) => self.check_conversion(source, so_far)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn convert(
+    fn check_conversion(
         &self,
         source: &RedbToConvert,
         so_far: &mut StepsSoFar,
@@ -148,7 +148,7 @@ impl Rehearsal<'_> {
 
     /// redb verifies all of a file that was not closed. In another file, the node meets damage only
     /// when it reads that page.
-    fn open(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
+    fn check_redb_files(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
         if self.caller == PlanCaller::BesideNode {
             return;
         }
