@@ -61,7 +61,7 @@ impl<'a> ReplayWatcher<'a> {
         let current = applied_index(self.state_machine.as_ref());
         if current.is_some() && current != self.progress.replayed {
             self.progress.replayed = current;
-            service.audience().report(&self.progress);
+            service.progress_sinks().report(&self.progress);
         }
     }
 }

@@ -42,7 +42,7 @@ use std::time::Instant;
 pub use self::arguments::NodeArguments;
 use self::preflight::check_manual_start;
 pub(crate) use self::preflight::forecast::StartForecast;
-use self::progress::{StartAudience, StartStage};
+use self::progress::{ProgressSinks, StartStage};
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 pub use self::start_order::run;
@@ -106,8 +106,8 @@ impl Lifecycle {
         DataDir::new(&self.settings().node.data_dir)
     }
 
-    fn audience(&self) -> StartAudience {
-        StartAudience {
+    fn progress_sinks(&self) -> ProgressSinks {
+        ProgressSinks {
             notify: self.notify.clone(),
             watchdog: self.watchdog.clone(),
             app_state: self.app_state.clone(),

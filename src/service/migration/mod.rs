@@ -120,7 +120,7 @@ impl Lifecycle {
         work: fn(&MigrationTask<'_>) -> Result<ReadyToOpen, NodeError>,
     ) -> Result<Option<ReadyToOpen>, NodeError> {
         self.watchdog.step(StartStage::Inspect.name());
-        let reporter = Arc::new(Reporter::new(Some(self.audience()), locked.dir()));
+        let reporter = Arc::new(Reporter::new(Some(self.progress_sinks()), locked.dir()));
         let configuration = Arc::clone(&self.configuration);
         let locked = Arc::clone(locked);
         let stop = Arc::clone(&self.stop);

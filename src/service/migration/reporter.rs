@@ -15,7 +15,7 @@ use crate::http::KeptFile;
 use crate::migration::planner::decide::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
 use crate::migration::{Prepared, backup};
-use crate::service::progress::{PhaseWork, StartAudience, StartProgress, StartStage};
+use crate::service::progress::{PhaseWork, ProgressSinks, StartProgress, StartStage};
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Observes one attempt at a migration.
 pub(super) struct Reporter {
     /// `None` while the node serves.
-    audience: Option<StartAudience>,
+    sinks: Option<ProgressSinks>,
     dir: DataDir,
     pub(super) began: Instant,
     pub(super) progress: Mutex<StartProgress>,
@@ -32,12 +32,12 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Without an `audience`, the migration is a live one, and this only logs.
-    pub(super) fn new(audience: Option<StartAudience>, dir: &DataDir) -> Self {
+    /// Without `sinks`, the migration is a live one, and this only logs.
+    pub(super) fn new(sinks: Option<ProgressSinks>, dir: &DataDir) -> Self {
         let mut progress = StartProgress::default();
-        progress.is_live = audience.is_none();
+        progress.is_live = sinks.is_none();
         Self {
-            audience,
+            sinks,
             dir: dir.clone(),
             began: Instant::now(),
             progress: Mutex::new(progress),
@@ -52,10 +52,10 @@ impl Reporter {
     /// Logs that the migration was stopped on request.
     pub(super) fn interrupted(&self) {
         let source = match self.progress.lock().redb_bytes {
-            0 if self.audience.is_some() => self.dir.raft_log(),
+            0 if self.sinks.is_some() => self.dir.raft_log(),
             _ => self.dir.redb(),
         };
-        let outlook = match self.audience {
+        let outlook = match self.sinks {
             Some(_) => "the data is as it was, and the next start begins again",
             None => "the Raft log has every write, and the next start finishes the migration",
         };
@@ -136,10 +136,10 @@ impl Reporter {
     }
 
     fn report(&self, progress: &mut StartProgress) {
-        if let Some(audience) = &self.audience {
+        if let Some(sinks) = &self.sinks {
             // Before the node serves, the migration has all the time, and no client writes.
             progress.estimate(self.began.elapsed(), 100, 0);
-            audience.report(progress);
+            sinks.report(progress);
         }
     }
 
@@ -217,8 +217,8 @@ impl Observer for Reporter {
             }
             event => log(event, self.dir.path()),
         }
-        if let Some(audience) = &self.audience {
-            audience.watchdog.step(self.stage().name());
+        if let Some(sinks) = &self.sinks {
+            sinks.watchdog.step(self.stage().name());
         }
     }
 
@@ -281,12 +281,12 @@ mod tests {
             // A running watchdog would end the test program after its time limit.
             watchdog.end();
             let data_dir = DataDir::new(dir.path());
-            let audience = StartAudience {
+            let sinks = ProgressSinks {
                 notify,
                 watchdog,
                 app_state: app_state.clone(),
             };
-            let reporter = Reporter::new(Some(audience), &data_dir);
+            let reporter = Reporter::new(Some(sinks), &data_dir);
             let reported_phase = || match app_state.phase() {
                 http::NodePhase::Migrating(progress) => Some(progress.phase),
                 _ => None,

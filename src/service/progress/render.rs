@@ -10,14 +10,14 @@ use crate::os::systemd_notify::Notify;
 use crate::raft::MigrationProgress;
 use crate::service::start_watchdog::StartWatchdog;
 
-/// Those who wait for a start.
-pub(in crate::service) struct StartAudience {
+/// Where the progress of a start is reported: systemd, the watchdog and the API.
+pub(in crate::service) struct ProgressSinks {
     pub(crate) notify: Notify,
     pub(crate) watchdog: StartWatchdog,
     pub(crate) app_state: AppState,
 }
 
-impl StartAudience {
+impl ProgressSinks {
     /// Call it for completed work, never from a timer: it keeps the watchdog from ending the start.
     pub(crate) fn report(&self, progress: &StartProgress) {
         if progress.stage() != StartStage::Replay {
