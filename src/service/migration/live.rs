@@ -1,4 +1,4 @@
-//! The owner of a live migration: a thread behind a node that serves. It makes all transitions of
+//! The worker of a live migration: a thread that runs while the node serves. It makes all transitions of
 //! its state:
 //!
 //! | from | on | to |
@@ -58,7 +58,7 @@ impl Lifecycle {
         let Some(engine) = storage.live_engine.clone() else {
             return Ok(());
         };
-        let owner = LiveOwner {
+        let worker = LiveWorker {
             state: watch::Sender::new(Some(StartProgress::default().for_serving_node())),
             reporter: Reporter::new(None, locked.dir()),
             configuration: Arc::clone(&self.configuration),
@@ -68,13 +68,13 @@ impl Lifecycle {
             app_state: self.app_state.clone(),
             stop: Arc::clone(&self.stop),
         };
-        let state = owner.state.subscribe();
+        let state = worker.state.subscribe();
         let (commands, inbox) = channel();
         let _ = self
             .app_state
             .live_handle()
             .set(LiveHandle { state, commands });
-        threads::start("migration", move || owner.run(&inbox))?;
+        threads::start("migration", move || worker.run(&inbox))?;
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Lifecycle {
     }
 }
 
-struct LiveOwner {
+struct LiveWorker {
     /// Of the current attempt.
     reporter: Reporter,
     configuration: Arc<Configuration>,
@@ -103,7 +103,7 @@ struct LiveOwner {
     state: watch::Sender<Option<LiveMigration>>,
 }
 
-impl LiveOwner {
+impl LiveWorker {
     fn run(mut self, inbox: &Receiver<LiveCommand>) {
         self.configuration.throttle.clone().adopt();
         let mut published = None;
@@ -119,7 +119,7 @@ impl LiveOwner {
                 return;
             };
             self.reporter = Reporter::new(None, self.locked.dir());
-            self.publish();
+            self.report_progress();
             is_retry = true;
         }
     }
@@ -150,7 +150,7 @@ impl LiveOwner {
         };
         let advance = |part| {
             self.reporter.progress.lock().caught_up = Some(part);
-            self.publish();
+            self.report_progress();
         };
         advance(0.0);
         let how = CatchUp {
@@ -171,8 +171,8 @@ impl LiveOwner {
         Ok(())
     }
 
-    /// Makes the progress the state. Logs each tenth of the whole.
-    fn publish(&self) {
+    /// Stores the progress in the state. Logs each tenth of the whole.
+    fn report_progress(&self) {
         let elapsed = self.reporter.began.elapsed();
         let share = self.configuration.throttle.percent();
         let client_work = self.engine.work_served();
@@ -203,13 +203,13 @@ impl LiveOwner {
     }
 }
 
-impl Observer for LiveOwner {
+impl Observer for LiveWorker {
     fn event(&self, event: &MigrationEvent<'_>) {
         self.reporter.event(event);
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
         self.reporter.work(phase, done, total);
-        self.publish();
+        self.report_progress();
     }
 }
