@@ -42,7 +42,7 @@ impl Lifecycle {
         let access = self.configuration.access.clone();
         let pool_descriptors = self.settings().cluster.pool_descriptors();
         let task = tokio::spawn(async move {
-            let listener = socket.when_due(&app).await;
+            let listener = socket.wait_before_accepting(&app).await;
             // A drain request and a dropped sender both mean stop.
             let stop = async { draining.await.unwrap_or_default() };
             http::serve(listener, app, access, pool_descriptors, stop).await

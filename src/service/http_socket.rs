@@ -58,13 +58,13 @@ impl HttpSocket {
         })
     }
 
-    /// A second descriptor, for [`pass_on`].
+    /// A second descriptor, for [`pass_to_next_process`].
     pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
         self.listener.as_fd().try_clone_to_owned()
     }
 
     /// The listener, once it is time to accept connections.
-    pub(super) async fn when_due(self, app: &AppState) -> TcpListener {
+    pub(super) async fn wait_before_accepting(self, app: &AppState) -> TcpListener {
         let started = async {
             while self.is_inherited && !matches!(app.phase(), NodePhase::Serving(_)) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -77,12 +77,12 @@ impl HttpSocket {
 
 /// Whether the clients of `node` should wait for its next process. Those of a cluster need the
 /// refusal: it sends them to another node.
-pub(super) fn is_alone(node: &Node) -> bool {
+pub(super) fn is_single_node(node: &Node) -> bool {
     let status = node.status();
     status.members.len() == 1 && status.membership == "voter"
 }
 
 /// Leaves `socket` to the next process.
-pub(super) fn pass_on(socket: &OwnedFd, notify: &Notify) {
+pub(super) fn pass_to_next_process(socket: &OwnedFd, notify: &Notify) {
     notify.store(NAME, socket);
 }

@@ -35,7 +35,7 @@ impl Lifecycle {
         let Some(node) = served? else {
             return Ok(());
         };
-        let for_next_process = if http_socket::is_alone(&node) {
+        let for_next_process = if http_socket::is_single_node(&node) {
             Some(server.socket)
         } else {
             // An open descriptor would keep clients waiting that should try another node.
@@ -66,7 +66,7 @@ impl Lifecycle {
         drop(node);
 
         if let Some(socket) = for_next_process {
-            http_socket::pass_on(&socket, &self.notify);
+            http_socket::pass_to_next_process(&socket, &self.notify);
         }
         let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(
