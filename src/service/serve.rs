@@ -207,7 +207,8 @@ fn what_it_waits_for(status: &RaftStatus) -> Option<String> {
     let voters: Vec<_> = voters.map(|member| member.id.to_string()).collect();
     Some(match voters.as_slice() {
         [] => format!(
-            "Waiting to be added: aspenctl members add {} HOST:PORT, on a member",
+            "Waiting to be added: aspenctl members add {} HOST:PORT, on a member (a member that has \
+             lost its data needs a new node.id)",
             status.node_id
         ),
         [only] => format!("Waiting for a leader: node {only} is the only voter"),
