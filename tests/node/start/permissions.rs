@@ -70,13 +70,15 @@ fn a_node_and_the_tool_report_a_thread_limit_that_is_too_low_and_exit() {
         give(copy.data().parent().unwrap(), user);
         let ids = [format!("--reuid={user}"), format!("--regid={user}")];
         let limit = format!("--nproc={threads}");
+        // The user may have no access to the build directory. `setpriv` comes last, because it still
+        // has root's capabilities when it executes the program.
         let few = [
+            "prlimit",
+            &limit,
             "setpriv",
             &ids[0],
             &ids[1],
             "--clear-groups",
-            "prlimit",
-            &limit,
         ];
         let mut node = copy.launch().wrapped_in(&few).start();
         if node.wait_for_notification("READY=1") {

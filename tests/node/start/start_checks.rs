@@ -9,7 +9,8 @@ use common::client::{Client, last_applied, put, until, value};
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
 use common::killed::killed_in_transaction;
-use common::node::{Ended, Launch, get, node_on, reserved_address};
+use common::node::{Ended, Launch, bare_node_of, get, node_on, reserved_address};
+use common::paths::node_program;
 use common::seed::one_of;
 use common::{contents, listing, read};
 use serde_json::Value;
@@ -447,10 +448,12 @@ fn a_directory_whose_owner_the_container_does_not_know_is_refused_and_left_empty
     chown(&*dir, Some(5_000), Some(5_000)).unwrap();
     std::fs::set_permissions(&*dir, PermissionsExt::from_mode(0o777)).unwrap();
     let container = ["unshare", "--user", "--map-root-user"];
-    assert_refused(
-        &dir,
-        node_on(&dir).wrapped_in(&container),
-        77,
-        &["user namespace"],
-    );
+    // The container's root cannot pass through another user's home directory, where the clone may be.
+    let programs = Path::new(node_program()).parent().unwrap();
+    let launch = bare_node_of(Path::new("./aspen-node"))
+        .cwd(programs)
+        .arguments(["--data-dir".as_ref(), dir.as_os_str()])
+        .arguments(["--http-addr", "127.0.0.1:0"])
+        .wrapped_in(&container);
+    assert_refused(&dir, launch, 77, &["user namespace"]);
 }
