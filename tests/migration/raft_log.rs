@@ -286,7 +286,7 @@ fn a_log_with_damaged_metadata_an_unknown_table_or_another_file_format_is_refuse
     write.open_table(theirs).unwrap().insert("a", 1).unwrap();
     write.commit().unwrap();
     drop(database);
-    assert!(refused(&dir, Backend::Memory).contains("its table theirs has 1 rows"));
+    assert!(refused(&dir, Backend::Memory).contains("its table theirs has 1 row "));
     for foreign in [
         b"".as_slice(),
         b"no database",

@@ -75,8 +75,10 @@ impl Source {
             .find(|t| t.rows > 0 && !role.may_have_rows(&t.name))
         {
             Some(table) => wrong_content(format!(
-                "its table {} has {} rows that a migration would leave behind",
-                table.name, table.rows
+                "its table {} has {} {} that a migration would leave behind",
+                table.name,
+                table.rows,
+                if table.rows == 1 { "row" } else { "rows" }
             )),
             None => Ok(()),
         }

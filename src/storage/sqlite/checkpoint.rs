@@ -132,6 +132,19 @@ pub(super) const RESTART: &str = "PRAGMA wal_checkpoint(RESTART)";
 /// Empties the log. Used when idle, and by a manual checkpoint.
 pub(super) const TRUNCATE: &str = "PRAGMA wal_checkpoint(TRUNCATE)";
 
+/// How much a checkpoint may get in the way of writes.
+#[derive(Clone, Copy, PartialEq)]
+enum Priority {
+    Normal,
+    /// The pages of the first pass are written with pauses.
+    Paced,
+    /// The last step is left out if there were more than these `commits`. On a slow disk, the writes that
+    /// have begun again would wait for three syncs.
+    WhileIdle {
+        commits: u64,
+    },
+}
+
 /// What one checkpoint did.
 struct CheckpointOutcome {
     /// Whether the log was reset.
@@ -155,12 +168,12 @@ impl CheckpointOutcome {
 
 impl SharedDatabase {
     /// One checkpoint, in the two steps that the module describes. `last_step` is the statement of
-    /// step 2. With `paced`, the pages of the first pass are written with pauses.
+    /// step 2.
     fn run_checkpoint(
         &self,
         checkpointer: &Checkpointer,
         last_step: &'static str,
-        paced: bool,
+        priority: Priority,
     ) -> Result<CheckpointOutcome, StorageError> {
         // A checkpoint first writes to the memory-mapped index of the log. On a disk that hangs,
         // that could block the whole process, so wait for the disk here.
@@ -185,6 +198,7 @@ impl SharedDatabase {
             self.sync(&checkpointer.database, &self.path);
             Ok::<_, StorageError>(pass)
         };
+        let paced = priority == Priority::Paced;
         let mut pass = round(paced)?;
         let (mut left, mut paused) = (pass.pages, paced);
         while left > rest_pages {
@@ -199,10 +213,14 @@ impl SharedDatabase {
             left = added;
         }
         let (mut complete, mut writer_waited, mut after) = (false, Duration::ZERO, None);
+        let is_wanted = match priority {
+            Priority::WhileIdle { commits } => commits == self.wal_monitor.commits(),
+            Priority::Normal | Priority::Paced => true,
+        };
         // Step 2. Skip it if the last pass left many pages uncopied: a reader of an old state
         // blocks them. Pages that were added after that pass began do not count here, so a fast
         // writer cannot prevent this step.
-        if pass.pages.saturating_sub(pass.copied) <= rest_pages {
+        if is_wanted && pass.pages.saturating_sub(pass.copied) <= rest_pages {
             // A snapshot or a digest pins the log for a long time, so waiting for it is useless.
             if let Some(_no_snapshot) = self.snapshots.try_write() {
                 let writer = self.writer.lock();
@@ -240,7 +258,7 @@ impl SharedDatabase {
         if self.wal_monitor.bytes() >= self.threshold.min(free / 2)
             && let Some(checkpointer) = &*self.checkpointer.lock()
         {
-            self.run_checkpoint(checkpointer, RESTART, false)?;
+            self.run_checkpoint(checkpointer, RESTART, Priority::Normal)?;
         }
         Ok(())
     }
@@ -250,10 +268,10 @@ impl SharedDatabase {
         let (began, checkpointer) = (Instant::now(), self.checkpointer.lock());
         let checkpointer = checkpointer.as_ref().ok_or(StorageError::Closed)?;
         let before = self.sizes();
-        let mut outcome = self.run_until_complete(checkpointer, RESTART, true, began)?;
+        let mut outcome = self.run_until_complete(checkpointer, RESTART, Priority::Paced, began)?;
         // Truncate in a second checkpoint. Freeing the log's blocks takes tens of milliseconds, and
         // this way the writer does not also wait for many pages to be copied.
-        let emptied = self.run_until_complete(checkpointer, TRUNCATE, false, began)?;
+        let emptied = self.run_until_complete(checkpointer, TRUNCATE, Priority::Normal, began)?;
         outcome.after = emptied.after;
         outcome.took += emptied.took;
         outcome.record_duration();
@@ -288,12 +306,12 @@ impl SharedDatabase {
         &self,
         checkpointer: &Checkpointer,
         last_step: &'static str,
-        paced: bool,
+        priority: Priority,
         began: Instant,
     ) -> Result<CheckpointOutcome, StorageError> {
         let earliest_end = Instant::now() + MIN_MANUAL_WAIT;
         loop {
-            let outcome = self.run_checkpoint(checkpointer, last_step, paced)?;
+            let outcome = self.run_checkpoint(checkpointer, last_step, priority)?;
             if outcome.complete {
                 return Ok(outcome);
             }
@@ -362,8 +380,11 @@ impl SharedDatabase {
             let Some(checkpointer) = checkpointer.as_ref() else {
                 continue;
             };
-            let outcome =
-                self.run_checkpoint(checkpointer, if idle { TRUNCATE } else { RESTART }, false);
+            let outcome = if idle {
+                self.run_checkpoint(checkpointer, TRUNCATE, Priority::WhileIdle { commits })
+            } else {
+                self.run_checkpoint(checkpointer, RESTART, Priority::Normal)
+            };
             let (shortest, longest) = PINNED_PAUSES;
             retry_pause = match &outcome {
                 Ok(outcome) if outcome.complete => None,
@@ -482,9 +503,10 @@ impl Report {
                 ASPEN_PAGES = self.pages,
                 ASPEN_WAL_BYTES = bytes,
                 ASPEN_DURATION_MS = milliseconds(self.took),
-                "WAL checkpoint: {} since the last line, {} pages in {} ms, writers waited {} ms at most, \
+                "WAL checkpoint: {} {} since the last line, {} pages in {} ms, writers waited {} ms at most, \
                  write-ahead log now {bytes} bytes, database {} bytes",
                 self.count,
+                if self.count == 1 { "run" } else { "runs" },
                 self.pages,
                 self.took.as_millis(),
                 self.writer_waited.as_millis(),

@@ -132,7 +132,8 @@ pub(crate) fn import(
             "{place} of {file} {why}; the {imported} keys before it are imported"
         ))),
         Ok(()) if skipped > 0 => Err(CtlError::Data(format!(
-            "{skipped} rows of {file} are not imported, for the reasons above; the other {imported} keys are"
+            "skipped {skipped} of the rows of {file}, for the reasons above; {} imported",
+            output::keys(imported)
         ))),
         Ok(()) if json => output::json(&json!({ "imported": imported })).map(|()| true),
         Ok(()) => output::line(&format!("{} imported", output::keys(imported))).map(|()| true),
