@@ -217,7 +217,10 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     for id in 1..=3 {
         cluster.kill(id);
     }
-    printed(&offline(&alone), 75);
+    let asked = offline(&alone);
+    printed(&asked, 75);
+    assert!(text(&asked).contains("node 3 has 1 key."), "{asked:?}");
+    assert!(!text(&asked).contains("empty"), "{asked:?}");
     printed(&offline(&[&alone[..], &["--yes", &peer]].concat()), 0);
     let address = cluster.start(3);
     wait_until_ready(address);

@@ -392,14 +392,31 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
         Some(snapshot) if is_installed(&dir, snapshot)? => Some(snapshot),
         _ => None,
     };
+    // A corrupt state machine must not keep the node from beginning a cluster, in which it can be salvaged.
+    let data = DataSummary::read(&dir).ok().flatten();
+    let keys = data.as_ref().map(|data| data.keys);
+    let contents = match keys {
+        Some(keys) => format!(
+            "The state machine of node {node_id} has {}. Its Raft log may have later writes, which are kept.",
+            output::keys(keys)
+        ),
+        None => format!("The keys of node {node_id} could not be counted."),
+    };
+    if keys == Some(0) || StoredLog::peek(&log).is_ok_and(|log| log.last.is_none()) {
+        output::stderr_line(&format!(
+            "Warning: node {node_id} seems to be empty. If another member has the data, keep that member's \
+             files, run this command there instead, and do not start node {node_id} on these files."
+        ));
+    }
     let peer = options
         .peer
         .clone()
-        .or_else(|| stored_address(&dir, node_id));
+        .or_else(|| stored_address(&dir, data, node_id));
     let peer = peer.unwrap_or_else(|| DEFAULT_PEER_LISTEN.to_owned());
     let missing = "writes that were answered and had not reached this node";
     let question = format!(
         "Node {node_id} of cluster {cluster_id} is going to be the only member of a new cluster, at {peer}.\n\
+         {contents}\n\
          What may be missing: {missing}.\n\
          The other nodes of the old cluster must never be started on their data again."
     );
@@ -414,22 +431,23 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     drop(locked);
     if json {
         let (id, at) = (&founded.cluster_id, founded.at.index);
-        output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at }))?;
+        output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at, "keys": keys }))?;
         return Ok(true);
     }
+    output::line(&contents)?;
     print_next_steps(&founded, &options.data_dir, &peer, "")
 }
 
 /// The peer address of member `id`. A corrupt state machine must not keep the log from telling.
-fn stored_address(dir: &DataDir, id: u64) -> Option<String> {
+fn stored_address(dir: &DataDir, data: Option<DataSummary>, id: u64) -> Option<String> {
     let in_log = || {
         StoredLog::peek(&dir.raft_log())
             .ok()?
             .latest_members()
             .ok()?
     };
-    let in_state = || Some(DataSummary::read(dir).ok()??.membership);
-    let address = in_state().or_else(in_log)?.nodes.remove(&id)?.addr;
+    let in_state = data.map(|data| data.membership);
+    let address = in_state.or_else(in_log)?.nodes.remove(&id)?.addr;
     is_address(&address).then_some(address)
 }
 
