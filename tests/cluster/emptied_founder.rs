@@ -147,3 +147,43 @@ fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
         emptied.stop().with(0);
     }
 }
+
+/// Empties member 2, and starts it with `cluster.join = true`. Returns once its cluster has barred it.
+fn rejoin_without_data(cluster: &mut Cluster) -> (Node, SocketAddr) {
+    put(cluster.address(2), "key", "of the cluster");
+    cluster.stop(2);
+    std::fs::remove_dir_all(cluster.data(2)).unwrap();
+    let launch = cluster.launch(2, &cluster.members());
+    let mut node = launch.env("ASPEN_CLUSTER__JOIN", "true").start();
+    let address = node.ready();
+    until(
+        || get(address, "/status"),
+        |status| status.json()["membership"] == "barred",
+    );
+    (node, address)
+}
+
+/// Regression: it asked to be added under its old ID, which the cluster refuses.
+#[test(slow)]
+fn an_emptied_member_that_waits_to_join_says_how_it_is_replaced() {
+    let mut cluster = Cluster::all(&["sqlite"; 2]);
+    let (_emptied, address) = rejoin_without_data(&mut cluster);
+    assert_barred(address);
+    assert_eq!(cluster.logged(2, "needs a new node.id"), 1);
+}
+
+#[test(slow)]
+fn new_cluster_warns_of_an_emptied_member() {
+    let mut cluster = Cluster::all(&["sqlite"; 2]);
+    let (emptied, _) = rejoin_without_data(&mut cluster);
+    emptied.stop().with(0);
+    let data = format!("--data-dir={}", cluster.data(2).display());
+    let asked = common::ctl(&["new-cluster", &data]);
+    assert!(asked.err.contains("has 0 keys"), "{asked:?}");
+    let done = common::ctl(&["new-cluster", &data, "--yes", "--json"]);
+    assert_eq!(done.code, 0, "{done:?}");
+    assert!(done.out.contains(r#""keys":0"#), "{done:?}");
+    for run in [asked, done] {
+        assert!(run.err.contains("node 2 seems to be empty"), "{run:?}");
+    }
+}

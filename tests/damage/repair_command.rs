@@ -123,7 +123,7 @@ fn without_a_recent_backup_the_advice_is_to_salvage() {
             (" --salvage", true),
             ("loses no", false),
             (common::manual::replacing_a_member(), false),
-            ("aspen-backup", false),
+            ("no recent backup", false),
         ] {
             assert_eq!(message.contains(advice), is_right, "{advice}: {message}");
         }

@@ -14,7 +14,7 @@ use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::advice::{NodeState, next_step};
+use crate::format::advice::{NEEDS_NEW_ID, NodeState, next_step};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::format::wire::api::answers::{LiveMigration, Member, Members, without_node_id};
 use crate::fs::shell_quote;
@@ -391,12 +391,11 @@ fn problems_of_node(
                 .to_owned(),
         ),
         // The node learns that it was added only with the data.
-        "joining" if is_member => problems.push(
-            "was added, but has no data yet. If that lasts, the leader's journal says why"
-                .to_owned(),
-        ),
+        "joining" if is_member => problems.push(format!(
+            "was added, but has no data yet. If that lasts, the leader's log says why. {NEEDS_NEW_ID}"
+        )),
         "joining" => problems.push(format!(
-            "waits to be added: aspenctl members add {id} HOST:PORT"
+            "waits to be added. {NEEDS_NEW_ID}. For any other node, run: aspenctl members add {id} HOST:PORT"
         )),
         // `status.barred` is added below.
         "barred" => {}

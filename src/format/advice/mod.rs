@@ -109,6 +109,10 @@ pub(crate) const BEFORE_LEGACY_STEP: &str = "Stop the node if it runs, and do no
 pub(crate) const AFTER_LEGACY_STEP: &str = "Do not start the legacy program. If you migrate manually, start \
     this release. Otherwise, run: aspenctl upgrade";
 
+/// Goes with the advice to add an empty node, which cannot know whether it was a member.
+pub(crate) const NEEDS_NEW_ID: &str =
+    "A member that has lost its data needs a new node.id to rejoin the same cluster";
+
 const OTHERS_HAVE_ALL: &str = "If the other members serve, they have every acknowledged write";
 const LOSSLESS: &str = "A repair loses no write";
 const NO_REPAIR: &str =
@@ -125,11 +129,14 @@ fn next_step_on(state: &NodeState, has_systemd: bool) -> String {
     use NodeState::*;
     use RepairCommand::*;
     let replace = replace_member(has_systemd);
+    let mut back_up = "aspenctl backup DIR";
+    let mut how_to_stop = "";
+    if has_systemd {
+        back_up = "systemctl start aspen-backup";
+        how_to_stop = " with `systemctl stop aspen-node`";
+    }
     match state {
-        NoRecentBackup => {
-            "Run `systemctl start aspen-backup`. If this note returns, raise raft.log_keep"
-                .to_owned()
-        }
+        NoRecentBackup => format!("Run `{back_up}`. If this note returns, raise raft.log_keep"),
         ServingCorruptData {
             repair: Lossless(repair),
         } => format!("{LOSSLESS}: run `{repair}`"),
@@ -179,7 +186,7 @@ fn next_step_on(state: &NodeState, has_systemd: bool) -> String {
         LostQuorum { id, data_dir } => format!(
             "Bring the missing members back, which loses nothing. Only if they are gone for good, begin a \
              new cluster, which can lose the last writes (\"Lost quorum\" in operate/disaster-recovery.md): \
-             stop all remaining nodes with `systemctl stop aspen-node`, and on node {id} run: \
+             stop all remaining nodes{how_to_stop}, and on node {id} run: \
              aspenctl new-cluster --data-dir {data_dir}"
         ),
         Missing(data) => missing_data::next_step(data, replace),

@@ -14,7 +14,10 @@ fn assert_advice((state, commands, words): (NodeState, &str, &str)) {
     assert_eq!(commands_in(&advice), commands, "{state:?}: {advice}");
     assert!(advice.contains(words), "{state:?}: {advice}");
     assert!(!advice.contains("--yes"), "{advice}");
-    assert!(!next_step_on(&state, false).contains("aspenctl join"));
+    let without_systemd = next_step_on(&state, false);
+    for command in ["aspenctl join", "systemctl"] {
+        assert!(!without_systemd.contains(command), "{without_systemd}");
+    }
     // A corrupt node refuses to make a backup.
     assert_eq!(
         advice.contains("aspen-backup"),

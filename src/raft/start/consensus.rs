@@ -15,6 +15,7 @@ use super::cluster_formation::{
 use super::force_new_cluster::{self, RecoveryRecord};
 use super::index_jump::replay_and_jump;
 use super::only_voter::lead_if_only_voter;
+use crate::format::advice::NEEDS_NEW_ID;
 use crate::format::entry::{Entry, Payload};
 use crate::format::log_records::{ACCEPTED, stored_index};
 use crate::format::raft_metadata::{LogId, Membership};
@@ -385,7 +386,14 @@ async fn establish_identity(
 ) -> Result<bool, StartError> {
     let (raft, peers) = (&forming.raft, &forming.peers);
     let (log, local) = (&opened.log, peers.local());
-    if formed.is_none() && has_no_history(log) && !options.join && options.names_peers() {
+    let calls_back = if options.join {
+        // With a recorded cluster, this node's hello lists the configured nodes as members. They may be
+        // none, and a single node that is listed bars itself.
+        opened.recorded.is_none() && options.members.contains_key(&options.id)
+    } else {
+        options.names_peers()
+    };
+    if formed.is_none() && has_no_history(log) && calls_back {
         forming.spawn_call_back(options.members.clone());
     }
     if opened.recorded.is_some() {
@@ -420,7 +428,8 @@ async fn establish_identity(
             tracing::info!(
                 target: "aspen::raft::start_consensus",
                 "Waiting to be added to a cluster: run `aspenctl members add {} HOST:PORT` on a \
-                 member. HOST:PORT is this node's cluster.peer_listen, as the members reach it",
+                 member. HOST:PORT is this node's cluster.peer_listen, as the members reach it. \
+                 {NEEDS_NEW_ID}",
                 options.id
             );
             local.cluster.set_joining();

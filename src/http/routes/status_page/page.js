@@ -299,7 +299,7 @@ function record(status) {
 
 // What to do with a node that takes no part.
 const MEMBERSHIP_ADVICE = {
-  joining: (status) => "This node waits to be added to a cluster. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`, with the address at which members reach its `cluster.peer_listen`.",
+  joining: (status) => "This node waits to be added to a cluster. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`, with the address at which members reach its `cluster.peer_listen`. A member that has lost its data needs a new `node.id` to rejoin the same cluster.",
   removed: (status) => "This node was removed from its cluster, and gets no new data. If that was intended, stop it: `systemctl disable --now aspen-node`. If not, add it again with the data that it has. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`",
   barred: (status) => "This node takes no part: " + status.barred,
 };
