@@ -11,7 +11,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::machine::backend_choice::chooses_redb;
 use crate::ctl::machine::note::{UnreadableNote, UpgradeNote};
 use crate::ctl::machine::refusal::Refusal;
-use crate::ctl::machine::service::is_packaged_unit;
+use crate::ctl::machine::service::{PackagedService, is_packaged_unit};
 use crate::ctl::machine::systemd::unit_file::UnitSettings;
 use crate::ctl::machine::systemd::{self, UnitFacts, trial};
 use crate::ctl::machine::{drop_ins, read_text};
@@ -127,6 +127,17 @@ impl MachineFacts {
     /// The notes of the nodes that have stayed in their own units.
     pub(crate) fn kept_units(&self) -> impl Iterator<Item = &UpgradeNote> {
         self.notes.iter().filter(|note| note.keeps_unit())
+    }
+
+    /// The nodes of this release in units that the operator has set up without `aspenctl upgrade`.
+    pub(crate) fn nodes_in_own_units(&self) -> impl Iterator<Item = &FoundNode> {
+        self.nodes.iter().filter(|node| {
+            let name = &node.unit.name;
+            // A stopped node that has lost its directory passes for a legacy one.
+            let has_lost_all = !node.has_run && programs::is_packaged_node(&node.wrapped.program);
+            let is_own_unit = PackagedService::named(name).is_none() && self.note(name).is_none();
+            is_own_unit && (!node.is_legacy || has_lost_all)
+        })
     }
 
     pub(crate) fn running_legacy_node(&self, unit: &str) -> Option<&FoundNode> {

@@ -6,6 +6,7 @@ mod plan;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -40,7 +41,9 @@ use crate::format::wire::api::answers::Member;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::RESERVE_BYTES;
+use crate::migration::planner::wording::commands::restore_in;
 use crate::migration::summary::DataSummary;
+use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, Source};
 use crate::typed::standard_stream;
 
@@ -51,7 +54,52 @@ pub(crate) fn run(options: &RestoreOptions, json: bool) -> Result<bool, CtlError
     let machine = MachineFacts::read(unit.as_ref())?;
     let own = OwnService::choose(&machine, unit, "restore --from BACKUP --replace")?;
     let facts = read_facts(&own, from, &machine)?;
-    plan::plan(&own, &facts)?.carry_out(consent, json, || summary(&own, &facts))
+    let mut plan = plan::plan(&own, &facts)?;
+    if options.unit.is_none() && !own.is_up {
+        for node in machine.nodes_in_own_units() {
+            plan.warnings.push(warn_of_second_node(&own, node, &facts)?);
+        }
+    }
+    plan.carry_out(consent, json, || summary(&own, &facts))
+}
+
+/// The operator may have meant the node `other`, or may be moving from it to the packaged service. So this
+/// fails only if the packaged service could not start.
+fn warn_of_second_node(
+    own: &OwnService,
+    other: &FoundNode,
+    facts: &RestoreFacts,
+) -> Result<String, Refusal> {
+    let name = &other.unit.name;
+    let mut command = "aspenctl restore with --data-dir and --node-id".to_owned();
+    if let Ok((loaded, _)) = other.launch().load(None) {
+        let Sections { node, cluster, .. } = loaded.settings;
+        let line = cluster.initial_members.get(&node.id);
+        let peer = line.map_or(cluster.peer_listen.to_string(), |line| line.peer.clone());
+        command = restore_in(&node.data_dir, &facts.backup, node.id, Some(&peer));
+    }
+    let advice = format!("To restore {name} instead, stop it, and run: {command}");
+    let listen = facts.settings.http.listen;
+    let overlaps = |used: &SocketAddr| {
+        *used == listen || *used == (Ipv4Addr::UNSPECIFIED, listen.port()).into()
+    };
+    if let Some(process) = &other.process
+        && !process.has_own_network
+        && process.listens_on.iter().any(overlaps)
+    {
+        let why = format!(
+            "{name} has the address {listen} of {}. {advice}",
+            own.service.unit()
+        );
+        return Err(Refusal::Start {
+            why,
+            exit: Exit::Io,
+        });
+    }
+    Ok(format!(
+        "This starts {} as a second node beside {name}. {advice}",
+        own.service.unit()
+    ))
 }
 
 fn summary(own: &OwnService, facts: &RestoreFacts) -> FactSheet {

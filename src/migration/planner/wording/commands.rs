@@ -21,7 +21,7 @@ pub(super) fn restore(files: &NodeFiles, node: &ConfiguredNode) -> String {
 }
 
 /// The command that replaces the files in `dir` by a new cluster with the state machine `from`.
-pub(super) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
+pub(crate) fn restore_in(dir: &Path, from: &Path, id: u64, peer: Option<&str>) -> String {
     let dir = DataDir::new(dir).absolute();
     let [from, dir] = [from, dir.path()].map(shell_quote::path);
     let command =

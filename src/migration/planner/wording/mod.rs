@@ -8,7 +8,7 @@
 //! - `report`: steps and warnings.
 
 mod between_clusters;
-mod commands;
+pub(crate) mod commands;
 pub(crate) mod damage;
 mod files;
 pub(crate) mod misfit;
