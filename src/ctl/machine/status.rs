@@ -95,10 +95,11 @@ fn local_facts(service: &PackagedService) -> LocalFacts {
 /// unit, and the advice to start this one would be wrong.
 fn describe_services(asked: &PackagedService) -> Option<String> {
     let own = UnitFacts::of(&asked.unit()).ok()?;
-    let mut unpackaged = BTreeMap::new();
+    let mut machine = MachineFacts::default();
     if is_root() {
-        unpackaged = describe_unpackaged(&MachineFacts::read(None).ok()?, asked);
+        machine = MachineFacts::read(None).ok()?;
     }
+    let mut unpackaged = describe_unpackaged(&machine, asked);
     if let Some(text) = unpackaged.remove(&own.name) {
         return Some(text);
     }
@@ -113,7 +114,7 @@ fn describe_services(asked: &PackagedService) -> Option<String> {
     if units.is_empty() && own.load_state != "not-found" {
         units.push(own);
     }
-    let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked)));
+    let texts = Vec::from_iter(units.iter().map(|unit| describe(unit, asked, &machine)));
     (!texts.is_empty()).then(|| texts.join("\n"))
 }
 
@@ -155,7 +156,7 @@ fn describe_unpackaged(
                     dialled(note.listen)
                 )
             } else {
-                describe(&unit, asked)
+                describe(&unit, asked, machine)
             };
             texts.insert(note.new_unit(), text);
         }
@@ -195,11 +196,25 @@ fn data_dir(unit: &UnitFacts) -> Option<PathBuf> {
     Some(loaded.settings.node.data_dir)
 }
 
-fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
+fn describe(unit: &UnitFacts, asked: &PackagedService, machine: &MachineFacts) -> String {
     let mut lines = vec![format!("{} {}.", unit.name, state_of(unit))];
     let dir = data_dir(unit);
     if let Some(dir) = &dir {
         lines[0] += &format!(" Its data directory is {}.", dir.display());
+    }
+    let is_guarded = durable::exists(&drop_ins::guard_file(&unit.name));
+    // After a restore or a repair, the advice in the node's last message is out of date.
+    if unit.has_ended()
+        && !is_guarded
+        && [Exit::Data.code(), Exit::NoInput.code()].contains(&unit.exit_code)
+        && let Some(node) = machine.node(&unit.name)
+        && unit.has_failed_before_change_of(&DataDir::new(&node.data_dir).sqlite())
+    {
+        let name = shell_quote::word(&unit.name);
+        lines.push(format!(
+            "Its data has changed since then. To start it, run: systemctl start {name}"
+        ));
+        return lines.join("\n  ");
     }
     let reason = match unit.status_text.strip_prefix("Failed: ") {
         Some(reason) => reason.to_owned(),
@@ -226,7 +241,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService) -> String {
     let lacks_data_dir = dir
         .as_ref()
         .is_some_and(|dir| missing.iter().any(|named| dir.starts_with(&named.path)));
-    if durable::exists(&drop_ins::guard_file(&unit.name)) {
+    if is_guarded {
         lines.push(
             "An unfinished command of aspenctl keeps it from starting. Run that command again."
                 .into(),

@@ -131,10 +131,61 @@ fn a_node_that_has_migrated_in_the_operators_own_unit_is_stopped_by_its_backups(
         let message = host.ok("aspenctl status 2>&1 | grep 'signs of data'");
         assert!(!message.contains("--unit"), "{message}");
         follow(host, &message);
-        host.ok("systemctl start kv");
+        let status = refused(host, "aspenctl status", 69);
+        assert!(!status.contains("aspenctl restore"), "{status}");
+        follow(host, &status);
         node.wait_for("healthy");
         node.assert_upgraded();
     });
+}
+
+#[test]
+fn a_restore_beside_the_operators_own_unit_names_the_command_for_that_unit() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    host.write(
+        &format!("{UNITS}/kv.service"),
+        "[Service]\nType=notify\nExecStart=/usr/bin/aspen-node --node-id 7 --data-dir /srv/kv\n",
+    );
+    host.ok("mkdir /srv/kv; systemctl start kv; aspenctl put key old
+             aspenctl backup /root/backup.db; aspenctl put key new");
+    let restore = "aspenctl restore --from /root/backup.db --replace";
+    let refusal = refused(&host, &format!("{restore} --yes"), 74);
+    assert_eq!(
+        host.ok("ls /var/lib/aspen | grep -c state-machine || true"),
+        "0"
+    );
+
+    // Beside a stopped unit, the command may be a move to the packaged service.
+    host.ok("systemctl stop kv");
+    let plan = format!("{restore} --dry-run 2>&1 | grep 'second node'");
+    let warning = host.ok(&plan);
+    assert!(
+        refusal.contains(warning.rsplit_once(": ").unwrap().1),
+        "{refusal}"
+    );
+    assert_eq!(host.ok(&format!("rm -r /srv/kv/*; {plan}")), warning);
+    follow(&host, &warning);
+    assert_eq!(host.ok("systemctl start kv; aspenctl get key"), "old");
+}
+
+/// Regression: on a busy machine, the message was missing, because it had no invocation ID.
+#[test]
+fn the_message_of_a_failed_start_is_shown_even_if_journald_reads_it_late() {
+    let Some(host) = Host::installed() else {
+        return;
+    };
+    host.write(
+        &format!("{UNITS}/kv.service"),
+        "[Service]\nType=oneshot\nExecStart=/usr/bin/aspen-node --data-dir /srv/kv\n",
+    );
+    host.ok("mkdir /srv/kv; touch /srv/kv/aspen.lock /srv/kv/aspen.db.gz
+             systemctl kill --signal=STOP systemd-journald
+             systemctl start kv || true
+             systemctl kill --signal=CONT systemd-journald");
+    let status = refused(&host, "aspenctl status", 69);
+    assert!(status.contains("aspen.db.gz"), "{status}");
 }
 
 #[test]

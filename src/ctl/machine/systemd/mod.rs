@@ -7,6 +7,7 @@ pub(super) mod relations;
 pub(super) mod trial;
 pub(super) mod unit_file;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -18,7 +19,8 @@ use crate::fs::durable;
 
 const PROPERTIES: &str = "Id,Type,LoadState,ActiveState,SubState,UnitFileState,FragmentPath,DropInPaths,\
     MainPID,User,WorkingDirectory,EnvironmentFiles,\
-    StatusText,InvocationID,ExecMainStatus,RequiredBy,BoundBy,WantedBy,ConsistsOf";
+    StatusText,InvocationID,InactiveExitTimestamp,ExecMainPID,ExecMainStatus,\
+    RequiredBy,BoundBy,WantedBy,ConsistsOf";
 /// systemd 257 sometimes aborts a query right after a failed start.
 const QUERY_ATTEMPTS: usize = 5;
 const QUERY_PAUSE: Duration = Duration::from_millis(200);
@@ -50,6 +52,10 @@ pub(super) struct UnitFacts {
     requiring_units: Vec<String>,
     pub(super) status_text: String,
     pub(super) invocation: String,
+    /// When its latest start began, as systemd prints it.
+    started_at: String,
+    /// The main process of that start, even if it has exited.
+    started_pid: i32,
     pub(super) exit_code: u8,
 }
 
@@ -99,6 +105,8 @@ impl UnitFacts {
                 }
                 "StatusText" => unit.status_text = value.into(),
                 "InvocationID" => unit.invocation = value.into(),
+                "InactiveExitTimestamp" => unit.started_at = value.into(),
+                "ExecMainPID" => unit.started_pid = value.parse().unwrap_or(0),
                 "ExecMainStatus" => unit.exit_code = value.parse().unwrap_or(0),
                 _ => {}
             }
@@ -158,22 +166,38 @@ impl UnitFacts {
 
     /// What systemd has logged about the failure of its latest start.
     pub(super) fn complaints(&self) -> Option<String> {
-        journal(&format!("INVOCATION_ID={}", self.invocation), "notice")
+        journal(&[&format!("INVOCATION_ID={}", self.invocation)], "notice")
+    }
+
+    /// Whether `file` was written after systemd had logged the failure of its latest start.
+    pub(super) fn has_failed_before_change_of(&self, file: &Path) -> bool {
+        let Ok(file) = durable::metadata(file) else {
+            return false;
+        };
+        let by_systemd = format!("INVOCATION_ID={}", self.invocation);
+        let since = format!("--since=@{}.{:06}", file.mtime(), file.mtime_nsec() / 1000);
+        self.complaints().is_some() && journal(&[&by_systemd, &since], "notice").is_none()
     }
 
     /// The last lines that its latest start has logged, or else what systemd has logged about it.
     pub(super) fn last_words(&self) -> String {
         let by_program = format!("_SYSTEMD_INVOCATION_ID={}", self.invocation);
         let by_systemd = format!("INVOCATION_ID={}", self.invocation);
-        journal(&by_program, "err")
-            .or_else(|| journal(&by_program, "info"))
-            .or_else(|| journal(&by_systemd, "warning"))
+        // A line has no invocation ID if journald reads it after the unit has ended. The time keeps out
+        // earlier processes with the same PID.
+        let pid = format!("_PID={}", self.started_pid);
+        let by_pid = [&pid, "--since", &self.started_at];
+        journal(&[&by_program], "err")
+            .or_else(|| journal(&by_pid, "err"))
+            .or_else(|| journal(&[&by_program], "info"))
+            .or_else(|| journal(&by_pid, "info"))
+            .or_else(|| journal(&[&by_systemd], "warning"))
             .unwrap_or_else(|| format!("nothing; see systemctl status {}", self.name))
     }
 }
 
 /// The last lines of the journal that fit, if there are any.
-fn journal(matches: &str, priority: &str) -> Option<String> {
+fn journal(filters: &[&str], priority: &str) -> Option<String> {
     let _ = command("journalctl").arg("--sync").output();
     let mut journal = command("journalctl");
     journal.args([
@@ -182,9 +206,8 @@ fn journal(matches: &str, priority: &str) -> Option<String> {
         "--lines=10",
         "--priority",
         priority,
-        matches,
     ]);
-    let printed = journal.output().ok()?.stdout;
+    let printed = journal.args(filters).output().ok()?.stdout;
     (!printed.is_empty()).then(|| String::from_utf8_lossy(&printed).trim_end().to_owned())
 }
 

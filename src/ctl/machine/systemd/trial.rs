@@ -176,7 +176,7 @@ fn reason_of_failure(name: &str, printed: &str) -> Option<String> {
     if !printed.is_empty() && !printed.contains('\0') {
         return Some(printed.trim().trim_start_matches("aspenctl: ").to_owned());
     }
-    let logged = journal(&format!("UNIT={name}"), "warning")?;
+    let logged = journal(&[&format!("UNIT={name}")], "warning")?;
     let first = logged.lines().next()?;
     Some(
         first
