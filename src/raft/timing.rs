@@ -10,6 +10,8 @@
 //! - A dead leader is replaced after at most 0.7 + 0.7 = 1.4, plus one round of votes.
 //! - If two nodes ask for votes at once and neither wins, they wait again: 1.4 + 0.7 = 2.1.
 //!
+//! Slow syncs make a round of votes longer, and the next round waits for it (`vote_durability`).
+//!
 //! After a restart a voter does not know when it last heard from a leader: it waits for a whole
 //! lease (`vote_lease`).
 //!
@@ -51,8 +53,9 @@ pub(super) const READERS_LEASE: Percent = Percent(33);
 /// take a tenth of the election timeout.
 pub(super) const SHORTEST_HEARTBEAT: Percent = Percent(15);
 
-/// How long a candidate waits for a vote: openraft takes three quarters of [`SHORTEST_WAIT`].
-pub(super) const VOTE_TIME: Percent = Percent(30);
+/// How long a node waits for a pre-vote, which needs no sync: openraft takes three quarters of
+/// [`SHORTEST_WAIT`].
+pub(super) const PRE_VOTE_TIME: Percent = Percent(30);
 
 #[cfg(test)]
 mod tests {

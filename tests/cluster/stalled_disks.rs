@@ -126,7 +126,7 @@ fn no_other_node_may_restart_while_the_disk_of_a_follower_hangs() {
     until(restart, |answer| answer.status == 200);
     let frozen = cluster.disk(stuck).freeze();
     put(cluster.address(leader), "meanwhile", "v");
-    let silent = format!("node {stuck} was last heard of");
+    let silent = format!("node {stuck} has stored no entry");
     until(restart, |answer| answer.body.contains(&silent));
     drop(frozen);
     until(restart, |answer| answer.status == 200);

@@ -32,6 +32,7 @@ mod machine;
 mod network;
 mod random;
 mod run;
+mod slow_disks;
 mod slow_link;
 mod slow_member;
 mod wrong_mtu;
@@ -45,7 +46,7 @@ use common::load::times;
 use common::seed::seed;
 use faults::{FAULTS, Fault};
 use machine::ELECTION;
-use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, simulate, write_outages};
+use run::{LeaderFailure, Run, read_times, run, simulate, write_outages};
 
 /// Set for a child process, which runs this one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
@@ -216,20 +217,6 @@ fn a_new_cluster_replaces_a_first_leader_that_fails_at_once() {
             world.leader().is_some_and(|id| id != first)
         });
     });
-}
-
-/// Regression: every vote came too late, and all nodes reported that they were healthy.
-#[test]
-fn nodes_whose_syncs_are_too_slow_for_an_election_name_the_setting_to_change() {
-    let complaint = complaint_of_slow_disks(seed(), 700..800);
-    assert!(
-        complaint.contains("too slow for an election"),
-        "{complaint}"
-    );
-    assert!(
-        complaint.contains("raft.election_timeout_ms = "),
-        "{complaint}"
-    );
 }
 
 /// Regression: a read that arrived while a heartbeat was in flight waited for that heartbeat and

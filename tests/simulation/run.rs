@@ -1,7 +1,6 @@
 //! One simulated run: a cluster, clients, a series of faults, and the final checks.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
@@ -15,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clients::Clients;
 use crate::clock;
-use crate::disk::{QUICK, SimulatedDisk};
+use crate::disk::SimulatedDisk;
 use crate::faults::{FAULTS, Fault, each_pair, off};
 use crate::log;
 use crate::machine::{Command, Machine, address, peer};
@@ -137,38 +136,6 @@ pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> 
         }
     });
     receiver.iter().collect()
-}
-
-/// What a node says of its disk when the leader's power is cut, and every sync of every node takes
-/// `sync` milliseconds. Fails unless the cluster recovers with the disks.
-pub(crate) fn complaint_of_slow_disks(seed: u64, sync: Range<u64>) -> String {
-    let (sender, receiver) = mpsc::channel();
-    // Of three nodes, the two that are left sometimes elect a leader, and have nothing to report.
-    let five = Run {
-        nodes: Some(5),
-        ..Run::default()
-    };
-    simulate(seed, five, move |world| {
-        let complaint = |world: &World| {
-            let nodes = world.machines.values().filter_map(|machine| machine.node());
-            nodes.filter_map(|node| node.status().stalled).next()
-        };
-        world.pass(Duration::from_secs(2));
-        let leader = world.leader().unwrap();
-        for machine in world.machines.values() {
-            machine.disk.set_latency(sync.clone());
-        }
-        off(world, leader, true);
-        world.until("nobody complains", |world| complaint(world).is_some());
-        sender.send(complaint(world).unwrap()).unwrap();
-        for machine in world.machines.values() {
-            machine.disk.set_latency(QUICK);
-        }
-        world.sim.bounce(address(leader));
-        world.final_checks();
-        world.until("a complaint stays", |world| complaint(world).is_none());
-    });
-    receiver.recv().unwrap()
 }
 
 /// The median latency of linearizable reads on three nodes that are `one_way` apart: with one
@@ -344,7 +311,7 @@ impl World {
 
     /// Every key's history must be linearizable, what was acknowledged must be there and what
     /// was refused must not, and all nodes must hold the same.
-    fn final_checks(&mut self) {
+    pub(crate) fn final_checks(&mut self) {
         self.until("there is no leader", |world| world.leader().is_some());
         let before = self.clients.history.acknowledged();
         self.until("no write is acknowledged", |world| {

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::config::settings::ELECTION_MS;
 use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{events, milliseconds};
 
@@ -33,8 +32,8 @@ pub(crate) struct DiskHealth {
     pub(crate) lock: Option<Lock>,
     /// A current or recent wait for the disk that neither a lack of space nor a lock explains.
     pub(crate) stall: Option<Stall>,
-    /// Set if the disk is too slow for votes or reads. No write is refused for this.
-    pub(crate) slow: Option<SlowDisk>,
+    /// Set if the disk is too slow for reads. No write is refused for this.
+    pub(crate) slow: Option<SlowReads>,
     /// The Raft log or the state machine has pending work, and has completed none for half of the
     /// stall timeout.
     pub(crate) delayed: bool,
@@ -50,9 +49,9 @@ impl DiskHealth {
         self.exhausted.clone().or_else(|| self.low.clone())
     }
 
-    /// Describes the stall, or else a disk that is too slow for votes or reads.
+    /// Describes the stall, or else a disk that is too slow for reads.
     pub(crate) fn unresponsive(&self) -> Option<String> {
-        let slow = || self.slow.as_ref().map(SlowDisk::to_string);
+        let slow = || self.slow.as_ref().map(SlowReads::to_string);
         self.stall.as_ref().map(Stall::to_string).or_else(slow)
     }
 
@@ -210,7 +209,7 @@ impl HealthChannel {
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_ANSWERS,
                 ASPEN_DATA_DIR = %dir,
-                "The disk no longer delays elections or reads"
+                "The disk no longer delays reads"
             ),
             _ => {}
         }
@@ -233,36 +232,17 @@ impl fmt::Display for Lock {
     }
 }
 
-/// The operation for which the disk is too slow.
+/// No read has ended for this long.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum SlowDisk {
-    /// No leader is known, and a vote takes this long to become durable. A candidate does not wait
-    /// that long, so elections fail.
-    Votes(Duration),
-    /// No read has ended for this long.
-    Reads(Duration),
-}
+pub(crate) struct SlowReads(pub(crate) Duration);
 
-impl fmt::Display for SlowDisk {
+impl fmt::Display for SlowReads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::Votes(took) => write!(
-                f,
-                "the disk is too slow for an election: a vote takes {} ms to sync. Repair the \
-                 disk, or set raft.election_timeout_ms = {} on all nodes and restart them",
-                milliseconds(took),
-                // A candidate waits for 30% of the timeout (`VOTE_TIME`). With the factor 5, it
-                // waits 1.5 times as long as the sync takes.
-                (5 * milliseconds(took))
-                    .next_multiple_of(1000)
-                    .min(*ELECTION_MS.end())
-            ),
-            Self::Reads(waited) => write!(
-                f,
-                "the disk does not answer: a read has waited for it for {:.1} s",
-                waited.as_secs_f64()
-            ),
-        }
+        write!(
+            f,
+            "the disk does not answer: a read has waited for it for {:.1} s",
+            self.0.as_secs_f64()
+        )
     }
 }
 

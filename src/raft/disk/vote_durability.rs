@@ -1,9 +1,11 @@
-//! Tracks this node's votes until they are durable, and measures how long that takes.
+//! Tracks this node's votes until they are durable.
 //!
-//! A voter must sync its vote before it answers, and a candidate waits only [`VOTE_TIME`] for the
-//! answer. The candidate's next attempt has a new term, so the voter must sync again. If the
-//! voters' syncs always take longer than that wait, no leader is ever elected. This module detects
-//! such slow syncs, and `disk_stall` reports them.
+//! An election takes two syncs, one after the other: the candidate's vote, and then those of the voters.
+//! openraft's election timer runs meanwhile. On slow disks, each election would be overtaken by the next.
+//!
+//! So a node neither requests nor grants a pre-vote while its vote is [in flight](Votes::is_in_flight).
+//! A new election then needs a quorum of nodes whose votes the last candidate has already counted. This
+//! adapts to any sync time, and does not delay nodes with healthy disks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,43 +13,26 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::timing::VOTE_TIME;
-
-/// After this many election timeouts, a vote's sync time is too old to judge the disk by.
-const MAX_AGE_TIMEOUTS: u32 = 5;
-
-/// Counts the pending votes, and keeps the sync times of the last two votes. Clones share the
-/// state.
+/// Counts the pending votes. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Votes(Arc<watch::Sender<VoteSyncs>>);
 
 #[derive(Default)]
 struct VoteSyncs {
-    /// Votes for other nodes that are not durable yet.
+    /// Votes for other nodes that are not durable yet. openraft itself waits for a candidate's own vote.
     pending: usize,
-    /// The last two votes that became durable, the later one last.
-    last: [Option<SavedVote>; 2],
-}
-
-#[derive(Clone, Copy)]
-struct SavedVote {
-    /// When the vote became durable.
-    at: Instant,
-    /// The sync time, excluding the wait for the previous vote.
-    took: Duration,
+    last_durable: Option<Instant>,
 }
 
 impl Votes {
     /// Records that a vote is being saved. Call the returned function once the vote is durable.
     pub(crate) fn begin_save(&self, is_for_other: bool) -> impl FnOnce() + Send + use<> {
-        let (syncs, began) = (Arc::clone(&self.0), Instant::now());
+        let syncs = Arc::clone(&self.0);
         syncs.send_modify(|syncs| syncs.pending += usize::from(is_for_other));
         move || {
             syncs.send_modify(|syncs| {
                 syncs.pending -= usize::from(is_for_other);
-                let (at, previous) = (Instant::now(), syncs.last[1]);
-                let took = at - previous.map_or(began, |previous| began.max(previous.at));
-                syncs.last = [previous, Some(SavedVote { at, took })];
+                syncs.last_durable = Some(Instant::now());
             });
         }
     }
@@ -61,14 +46,11 @@ impl Votes {
         }
     }
 
-    /// The shorter sync time of the last two votes, if both are recent and both took longer than a
-    /// candidate waits. Two votes are required, so that a single slow sync is not reported.
-    pub(crate) fn slow_sync_time(&self, election_timeout: Duration) -> Option<Duration> {
-        let [Some(first), Some(second)] = self.0.borrow().last else {
-            return None;
-        };
-        let took = first.took.min(second.took);
-        let is_recent = first.at.elapsed() < 2 * took + MAX_AGE_TIMEOUTS * election_timeout;
-        (is_recent && took > VOTE_TIME.of(election_timeout)).then_some(took)
+    /// Whether a vote is being synced, or has been durable for less than a `round_trip`, so that the
+    /// winner's first heartbeat may still come.
+    pub(crate) fn is_in_flight(&self, round_trip: Duration) -> bool {
+        let syncs = self.0.borrow();
+        let is_recent = |durable: Instant| durable.elapsed() < round_trip;
+        syncs.pending > 0 || syncs.last_durable.is_some_and(is_recent)
     }
 }

@@ -101,12 +101,6 @@ impl WriteGate {
         }
     }
 
-    /// Returns at once unless the Raft log has been waiting for the disk for long.
-    pub(crate) async fn until_log_responds(&self) {
-        let health = &self.condition.health;
-        health.until(|it| (!it.log_delayed).then_some(())).await;
-    }
-
     /// Why no write at all may enter the log now, if so.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
         if let Some(refusal) = self.condition.damage.refusal_of_write(self.id) {

@@ -30,6 +30,9 @@ const MAX_LAG: u64 = 1_000;
 /// several heartbeats in one timeout.
 const MAX_SILENCE: u32 = 1;
 
+/// How much longer than that a voter may take to acknowledge entries, which it must sync.
+const SYNC_TIME: Duration = Duration::from_millis(500);
+
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. An election normally takes less than two timeouts.
 const TRANSFER_TIMEOUTS: u32 = 4;
@@ -136,10 +139,11 @@ pub(super) fn is_reachable(silence: Option<Duration>, election_timeout: Duration
 
 /// Why the leader considers a member unreachable or behind; `None` if it is neither.
 pub(super) fn why_unavailable(
+    context: &Context,
     metrics: &RaftMetrics<Types>,
     id: u64,
-    election_timeout: Duration,
 ) -> Option<String> {
+    let election_timeout = context.election_timeout;
     match silence(metrics, id) {
         Some(silence) if silence <= MAX_SILENCE * election_timeout => {}
         Some(silence) => {
@@ -151,6 +155,12 @@ pub(super) fn why_unavailable(
     let next = matched(metrics, id).map_or(0, |id| id.index() + 1);
     let end = metrics.last_log_index.map_or(0, |last| last + 1);
     let lag = end.saturating_sub(next);
+    // A member whose disk hangs still responds to heartbeats.
+    let waited = context.peers.append_latency().current_wait(id);
+    if lag > 0 && waited > MAX_SILENCE * election_timeout + SYNC_TIME {
+        let seconds = waited.as_secs_f64();
+        return Some(format!("node {id} has stored no entry for {seconds:.1} s"));
+    }
     // However few they are, purged entries come only with a snapshot, which may have to wait.
     let needs_snapshot = metrics.purged.as_ref().is_some_and(|it| next <= it.index());
     (lag > MAX_LAG || needs_snapshot).then(|| format!("node {id} lacks {lag} entries"))
@@ -160,16 +170,16 @@ pub(super) fn why_unavailable(
 /// asked, and did not answer or cannot write. Fails with [`Refusal::NotYet`] if no successor is
 /// available now.
 fn choose_successor(
+    context: &Context,
     metrics: &RaftMetrics<Types>,
     to: Option<u64>,
     excluded: &BTreeSet<u64>,
-    election_timeout: Duration,
 ) -> Result<u64, Refusal> {
     let why_unavailable = |id| match excluded.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk takes no writes"
         )),
-        false => why_unavailable(metrics, id, election_timeout),
+        false => why_unavailable(context, metrics, id),
     };
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     if let Some(id) = to {
@@ -214,7 +224,7 @@ async fn wait_for_successor(
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
-        match choose_successor(&metrics, to, &excluded, election_timeout) {
+        match choose_successor(context, &metrics, to, &excluded) {
             // Ask the successor first: it may have died since its last answer. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) => {
@@ -257,17 +267,17 @@ async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<
 
 /// Asks another voter to lead, but only if a majority of the voters can store writes without this
 /// node. Returns whether it asked a voter, and does not wait for the result. If the transfer fails,
-/// the other voters elect a leader.
-pub(crate) async fn try_transfer(context: &Context) -> bool {
-    let (raft, election_timeout) = (&context.raft, context.election_timeout);
-    let metrics = raft.metrics().borrow_watched().clone();
+/// the other voters elect a leader. Only voters that are `eligible` count.
+pub(crate) async fn try_transfer(context: &Context, eligible: impl Fn(u64) -> bool) -> bool {
+    let metrics = context.raft.metrics().borrow_watched().clone();
     let membership = &metrics.membership_config;
     let mut available = addresses(membership);
     available.retain(|id, _| {
         let is_voter = membership.voter_ids().any(|voter| voter == *id);
-        *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election_timeout).is_none()
+        *id != metrics.id && is_voter && why_unavailable(context, &metrics, *id).is_none()
     });
-    let writable = writable_nodes(context, available).await;
+    let mut writable = writable_nodes(context, available).await;
+    writable.retain(|(id, _)| eligible(*id));
     try_transfer_among(context, &metrics, &writable).await
 }
 

@@ -122,22 +122,22 @@ pub(crate) fn with_reachable(
 
 /// Returns one reason for each of `nodes` that is unreachable or behind. Skips the leader itself.
 fn unavailable(
+    context: &Context,
     metrics: &ConsensusMetrics,
     nodes: &BTreeSet<u64>,
-    election_timeout: Duration,
 ) -> Vec<String> {
     let followers = nodes.iter().filter(|id| **id != metrics.id);
-    let reasons = followers.filter_map(|id| why_unavailable(metrics, *id, election_timeout));
+    let reasons = followers.filter_map(|id| why_unavailable(context, metrics, *id));
     reasons.collect()
 }
 
 /// Why these voters could not form a quorum now; `None` if they could.
 fn why_no_quorum(
+    context: &Context,
     metrics: &ConsensusMetrics,
     voters: &BTreeSet<u64>,
-    election_timeout: Duration,
 ) -> Option<String> {
-    let reasons = unavailable(metrics, voters, election_timeout);
+    let reasons = unavailable(context, metrics, voters);
     let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
     (available < majority).then(|| {
@@ -150,16 +150,12 @@ fn why_no_quorum(
 }
 
 /// Waits until these voters could form a quorum, and refuses the change if that takes too long.
-async fn wait_for_quorum(
-    raft: &Raft,
-    voters: &BTreeSet<u64>,
-    election_timeout: Duration,
-) -> Result<(), Refusal> {
+async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        match why_no_quorum(&leader_metrics(raft)?, voters, election_timeout) {
+        match why_no_quorum(context, &leader_metrics(&context.raft)?, voters) {
             None => return Ok(()),
-            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * election_timeout => {
+            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * context.election_timeout => {
                 return Err(Refusal::Refused(why));
             }
             Some(_) => sleep(POLL_INTERVAL).await,
@@ -183,7 +179,7 @@ pub(crate) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String
             others.len()
         )));
     }
-    let reasons = unavailable(&metrics, &others, context.election_timeout);
+    let reasons = unavailable(context, &metrics, &others);
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
@@ -196,7 +192,7 @@ pub(crate) async fn set_member(
     voter: bool,
     is_there: bool,
 ) -> Result<(), Refusal> {
-    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let raft = &context.raft;
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     check_member(&metrics, id, peer, voter, is_there)?;
@@ -224,7 +220,7 @@ pub(crate) async fn set_member(
     wait_for_catch_up(context, id).await?;
     let mut new_voters = voters(&leader_metrics(raft)?);
     new_voters.insert(id);
-    wait_for_quorum(raft, &new_voters, election_timeout).await?;
+    wait_for_quorum(context, &new_voters).await?;
     tracing::info!(target: "aspen::raft::members", "Making node {id} a voter");
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
@@ -269,10 +265,10 @@ pub(crate) fn check_member(
 
 /// Waits until the learner is reachable and has caught up, but at most for `CATCH_UP_TIME`.
 async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
-    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let raft = &context.raft;
     let began = Instant::now();
     loop {
-        let Some(mut why) = why_unavailable(&leader_metrics(raft)?, id, election_timeout) else {
+        let Some(mut why) = why_unavailable(context, &leader_metrics(raft)?, id) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
@@ -291,7 +287,7 @@ async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
 /// Removes node `id`. If `id` is this leader, it only hands leadership over and returns
 /// `NotLeader`. The caller then repeats the command on the new leader.
 pub(crate) async fn remove_member(context: &Context, id: u64) -> Result<(), Refusal> {
-    let (raft, election_timeout) = (&context.raft, context.election_timeout);
+    let raft = &context.raft;
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     require_member(&metrics, id)?;
@@ -303,7 +299,7 @@ pub(crate) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
     if new_voters.is_empty() {
         return Err(Refusal::Refused(format!("node {id} is the last voter")));
     }
-    wait_for_quorum(raft, &new_voters, election_timeout).await?;
+    wait_for_quorum(context, &new_voters).await?;
     if id == metrics.id {
         leadership_transfer::transfer(context, None).await?;
         return Err(Refusal::NotLeader);

@@ -81,6 +81,12 @@ struct Pending {
     sent: Instant,
 }
 
+impl Pending {
+    fn has_entries(&self) -> bool {
+        self.last != self.prev
+    }
+}
+
 /// The leader's end.
 struct AppendSender<S> {
     peers: Peers,
@@ -191,6 +197,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         if self.pending.is_empty() {
             self.last_progress = sent;
         }
+        if last.is_some() {
+            let latency = self.peers.append_latency();
+            latency.record_request(self.link.id(), sent);
+        }
         self.pending_bytes += message.len();
         self.pending.push_back(Pending {
             vote: append.vote,
@@ -221,6 +231,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         self.pending_bytes -= pending.bytes;
         self.last_progress = Instant::now();
         let id = self.link.id();
+        if pending.has_entries() {
+            let more_are_pending = self.pending.iter().any(Pending::has_entries);
+            let latency = self.peers.append_latency();
+            latency.record_response(id, pending.sent, more_are_pending);
+        }
         Ok(Some(match answer {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {
@@ -290,7 +305,6 @@ pub(crate) fn receive(
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let refusal_reason = Arc::new(Mutex::new(None));
     let refusal_slot = Arc::clone(&refusal_reason);
-    let answer_gate = Arc::clone(gate);
     let (owned_raft, local, gate) = (raft.clone(), Arc::clone(local), Arc::clone(gate));
     let appends = stream::unfold(messages, move |mut messages| {
         let (raft, local, gate) = (owned_raft.clone(), Arc::clone(&local), Arc::clone(&gate));
@@ -319,15 +333,7 @@ pub(crate) fn receive(
             }
         }
     });
-    let answers = raft.stream_append(appends).then(move |result| {
-        let gate = Arc::clone(&answer_gate);
-        async move {
-            // openraft answers a heartbeat without the disk. The leader would take a member that
-            // stores nothing for available, and allow another one to restart.
-            gate.until_log_responds().await;
-            encode_answer(result)
-        }
-    });
+    let answers = raft.stream_append(appends).map(encode_answer);
     let refusal = stream::poll_fn(move |_| {
         let why = refusal_reason.lock().take();
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))

@@ -20,6 +20,7 @@ use super::heartbeat_link::HeartbeatLink;
 use super::message_checks::adoptable_vote;
 use super::{Link, PeerError, Peers, append, rpc_error, snapshot};
 use crate::format::wire::peer::{Answer, Call, Candidacy, Transferred};
+use crate::raft::disk::vote_durability::Votes;
 use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::{RaftSnapshot, SnapshotData};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
@@ -31,10 +32,14 @@ const NO_ROOM_PAUSE: Duration = Duration::from_secs(10);
 /// The minimum timeout for connecting to a peer. A heartbeat's own timeout may be too short for that.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
+/// How long a candidate waits for a vote, which the voter must sync first. The wait delays no later election.
+const VOTE_TIME: Duration = Duration::from_secs(30);
+
 /// Creates openraft's clients for peers.
 pub(crate) struct Network {
     pub(crate) peers: Peers,
     pub(crate) snapshot_files: Arc<SnapshotFiles>,
+    pub(crate) votes: Votes,
 }
 
 /// One of openraft's clients for a peer.
@@ -43,6 +48,7 @@ pub(crate) struct Peer {
     address: String,
     peers: Peers,
     snapshot_files: Arc<SnapshotFiles>,
+    votes: Votes,
     /// Set in the client that sends heartbeats.
     heartbeat_link: Option<HeartbeatLink>,
 }
@@ -56,6 +62,7 @@ impl RaftNetworkFactory<Types> for Network {
             address: node.addr.clone(),
             peers: self.peers.clone(),
             snapshot_files: Arc::clone(&self.snapshot_files),
+            votes: self.votes.clone(),
             heartbeat_link: None,
         }
     }
@@ -79,6 +86,7 @@ impl Peer {
         request: VoteRequest<Types>,
         option: &RPCOption,
         kind: impl FnOnce(Candidacy) -> Call,
+        time_limit: Duration,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let candidacy = Candidacy {
             vote: to_vote(&request.vote),
@@ -86,7 +94,7 @@ impl Peer {
             transfer: request.leadership_transfer_from.is_some(),
         };
         let link = self.link(option).await?;
-        let answer = link.call(&kind(candidacy), option.soft_ttl()).await;
+        let answer = link.call(&kind(candidacy), time_limit).await;
         match answer.map_err(rpc_error)? {
             Answer::Voted {
                 vote,
@@ -163,7 +171,8 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(request, &option, Call::Vote).await
+        self.request_vote(request, &option, Call::Vote, VOTE_TIME)
+            .await
     }
 
     async fn pre_vote(
@@ -171,7 +180,13 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(request, &option, Call::PreVote).await
+        let round_trip = option.soft_ttl();
+        if self.votes.is_in_flight(round_trip) {
+            let error = NetworkError::from_string("the last election is not decided yet");
+            return Err(RPCError::Network(error));
+        }
+        self.request_vote(request, &option, Call::PreVote, round_trip)
+            .await
     }
 
     /// Ignores `_snapshot`, and sends a new copy of the state machine. That copy is at least as

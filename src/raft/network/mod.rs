@@ -31,6 +31,7 @@
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
+mod append_latency;
 pub(crate) mod factory;
 pub(super) mod grpc;
 pub(super) mod handshake;
@@ -67,8 +68,8 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// How long connecting and the handshake may take.
 pub(super) const CONNECT_TIME: Duration = Duration::from_secs(2);
 
-/// How long an append may wait for its answer while no data flows: a few fsyncs of a busy disk.
-const APPEND_TIME: Duration = Duration::from_secs(5);
+/// How long an append may wait for its answer while no data flows: three syncs of a very slow disk.
+const APPEND_TIME: Duration = Duration::from_secs(10);
 
 /// Whether `members` contains a node other than `id`.
 pub(super) fn has_others<'a>(members: impl IntoIterator<Item = &'a u64>, id: u64) -> bool {

@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
+use super::append_latency::AppendLatency;
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::peer_error::{PeerError, encode_for};
@@ -142,6 +143,7 @@ struct PeerConnections {
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
     traffic: Traffic,
+    append_latency: AppendLatency,
     /// The followers whose loss of acknowledged entries has been reported.
     lost_entries: Mutex<BTreeSet<u64>>,
     /// The last entry that each follower has acknowledged, and this node's vote at that time.
@@ -174,6 +176,7 @@ impl Peers {
             slots: Mutex::default(),
             reachability: Reachability::default(),
             traffic: Traffic::default(),
+            append_latency: AppendLatency::default(),
             lost_entries: Mutex::default(),
             acknowledged: Mutex::default(),
             replication_stall: Mutex::default(),
@@ -186,6 +189,10 @@ impl Peers {
 
     pub(crate) fn traffic(&self) -> &Traffic {
         &self.0.traffic
+    }
+
+    pub(crate) fn append_latency(&self) -> &AppendLatency {
+        &self.0.append_latency
     }
 
     /// Why this node's entries cannot reach a quorum, if `tasks::replication_stall` has found that.

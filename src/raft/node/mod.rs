@@ -145,6 +145,7 @@ impl Node {
         let listener = server::listen(peers.local(), &options).await?;
         let startup = Startup {
             network: Network {
+                votes: votes.clone(),
                 peers: peers.clone(),
                 snapshot_files: Arc::clone(&files),
             },
@@ -182,7 +183,7 @@ impl Node {
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let lag = OwnLag::default();
         Ok(Self(Arc::new(RunningNode {
-            stall_monitor: disk_stall::watch(&context, vote_lease, votes),
+            stall_monitor: disk_stall::watch(&context, vote_lease),
             change_reporter: report_cluster_changes::start(&context),
             maintenance_tasks: start_maintenance(&service, &options, &lag, Arc::clone(&offered)),
             offered,

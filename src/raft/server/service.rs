@@ -40,6 +40,7 @@ use crate::raft::store::outgoing_snapshots::SnapshotFiles;
 use crate::raft::store::state_machine::Raft;
 use crate::raft::tasks::compare_settings::SettingsComparison;
 use crate::raft::tasks::periodic_comparison::ComparisonState;
+use crate::raft::timing::PRE_VOTE_TIME;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::telemetry::counters;
 
@@ -262,7 +263,13 @@ impl Service {
             }
             Call::PreVote(candidacy) => {
                 let asked = self.vote_request(&candidacy, from)?;
-                Ok(voted(&self.raft.pre_vote(asked).await.map_err(stopped)?))
+                let mut response = self.raft.pre_vote(asked).await.map_err(stopped)?;
+                // Checked afterwards, because the request may have waited behind a vote.
+                let round_trip = PRE_VOTE_TIME.of(self.leader.context.election_timeout);
+                if self.votes.is_in_flight(round_trip) {
+                    response.vote_granted = false;
+                }
+                Ok(voted(&response))
             }
             Call::Transfer {
                 from: leader,

@@ -4,11 +4,13 @@
 //!
 //! The third is `save_vote`. openraft blocks during this call, and its documentation requires
 //! the vote to be durable afterwards. If the call waited for a hung disk, the node could neither
-//! learn of a new leader nor report its own state. So there are two cases:
+//! learn of a new leader nor report its own state. So there are three cases:
 //!
 //! - A vote for this node itself counts at once. `save_vote` waits until it is durable.
 //! - A vote for another node counts only when that node receives the answer. `save_vote` returns at
 //!   once, and all answers to other nodes wait until the vote is durable ([`Votes`]).
+//! - openraft saves a vote again to mark that its candidate has won. Raft's safety does not depend on that
+//!   mark, so nothing waits for it: the winner's first heartbeats would come a whole sync late.
 //!
 //! When `save_vote` returns, openraft assumes that all earlier writes are durable, too. The log is
 //! written in order, so this is true before any answer is sent.
@@ -27,7 +29,7 @@ use tokio::sync::{oneshot, watch};
 use super::purge_floor::PurgeFloor;
 use super::read_ahead;
 use super::speculative_apply::Speculator;
-use crate::format::entry::Entry;
+use crate::format::entry::{Entry, Vote};
 use crate::os::blocking_pool::blocking;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::types::{
@@ -208,6 +210,15 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = to_vote(vote);
+        let candidacy = Vote {
+            committed: false,
+            ..vote
+        };
+        if vote.committed && self.log.vote() == Some(candidacy) {
+            // After an error, the winner's first entry stops the node.
+            self.log.save_vote(vote, Box::new(drop));
+            return Ok(());
+        }
         let on_durable = self.votes.begin_save(vote.node_id != self.id);
         if vote.node_id == self.id {
             self.durably(|log, done| log.save_vote(vote, done)).await?;
@@ -307,7 +318,6 @@ mod tests {
     use redb::backends::FileBackend;
 
     use super::*;
-    use crate::format::entry::Vote;
     use crate::storage::log::{Disk, DiskFile, ManualWriter};
 
     /// A disk that hangs until `answer` is called.

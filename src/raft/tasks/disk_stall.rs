@@ -10,15 +10,17 @@
 //!   conditions hold: another voter could lead, and a majority of the voters can store writes
 //!   without the leader. The leader first asks the voters about their disks. So leadership does not
 //!   move back and forth when all disks are slow or full.
+//! - A stalled leader counts only voters whose recent syncs were fast (`append_latency`), because an
+//!   election on slow disks costs more than it gains. If its disk hangs for good, the writes end. Then
+//!   no voter has recent slow syncs any more, and the leader gives way after all.
 //! - While an operation hangs, the node does not stand for election: it could not make its own vote
 //!   durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. A wait
 //!   for space or for a lock has its own message (`disk::health`).
-//! - Two other problems are only reported: syncs that are too slow for an election
-//!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
-//!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need
-//!   seconds to read many keys that are not cached.
+//! - Slow reads are only reported. The node counts as not ready, but it keeps its leadership and still
+//!   accepts writes. Slow reads do not prove a fault: even a healthy disk may need seconds to read many
+//!   keys that are not cached.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -26,15 +28,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join;
-use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::replication_stall::{self, ElectionHold};
 use crate::raft::context::Context;
-use crate::raft::disk::health::{DiskHealth, SlowDisk, Stall};
-use crate::raft::disk::vote_durability::Votes;
+use crate::raft::disk::health::{DiskHealth, SlowReads, Stall};
 use crate::raft::leader::leadership_transfer::{is_leader, transfer_time, try_transfer};
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::storage::Work;
@@ -83,16 +83,6 @@ impl ProgressTracker {
 struct Monitor {
     context: Context,
     vote_lease: VoteLease,
-    votes: Votes,
-}
-
-/// What one poll has found.
-#[derive(Clone, Copy, Default)]
-struct Observation {
-    /// Whether the log or the state machine has made no progress for the stall timeout.
-    hangs: bool,
-    /// Whether an operation hangs, or hung within the last [`RECOVERY_TIMEOUTS`] stall timeouts.
-    is_stalled: bool,
 }
 
 /// Two tasks: one observes a node's disk, the other acts on elections and leadership. The second
@@ -119,13 +109,12 @@ impl StallMonitor {
 
 /// Starts the monitor. The monitor also enables elections, but not before `vote_lease` has expired,
 /// and not while the cluster is being formed.
-pub(crate) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> StallMonitor {
+pub(crate) fn watch(context: &Context, vote_lease: VoteLease) -> StallMonitor {
     let monitor = Arc::new(Monitor {
         context: context.clone(),
         vote_lease,
-        votes,
     });
-    let (observed, observations) = watch::channel(Observation::default());
+    let (observed, observations) = watch::channel(false);
     let acting = join(
         Arc::clone(&monitor).act(observations),
         replication_stall::watch(context.clone()),
@@ -137,7 +126,8 @@ pub(crate) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> S
 }
 
 impl Monitor {
-    async fn observe(self: Arc<Self>, observed: watch::Sender<Observation>) {
+    /// After each poll, sends whether the log or the state machine hangs.
+    async fn observe(self: Arc<Self>, observed: watch::Sender<bool>) {
         let gate = &self.context.gate;
         let stall_timeout = self.context.election_timeout.max(MIN_STALL_TIMEOUT);
         let interval = stall_timeout / POLLS_PER_TIMEOUT;
@@ -164,7 +154,8 @@ impl Monitor {
             }
             let is_over =
                 last_hang.is_none_or(|last| now - last > RECOVERY_TIMEOUTS * stall_timeout);
-            let (health, slow) = (gate.health(), self.slow_disk(reads.waited));
+            let health = gate.health();
+            let slow = (reads.waited >= SLOW_READ).then_some(SlowReads(reads.waited));
             let stall = next_stall(
                 &health,
                 Stall {
@@ -175,7 +166,7 @@ impl Monitor {
                 is_over,
             );
             condition.health.update(|health| {
-                // A stall or a full disk explains slow votes and reads, and has its own message.
+                // A stall or a full disk explains slow reads, and has its own message.
                 if stall.is_none() && health.exhausted.is_none() {
                     health.slow = slow;
                 }
@@ -184,50 +175,40 @@ impl Monitor {
                 health.log_delayed = log.waited >= stall_timeout / 2;
                 health.hangs = hangs;
             });
-            let is_stalled = !is_over;
-            observed.send_replace(Observation { hangs, is_stalled });
+            observed.send_replace(hangs);
         }
     }
 
-    async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
+    async fn act(self: Arc<Self>, mut observations: watch::Receiver<bool>) {
         let context = &self.context;
         let earliest_election = self.vote_lease.earliest_election(context.election_timeout);
         let (condition, mut next_transfer) = (&context.condition, Instant::now());
         let mut election_hold = ElectionHold::default();
         while observations.changed().await.is_ok() {
-            let Observation { hangs, is_stalled } = *observations.borrow_and_update();
+            let hangs = *observations.borrow_and_update();
             let now = Instant::now();
             let must_not_campaign = election_hold.applies(context)
                 || earliest_election.is_some_and(|end| now < end)
                 || condition.run.forming_cluster.load(Ordering::Relaxed);
             let may_campaign = !hangs && !must_not_campaign;
             context.raft.runtime_config().elect(may_campaign);
-            if now >= next_transfer
-                && is_leader(&context.raft)
-                && (is_stalled
-                    || context.gate.health().full().is_some()
-                    || condition.damage.now().is_some())
-            {
-                let pause = match try_transfer(context).await {
-                    true => transfer_time(context.election_timeout),
-                    false => context.election_timeout,
-                };
-                next_transfer = now + pause;
+            if now < next_transfer || !is_leader(&context.raft) {
+                continue;
             }
+            let is_full = context.gate.health().full().is_some();
+            let has_begun = if is_full || condition.damage.now().is_some() {
+                try_transfer(context, |_| true).await
+            } else if hangs {
+                try_transfer(context, |id| !context.peers.append_latency().was_slow(id)).await
+            } else {
+                continue;
+            };
+            next_transfer = if has_begun {
+                now + transfer_time(context.election_timeout)
+            } else {
+                now + context.election_timeout
+            };
         }
-    }
-
-    /// Whether votes or reads are too slow.
-    fn slow_disk(&self, reads_waited: Duration) -> Option<SlowDisk> {
-        let leader = self
-            .context
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .current_leader;
-        let votes = self.votes.slow_sync_time(self.context.election_timeout);
-        let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
-        votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)))
     }
 }
 
