@@ -171,7 +171,21 @@ impl ClusterView {
 
     /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
     /// Fails if two final ids differ, or if writing to the Raft log fails.
-    pub(crate) async fn record_id(&self, cluster: &str, agreed: bool) -> Result<(), String> {
+    pub(crate) async fn record_id(
+        self: &Arc<Self>,
+        cluster: &str,
+        agreed: bool,
+    ) -> Result<(), String> {
+        let view = Arc::clone(self);
+        let cluster = cluster.to_owned();
+        // A separate task: a handshake may time out during a slow sync, and the next one must find the ID.
+        let recording = tokio::spawn(async move { view.write_id(&cluster, agreed).await });
+        recording
+            .await
+            .map_err(|_| format!("node {} is stopping", self.node))?
+    }
+
+    async fn write_id(&self, cluster: &str, agreed: bool) -> Result<(), String> {
         let _recording = self.recorder.recording.lock().await;
         {
             let state = self.state.read();
