@@ -17,9 +17,9 @@ use crate::storage::{Range, StateMachine as _};
 mod crashes;
 
 /// No test fills a write-ahead log of this length.
-const LARGE_THRESHOLD: u64 = 32 << 20;
+pub(super) const LARGE_THRESHOLD: u64 = 32 << 20;
 
-fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
+pub(super) fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
     create_empty(&path).unwrap();
@@ -27,7 +27,7 @@ fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
     (dir, store)
 }
 
-fn entry(index: u64, key: &str, value: &str) -> Entry {
+pub(super) fn entry(index: u64, key: &str, value: &str) -> Entry {
     let log_id = LogId::of(1, 1, index);
     let (key, value) = (key.to_owned(), value.to_owned());
     Entry {

@@ -1,7 +1,9 @@
-//! The warnings of routine checkpoints.
+//! Routine checkpoints, and their warnings.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::storage::StateMachine as _;
+use crate::storage::sqlite::tests::{LARGE_THRESHOLD, entry, fixture};
 use crate::telemetry::tests::text_of;
 
 /// How many warnings follow a checkpoint that left a log of `bytes`.
@@ -48,4 +50,20 @@ fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
     tool.execute_batch("CREATE TABLE _litestream_lock(id INTEGER)")
         .unwrap();
     assert_eq!([warnings(), warnings()], [1, 0]);
+}
+
+#[test]
+fn an_idle_checkpoint_does_not_block_writes_that_have_begun_again() {
+    let (_dir, store) = fixture(LARGE_THRESHOLD);
+    let database = &store.database;
+    let blocks_the_writer = |commits| {
+        let checkpointer = database.checkpointer.lock();
+        let priority = Priority::WhileIdle { commits };
+        let outcome = database.run_checkpoint(checkpointer.as_ref().unwrap(), TRUNCATE, priority);
+        outcome.unwrap().complete
+    };
+    let commits = database.wal_monitor.commits();
+    store.apply(&[entry(1, "key", "value")]).unwrap();
+    assert!(!blocks_the_writer(commits));
+    assert!(blocks_the_writer(database.wal_monitor.commits()));
 }
