@@ -1,6 +1,7 @@
 //! Nodes as processes that form a cluster, and the commands for it.
 
 mod aspenctl;
+mod departing_clients;
 mod emptied_founder;
 mod lagging_members;
 mod legacy_clusters;

@@ -34,6 +34,7 @@ use crate::format::entry::Vote;
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
 use crate::raft::RequestError;
+use crate::raft::leader::core_state;
 use crate::raft::network::{CONNECT_TIME, Link};
 use crate::raft::timing::{READERS_LEASE, REQUEST_TIME};
 use crate::raft::types::{to_log_id, to_vote};
@@ -156,7 +157,7 @@ impl LeaderClient {
     /// or has not heard from a majority for a while. Then only heartbeats can confirm the read.
     async fn leader_view(&self) -> Option<LeaderView> {
         let upto = self.confirm_by_heartbeats(ReadPolicy::LeaseRead.into());
-        let state = self.context.raft.with_raft_state(|state| {
+        let state = core_state::read(&self.context.raft, |state| {
             let members = state.membership_state.effective().membership();
             (
                 to_vote(state.vote_ref()),
@@ -227,8 +228,8 @@ fn ask_vote(link: Link) -> Option<VoteQuery> {
     let permit = link
         .vote_query_permit()
         .filter(|_| link.protocol() >= LAST_VOTE_PROTOCOL)?;
-    // A separate task, which continues when the read no longer needs the answer: a peer closes a
-    // connection on which many requests are cancelled.
+    // A separate task, which continues when the read no longer needs the answer: a peer before 0.9.0
+    // closes a connection on which many requests are cancelled.
     Some(tokio::spawn(async move {
         let answer = link.call(&Call::LastVote, REQUEST_TIME).await;
         drop(permit);

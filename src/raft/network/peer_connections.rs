@@ -466,6 +466,8 @@ impl Peers {
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
+            // h2 counts late responses to cancelled requests as errors, and would close the connection.
+            .max_local_error_reset_streams(None)
             .initial_stream_window_size(FLOW_WINDOW_BYTES)
             .initial_connection_window_size(FLOW_WINDOW_BYTES);
         let connected = http

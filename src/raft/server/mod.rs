@@ -167,6 +167,10 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         .initial_stream_window_size(FLOW_WINDOW_BYTES)
         .initial_connection_window_size(FLOW_WINDOW_BYTES)
         .max_concurrent_streams(MAX_STREAMS)
+        // A peer cancels a request whenever its client leaves. h2 would take many of those for an attack,
+        // and close the connection that all other clients share. Peers have passed the handshake.
+        .max_pending_accept_reset_streams(usize::MAX)
+        .max_local_error_reset_streams(None)
         .auto_date_header(false);
     let mut serving =
         pin!(http.serve_connection(TokioIo::new(LingeringClose::new(stream)), answer));

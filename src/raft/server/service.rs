@@ -29,6 +29,7 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::damage::actions::{forwarded_read, sound_copy};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
+use crate::raft::leader::core_state;
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{
     APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, SETTINGS, SNAPSHOT, TOKENS,
@@ -364,7 +365,7 @@ impl Service {
         &self,
         candidacy: &Candidacy,
     ) -> Result<Option<VoteOf<Types>>, Status> {
-        let own = self.raft.with_raft_state(|state| *state.vote_ref());
+        let own = core_state::read(&self.raft, |state| *state.vote_ref());
         let own = own.await.map_err(stopped)?;
         let is_term_before = own.leader_id.term.checked_add(1) == Some(candidacy.vote.term);
         Ok((own.committed && is_term_before).then_some(own))
