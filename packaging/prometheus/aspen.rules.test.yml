@@ -19,6 +19,7 @@ tests:
       - {series: 'aspen_raft_committed_index{job="aspen", instance="a:8080"}', values: '0+6000x500'}
       - {series: 'aspen_raft_applied_index{job="aspen", instance="a:8080"}', values: '0+6000x500'}
       - {series: 'aspen_raft_member_reachable{job="aspen", instance="a:8080", member="2"}', values: '1x500'}
+      - {series: 'aspen_raft_replication_stalled{job="aspen", instance="a:8080"}', values: '0x500'}
       - {series: 'aspen_members_differ{job="aspen", instance="a:8080"}', values: '0x500'}
       - {series: 'aspen_storage_damaged{job="aspen", instance="a:8080"}', values: '0x500'}
       - {series: 'aspen_last_scrub_timestamp_seconds{job="aspen", instance="a:8080"}', values: '0+60x500'}
@@ -86,6 +87,7 @@ tests:
       - {series: 'aspen_raft_committed_index{job="aspen", instance="a:8080"}', values: '20001x500'}
       - {series: 'aspen_raft_applied_index{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_raft_member_reachable{job="aspen", instance="a:8080", member="2"}', values: '0x500'}
+      - {series: 'aspen_raft_replication_stalled{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_members_differ{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_storage_damaged{job="aspen", instance="a:8080"}', values: '1x500'}
       - {series: 'aspen_storage_repairs_total{job="aspen", instance="a:8080"}', values: '0x10 1x490'}
@@ -123,6 +125,7 @@ tests:
           - {labels: '{alertname="AspenLeaderWithoutMajority"}', value: 1}
           - {labels: '{alertname="AspenLeaderChanges"}', value: 1}
           - {labels: '{alertname="AspenMemberUnreachable"}', value: 1}
+          - {labels: '{alertname="AspenReplicationStalled"}', value: 1}
           - {labels: '{alertname="AspenMemberBehind"}', value: 1}
           - {labels: '{alertname="AspenApplyBehind"}', value: 1}
           - {labels: '{alertname="AspenMembersDiffer"}', value: 1}

@@ -92,6 +92,15 @@ groups:
           summary: "Node {{ $labels.member }} does not answer the leader"
           description: "As the leader on {{ $labels.instance }} sees it. Look whether it runs and whether the two reach each other; until then one failure less is survived."
 
+      - alert: AspenReplicationStalled
+        expr: aspen_raft_replication_stalled{job="aspen"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Aspen on {{ $labels.instance }} cannot replicate"
+          description: "Its large packets do not reach the other members, so it cannot lead. Check the MTU and the firewalls between the nodes."
+
       - alert: AspenMemberBehind
         expr: aspen_raft_member_lag_entries{job="aspen"} > 10000
         for: 10m

@@ -6,7 +6,7 @@
 //! - Migrating: the node migrates its data, and does not serve yet.
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
 //!   write-ahead log is large, the state machine is damaged, members hold different data, or the
-//!   node is behind its cluster. The problem may resolve by itself.
+//!   node is behind its cluster or cannot replicate. The problem may resolve by itself.
 //! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
 //!   starting or stopping.
 //!
@@ -135,7 +135,7 @@ pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiE
             }
             Health {
                 migration,
-                ..serving(&status)
+                ..serving(&status, app.node()?.replication_stall())
             }
         }
         phase => not_serving(phase),
@@ -199,7 +199,7 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
             // Only a verbose answer needs the status.
             if verbose {
                 let (status, ready) = tokio::join!(app.status(), readiness(&node));
-                let (_, mut checks) = checks(&status?, Some(&ready));
+                let (_, mut checks) = checks(&status?, node.replication_stall(), Some(&ready));
                 checks.restart = restart;
                 (ready.is_ok() && may_be_ready, Some(checks))
             } else {
@@ -245,8 +245,8 @@ fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
 }
 
 /// The health of a serving node.
-fn serving(status: &RaftStatus) -> Health {
-    let (standing, checks) = checks(status, None);
+fn serving(status: &RaftStatus, replication_stall: Option<String>) -> Health {
+    let (standing, checks) = checks(status, replication_stall, None);
     Health {
         status: standing,
         storage: Some(status.backend),
@@ -258,7 +258,11 @@ fn serving(status: &RaftStatus) -> Health {
 
 /// The node's health, and the result of each check. The health is the worst result, without the
 /// check `raft`: that check is about the cluster, and is made only if `ready` is given.
-fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Standing, Checks) {
+fn checks(
+    status: &RaftStatus,
+    replication_stall: Option<String>,
+    ready: Option<&Result<(), RequestError>>,
+) -> (Standing, Checks) {
     use Standing::{Degraded, Healthy, Unhealthy};
     let storage = match (&status.failed, ready) {
         (Some(_), _) | (None, Some(Err(RequestError::Storage(_)))) => Unhealthy,
@@ -287,7 +291,8 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
     let damage = status.integrity.damage.as_ref().map(ToString::to_string);
     let data_problem = damage.or_else(|| status.difference.clone());
     let data = degraded_if(data_problem.is_some());
-    let replication = degraded_if(status.behind.is_some());
+    let replication_problem = replication_stall.or_else(|| status.behind.clone());
+    let replication = degraded_if(replication_problem.is_some());
     let wal_standing = wal.map_or(Healthy, |(wal, _)| wal);
     let removed = || "this node was removed from its cluster; stop it, or add it again".to_owned();
     let excluded = (status.membership == "removed").then(removed);
@@ -315,7 +320,7 @@ fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Sta
         lock: Some(lock.check(status.locked.clone())),
         disk: Some(disk.check(disk_problem)),
         data: Some(data.check(data_problem)),
-        replication: Some(replication.check(status.behind.clone())),
+        replication: Some(replication.check(replication_problem)),
     };
     (worst, checks)
 }
@@ -378,7 +383,7 @@ mod tests {
 
     #[test]
     fn a_healthy_node_says_what_the_guide_shows_to_the_letter() {
-        let text = String::from_utf8(build_answer::encode(&serving(&status()))).unwrap();
+        let text = String::from_utf8(build_answer::encode(&serving(&status(), None))).unwrap();
         assert_eq!(
             text,
             r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#
@@ -396,7 +401,7 @@ mod tests {
         ] {
             let mut status = status();
             status.sizes.wal = Some(bytes);
-            let rendered = json(&serving(&status));
+            let rendered = json(&serving(&status, None));
             assert_eq!(rendered["status"], expected, "{bytes}");
             if expected != "healthy" {
                 assert_eq!(rendered["checks"]["wal"]["status"], expected);
@@ -440,7 +445,7 @@ mod tests {
             (behind, "degraded", "replication"),
             (failed, "unhealthy", "storage"),
         ] {
-            let rendered = json(&serving(&status));
+            let rendered = json(&serving(&status, None));
             assert_eq!(rendered["status"], expected, "{rendered}");
             assert_eq!(rendered["checks"][check]["status"], expected, "{rendered}");
             assert_eq!(rendered["storage"], "sqlite");
@@ -457,12 +462,20 @@ mod tests {
             (Err(RequestError::Timeout), "degraded", "raft"),
             (Err(storage), "unhealthy", "storage"),
         ] {
-            let (standing, checks) = checks(&status(), Some(&ready));
+            let (standing, checks) = checks(&status(), None, Some(&ready));
             let rendered = serde_json::to_value(&checks).unwrap();
             assert_eq!(rendered[check]["status"], expected, "{rendered}");
             assert_eq!(standing == Standing::Healthy, check == "raft");
         }
-        assert_eq!(json(&serving(&status()))["status"], "healthy");
+        assert_eq!(json(&serving(&status(), None))["status"], "healthy");
+    }
+
+    #[test]
+    fn a_node_that_cannot_replicate_is_degraded() {
+        let reason = "node 1 cannot replicate";
+        let rendered = json(&serving(&status(), Some(reason.to_owned())));
+        assert_eq!(rendered["status"], "degraded");
+        assert_eq!(rendered["checks"]["replication"]["message"], reason);
     }
 
     #[test]
@@ -488,7 +501,7 @@ mod tests {
             last_applied: None,
             ..status()
         };
-        let rendered = json(&serving(&status));
+        let rendered = json(&serving(&status, None));
         assert_eq!(rendered["last_applied"], serde_json::Value::Null);
         assert!(rendered.get("last_applied").is_some());
     }

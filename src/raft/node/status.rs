@@ -184,6 +184,11 @@ impl Node {
         members
     }
 
+    /// Why this node's entries cannot reach a quorum, if it has found that as the leader.
+    pub(crate) fn replication_stall(&self) -> Option<String> {
+        self.0.context.peers.replication_stall()
+    }
+
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> RaftStatus {

@@ -58,6 +58,12 @@ pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry 
         ];
         aspen.register("node", "The node ID and the cluster ID", Info::new(ids));
         raft(aspen.sub_registry_with_prefix("raft"), status);
+        let is_stalled = app
+            .node()
+            .is_ok_and(|node| node.replication_stall().is_some());
+        let help = "Whether this node has found that its entries cannot reach a quorum";
+        let stalled = ConstGauge::new(u64::from(is_stalled));
+        aspen.register("raft_replication_stalled", help, stalled);
         storage(aspen, status);
     }
     if let Ok(node) = app.node() {
