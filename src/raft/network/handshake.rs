@@ -45,8 +45,8 @@ const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     /// The connection could not be opened.
-    #[error("there is no connection")]
-    Connect(#[source] io::Error),
+    #[error(transparent)]
+    Connect(io::Error),
     /// The connection broke, or the other end does not speak this protocol.
     #[error("the handshake broke off")]
     Io(#[from] io::Error),
