@@ -15,7 +15,7 @@ use turmoil::net::TcpStream;
 use crate::machine::address;
 
 /// Connections take turns on a link, with so many bytes each.
-const PACKET_BYTES: usize = 8 << 10;
+const PACKET_BYTES: usize = 1500;
 
 /// A larger write needs a full-size packet.
 const SMALL_PACKET_BYTES: usize = 1400;

@@ -5,7 +5,6 @@ use std::error::Error;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
@@ -22,11 +21,6 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The flow-control window of HTTP/2, per stream and per connection.
 pub(crate) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
 
-/// A keep-alive ping is sent when nothing has arrived on a connection for this long.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// A connection is closed if a ping gets no answer in this time.
-pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(4);
-
 /// Requests with one answer.
 pub(crate) const CALL: &str = "/aspen.Peer/Call";
 /// The stream of appends.
@@ -42,6 +36,8 @@ pub(crate) const READ: &str = "/aspen.Peer/Read";
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
 /// The question for the fingerprints of a member's tokens: the key for them, with one answer.
 pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
+/// The stream of empty messages with which both ends report that data arrives: see `keep_alive`.
+pub(crate) const RECEIPTS: &str = "/aspen.Peer/Receipts";
 
 /// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]

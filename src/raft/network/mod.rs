@@ -24,10 +24,11 @@
 //!
 //! - A connection breaks anywhere: openraft sends appends and vote requests again, and a snapshot
 //!   resumes where it stopped. Forwarded writes that were under way are unconfirmed.
-//! - A peer is stopped without closing its connections: pings detect it.
+//! - A peer is stopped without closing its connections: [`keep_alive`] detects it.
 //! - A link is slow: timeouts wait for a large message ([`traffic`]), and heartbeats overtake it
 //!   ([`heartbeat_link`]).
-//! - A link drops only large packets: pings close the shared connection, and a [`probe`] finds the cause.
+//! - A link drops only large packets: the shared connection falls silent and is closed, and a [`probe`] finds
+//!   the cause.
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
@@ -37,6 +38,7 @@ pub(super) mod grpc;
 pub(super) mod handshake;
 mod heartbeat_link;
 mod initial_members;
+pub(super) mod keep_alive;
 mod local_node;
 pub(super) mod message_checks;
 mod peer_connections;

@@ -19,8 +19,9 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
 use super::append_latency::AppendLatency;
-use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
+use super::grpc::{self, FLOW_WINDOW_BYTES, Http2};
 use super::handshake::{self, HandshakeError, HandshakeResult};
+use super::keep_alive::{self, PING_INTERVAL, PING_TIMEOUT, Receipts};
 use super::peer_error::{PeerError, encode_for};
 use super::reachability::{Reachability, peer_name};
 use super::traffic::Traffic;
@@ -51,6 +52,8 @@ pub(crate) struct Link {
     /// One permit for each pending vote query.
     vote_queries: Arc<Semaphore>,
     traffic: Traffic,
+    /// The exchange of receipts ends when the last clone is dropped.
+    _in_use: watch::Receiver<()>,
 }
 
 impl Link {
@@ -165,6 +168,14 @@ pub(super) struct OpenConnection {
     link: Link,
     /// Set when no further requests may be sent on it.
     closed: Arc<AtomicBool>,
+}
+
+/// A connection after its handshake.
+struct Established {
+    stream: Box<dyn Connection>,
+    certificates: Option<PeerCertificates>,
+    receipts: Receipts,
+    agreed: HandshakeResult,
 }
 
 impl Peers {
@@ -348,10 +359,10 @@ impl Peers {
         id: u64,
         purpose: Purpose,
     ) -> Result<Process, HandshakeError> {
-        let (_, _, agreed) = self
+        let established = self
             .connect_and_handshake(id, &self.address(id, ""), purpose)
             .await?;
-        Ok(agreed.process)
+        Ok(established.agreed.process)
     }
 
     /// Asks which process of node `id` listens at `address`. Neither node records anything.
@@ -362,7 +373,7 @@ impl Peers {
     ) -> Result<HandshakeResult, HandshakeError> {
         let asked = self.connect_and_handshake(id, address, Purpose::Identify);
         let asked = timeout(CONNECT_TIME, asked).await;
-        Ok(asked.map_err(|_| timed_out())??.2)
+        Ok(asked.map_err(|_| timed_out())??.agreed)
     }
 
     async fn connect_and_handshake(
@@ -370,20 +381,19 @@ impl Peers {
         id: u64,
         address: &str,
         purpose: Purpose,
-    ) -> Result<
-        (
-            Box<dyn Connection>,
-            Option<PeerCertificates>,
-            HandshakeResult,
-        ),
-        HandshakeError,
-    > {
+    ) -> Result<Established, HandshakeError> {
         let local = self.local();
         let connecting = async {
             let stream = handshake::connect(local, address).await?;
+            let (stream, receipts) = keep_alive::monitor(stream);
             let (mut stream, certificates) = local.connector.connect_tls(stream, id).await?;
             let agreed = handshake::ask(&mut stream, local, id, purpose).await?;
-            Ok((stream, certificates, agreed))
+            Ok(Established {
+                stream,
+                certificates,
+                receipts,
+                agreed,
+            })
         };
         connecting
             .await
@@ -457,7 +467,12 @@ impl Peers {
         id: u64,
         address: &str,
     ) -> Result<OpenConnection, HandshakeError> {
-        let (stream, certificates, agreed) = self
+        let Established {
+            stream,
+            certificates,
+            receipts,
+            agreed,
+        } = self
             .connect_and_handshake(id, address, Purpose::Requests)
             .await?;
         let (cut, is_cut) = watch::channel(false);
@@ -490,14 +505,18 @@ impl Peers {
                 }
             }
         });
+        let http = Http2(sender);
+        let (users, in_use) = watch::channel(());
+        tokio::spawn(receipts.exchange(http.clone(), self.traffic().clone(), users));
         Ok(OpenConnection {
             address: address.to_owned(),
             link: Link {
                 id,
-                http: Http2(sender),
+                http,
                 protocol: agreed.protocol,
                 vote_queries: Arc::new(Semaphore::new(MAX_VOTE_QUERIES)),
                 traffic: self.traffic().clone(),
+                _in_use: in_use,
             },
             closed,
         })

@@ -1,16 +1,21 @@
 //! Tests whether full-size packets reach a peer.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::stream;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::grpc::{PING_TIMEOUT, SETTINGS};
+use super::grpc::SETTINGS;
 use super::{CONNECT_TIME, PeerError, Peers};
 use crate::format::wire::peer::{Answer, Call};
 
 /// More than a jumbo frame, and less than a second on the slowest supported link.
 const PADDING_BYTES: usize = 10_000;
+
+/// How long the padding may take. All voters are probed at once, and may share that link.
+const PADDING_TIME: Duration = Duration::from_secs(4);
 
 /// What a probe has found out about a peer that answers small messages.
 pub(crate) struct Probed {
@@ -31,7 +36,7 @@ pub(crate) async fn probe(peers: &Peers, id: u64) -> Option<Probed> {
         return None;
     };
     let padding = stream::iter([Bytes::from(vec![0; PADDING_BYTES])]);
-    let gets_large_packets = match link.stream(SETTINGS, padding, PING_TIMEOUT).await {
+    let gets_large_packets = match link.stream(SETTINGS, padding, PADDING_TIME).await {
         Ok(_) => true,
         // A node without an API has no settings, but it has read the message.
         Err(PeerError::Interrupted { source, .. }) => source.code() == Code::Unimplemented,

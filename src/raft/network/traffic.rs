@@ -1,7 +1,7 @@
 //! Timeouts for large messages, which run only while no data flows between this node and its peers.
 //!
-//! One clock serves all peers, because a write waits for transfers on several connections. The keep-alive
-//! pings close a dead connection, however busy the others are.
+//! One clock serves all peers, because a write waits for transfers on several connections. `keep_alive`
+//! closes a dead connection, however busy the others are.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,18 +12,22 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::transport::tcp::Connection;
+use crate::raft::member_count_limits::MAX_VOTERS;
 
 /// A read or write of this size is part of a transfer. Heartbeats and pings are smaller, and a full packet
 /// is larger.
-const DATA_BYTES: usize = 1000;
+pub(super) const DATA_BYTES: usize = 1000;
 
-/// 128 kbit/s. On a slower link, pings wait too long behind the data.
+/// The slowest supported link of a node: 128 kbit/s.
 const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// How often a write may cross the leader's link: once when it is forwarded, and once for each other voter.
+const MAX_COPIES: u64 = MAX_VOTERS as u64;
 
 /// The most time that a message of so many `bytes` gets beyond its usual timeout, so that unrelated traffic
 /// cannot prolong a wait for ever. It is zero for a small message.
 pub(crate) fn longest_transfer(bytes: usize) -> Duration {
-    Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND)
+    Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND * MAX_COPIES)
 }
 
 /// When data last flowed; a cheap handle.
@@ -33,13 +37,17 @@ pub(crate) struct Traffic(Arc<Mutex<Option<Instant>>>);
 impl Traffic {
     /// Counts what `stream` reads and writes.
     pub(crate) fn observe<S: Connection>(&self, stream: S) -> impl Connection + use<S> {
-        let last_data = Arc::clone(&self.0);
+        let traffic = self.clone();
         let record = move |bytes: &[u8]| {
             if bytes.len() >= DATA_BYTES {
-                *last_data.lock() = Some(Instant::now());
+                traffic.record_data();
             }
         };
         InspectReader::new(InspectWriter::new(stream, record.clone()), record)
+    }
+
+    pub(super) fn record_data(&self) {
+        *self.0.lock() = Some(Instant::now());
     }
 
     /// When to give up on a message of so many `bytes`, unless more data flows until then.
@@ -85,7 +93,7 @@ mod tests {
             (8 << 20, 1400, 25),
             (8 << 20, 50, 5),
             (100, 1400, 5),
-            (160 << 10, 1400, 15),
+            (32 << 10, 1400, 15),
         ] {
             let traffic = Traffic::default();
             let (stream, _peer) = tokio::io::duplex(1 << 20);

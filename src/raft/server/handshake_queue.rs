@@ -19,6 +19,7 @@ use super::{Service, accept_handshake};
 use crate::format::wire::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
+use crate::raft::network::keep_alive::{self, Receipts};
 use crate::raft::network::transport::tcp::Connection;
 use crate::raft::network::transport::tls::PeerCertificates;
 use crate::telemetry::{Chain, events};
@@ -33,6 +34,7 @@ pub(super) struct IdentifiedPeer {
     pub(super) process: Process,
     pub(super) stream: Box<dyn Connection>,
     pub(super) certificates: Option<PeerCertificates>,
+    pub(super) receipts: Receipts,
 }
 
 /// A handshake that is under way.
@@ -129,6 +131,7 @@ async fn run_handshake(
     let (local, deadline) = (service.local(), Instant::now() + CONNECT_TIME);
     let network = origin(from).to_string();
     let timed_out = || HandshakeError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
+    let (stream, receipts) = keep_alive::monitor(stream);
     let accepted = match timeout_at(deadline, local.connector.accept(stream)).await {
         Ok(accepted) => accepted.map_err(HandshakeError::from),
         Err(_) => Err(timed_out()),
@@ -160,6 +163,7 @@ async fn run_handshake(
                 process,
                 stream,
                 certificates,
+                receipts,
             })
         }
         // The peer only asked for this node's identity.

@@ -25,7 +25,8 @@ use tokio::task::JoinSet;
 
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
 pub(super) use self::service::Service;
-use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
+use super::network::grpc::FLOW_WINDOW_BYTES;
+use super::network::keep_alive::{PING_INTERVAL, PING_TIMEOUT};
 use super::network::transport::tcp::Listener;
 use super::network::{LocalNode, has_others};
 use super::{Options, StartError};
@@ -158,8 +159,9 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         closing.send_replace(true);
     };
     let stream = service.peers.traffic().observe(peer.stream);
-    let answer =
-        service_fn(move |request| Arc::clone(&service).answer(from, is_closing.clone(), request));
+    let answer = service_fn(move |request| {
+        Arc::clone(&service).answer(from, is_closing.clone(), peer.receipts.clone(), request)
+    });
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .keep_alive_interval(PING_INTERVAL)

@@ -32,8 +32,9 @@ use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::core_state;
 use crate::raft::leader::vote_lease::VoteLease;
 use crate::raft::network::grpc::{
-    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, SETTINGS, SNAPSHOT, TOKENS,
+    APPEND, BytesCodec, CALL, COPY, MAX_MESSAGE_BYTES, READ, RECEIPTS, SETTINGS, SNAPSHOT, TOKENS,
 };
+use crate::raft::network::keep_alive::Receipts;
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::{self, Receiver};
 use crate::raft::network::{LocalNode, Peers, append};
@@ -71,6 +72,7 @@ struct Rpc {
     from: u64,
     /// Turns true when this node begins to close the connection.
     closing: watch::Receiver<bool>,
+    receipts: Receipts,
     path: String,
 }
 
@@ -85,6 +87,7 @@ impl StreamingService<Bytes> for Rpc {
     fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
         let (service, from) = (Arc::clone(&self.service), self.from);
         let mut closing = self.closing.clone();
+        let receipts = self.receipts.clone();
         let path = std::mem::take(&mut self.path);
         Box::pin(async move {
             let messages = request.into_inner();
@@ -96,6 +99,10 @@ impl StreamingService<Bytes> for Rpc {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
+                RECEIPTS => {
+                    let receipts = receipts.respond(messages, service.peers.traffic().clone());
+                    return Ok(tonic::Response::new(receipts.take_until(closing).boxed()));
+                }
                 APPEND => {
                     let gate = &service.leader.context.gate;
                     append::receive(&service.raft, service.local(), gate, from, messages)
@@ -160,6 +167,7 @@ impl Service {
         self: Arc<Self>,
         from: u64,
         closing: watch::Receiver<bool>,
+        receipts: Receipts,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {
         let path = request.uri().path().to_owned();
@@ -167,6 +175,7 @@ impl Service {
             service: self,
             from,
             closing,
+            receipts,
             path,
         };
         let mut grpc = tonic::server::Grpc::new(BytesCodec)

@@ -5,7 +5,7 @@
 //!
 //! 1. Entries wait, and none is committed, although a quorum answers heartbeats.
 //! 2. Meanwhile, so many shared connections have broken that the rest is no quorum. A connection breaks
-//!    when its keep-alive ping is stuck behind a lost packet. Pings pass a slow link, and need no disk.
+//!    when all its bytes are stuck behind a lost packet, but not for a slow link or disk (`keep_alive`).
 //! 3. On new connections, small messages arrive, but large ones reach no quorum.
 //!
 //! The leader then gives way under the same conditions as for a stalled disk. Its successor lacks the

@@ -155,9 +155,8 @@ impl Transport for Tcp {
     }
 }
 
-/// How much data may wait unsent in the kernel. Its default is megabytes: on a slow link, a ping would time
-/// out behind them, and the node could not see that data flows. Data in flight does not count, so this does
-/// not limit a fast link.
+/// How much data may wait unsent in the kernel. Its default is megabytes: on a slow link, small requests would
+/// time out behind them. Data in flight does not count, so this does not limit a fast link.
 const MAX_UNSENT_BYTES: u32 = 32 << 10;
 
 fn configure(stream: TcpStream) -> io::Result<Box<dyn Connection>> {
