@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::internal::connection::{Connection, PAUSE};
+use crate::internal::connection::Connection;
 use crate::internal::request::{HttpRequest, encoded};
+use crate::internal::retry::PAUSE;
 use crate::list::Pair;
 use crate::{Batch, ClientBuilder, Entry, Error, ErrorKind};
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::internal::connection::{Outage, PAUSE};
+use crate::internal::connection::Outage;
+use crate::internal::retry::PAUSE;
 use crate::{Change, Client, Error, ErrorKind, Watch};
 
 /// The keys with a prefix at one moment, so never with half a batch. Cloning is cheap.

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::internal::connection::{Outage, PAUSE, Retries};
-use crate::internal::request::{HttpRequest, encoded};
+use crate::internal::connection::{Outage, Retries};
+use crate::internal::request::{HttpRequest, WATCH_PATH, encoded};
+use crate::internal::retry::PAUSE;
 use crate::{Client, Error, ErrorKind};
-
-pub(crate) const PATH: &str = "/api/watch";
 
 /// How long a poll waits: less than the silence after which the client asks another node. The example
 /// for nginx recognizes polls by this number.
@@ -85,7 +84,7 @@ impl Watch {
     pub(crate) fn new(client: &Client, filter: &str, text: &str) -> Self {
         Self {
             client: client.clone(),
-            target: format!("{PATH}?{filter}={}", encoded(text)),
+            target: format!("{WATCH_PATH}?{filter}={}", encoded(text)),
             fetched: 0,
             pending: VecDeque::new(),
             has_failed: false,

@@ -18,15 +18,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::cause::{Cause, Doubt};
-use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, Wait};
-use super::retry::{self, Decision, Failure, Policy};
+use super::request::{Answer, BRIEF_TIMEOUT, HttpRequest, Sender, WATCH_PATH, Wait};
+use super::retry::{self, Decision, Failure, PAUSE, Policy};
 use super::roster::Roster;
-use crate::{Error, ErrorKind, watch};
+use crate::{Error, ErrorKind};
 
 /// How long a request is repeated by default: enough for several elections.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause before all nodes are asked again.
-pub(crate) const PAUSE: Duration = Duration::from_millis(250);
 /// A larger write takes more than a second on a link of 2 Mbit/s.
 const LARGE_WRITE_BYTES: usize = 256 << 10;
 /// A node's limit for the head of a request. A far longer URL cannot even be sent.
@@ -217,7 +215,7 @@ impl<'a> Call<'a> {
     }
 
     fn is_watch(&self) -> bool {
-        self.request.target.starts_with(watch::PATH)
+        self.request.target.starts_with(WATCH_PATH)
     }
 
     fn prepare(&mut self) -> Result<(), Error> {

@@ -7,7 +7,7 @@ mod dial;
 mod liveness;
 mod names;
 pub mod request;
-mod retry;
+pub(crate) mod retry;
 mod roster;
 pub mod tls;
 pub mod token;

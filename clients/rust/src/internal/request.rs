@@ -35,6 +35,7 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The path prefix of keys and their values. [`MAX_ANSWER_BYTES`] does not apply to a successful
 /// answer for such a path, because legacy data has values of any length.
 const KV_PATH: &str = "/api/";
+pub(crate) const WATCH_PATH: &str = "/api/watch";
 /// So many threads can share a client without opening a connection for each request.
 const MAX_IDLE_CONNECTIONS: usize = 64;
 

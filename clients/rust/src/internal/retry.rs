@@ -5,9 +5,10 @@
 use std::time::Duration;
 
 use super::cause::{Cause, SilenceKind};
-use super::connection::PAUSE;
 use crate::Error;
 
+/// The pause before all nodes are asked again.
+pub(crate) const PAUSE: Duration = Duration::from_millis(250);
 /// A failure that is shorter than this may be an election, and is not worth telling anyone about.
 const ELECTION: Duration = Duration::from_secs(3);
 

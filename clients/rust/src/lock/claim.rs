@@ -6,13 +6,17 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::clock::Moment;
-use super::lease::{LOST_AT, RENEW_AT};
 use crate::batch::whole_seconds;
 use crate::client::{Written, key_path};
 use crate::internal::cause::{Cause, Doubt};
-use crate::internal::connection::PAUSE;
 use crate::internal::request::{HttpRequest, Wait};
+use crate::internal::retry::PAUSE;
 use crate::{Client, Error, ErrorKind, Watch};
+
+/// The part of the TTL after which the lock is renewed.
+pub(super) const RENEW_AT: f64 = 0.2;
+/// The part of the TTL after which a lock without a renewal counts as lost.
+pub const LOST_AT: f64 = 0.75;
 
 #[derive(Debug)]
 pub(super) struct Claim {

@@ -11,16 +11,12 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::claim::Claim;
+use super::claim::{Claim, LOST_AT, RENEW_AT};
 use super::clock::Moment;
-use crate::internal::connection::PAUSE;
+use crate::internal::retry::PAUSE;
 use crate::watch::ONE_POLL;
 use crate::{Error, ErrorKind};
 
-/// The part of the TTL after which the lock is renewed.
-pub(super) const RENEW_AT: f64 = 0.2;
-/// The part of the TTL after which a lock without a renewal counts as lost.
-pub const LOST_AT: f64 = 0.75;
 /// A renewal that takes this part of the TTL is also sent to the next node, and the first response
 /// counts. So neither a hung node nor a slow cluster costs the lock.
 const HEDGE_AT: f64 = 0.1;

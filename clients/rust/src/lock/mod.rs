@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use self::claim::Claim;
+pub use self::claim::LOST_AT;
 use self::lease::Lease;
-pub use self::lease::{LOST_AT, Loss};
+pub use self::lease::Loss;
 use crate::internal::connection::Connection;
 use crate::{Batch, Client, Error, ErrorKind, client};
 
