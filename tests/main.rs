@@ -8,7 +8,7 @@ extern crate common;
 
 mod cluster;
 mod compatibility;
-mod damage;
+mod corruption;
 mod linearizability;
 mod migration;
 mod node;

@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(remembered) = IdempotencyRecord::decode(bytes) {
         assert_eq!(remembered.encode().expect("encodes"), bytes);
-        // However damaged, its numbers do not end the node.
+        // However corrupt, its numbers do not end the node.
         let next = IdempotencyRecord::after(Some(&remembered), "key", 0, remembered.result.clone());
         let _ = next.evicts(&remembered);
     }

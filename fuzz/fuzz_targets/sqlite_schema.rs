@@ -3,7 +3,7 @@
 
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../tests/migration/damage/schema_changes.rs"]
+#[path = "../../tests/migration/corruption/schema_changes.rs"]
 mod schema_changes;
 
 fuzz_target!(|changes: &[u8]| {

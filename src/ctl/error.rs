@@ -82,7 +82,7 @@ pub(super) enum CtlError {
     /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
-    /// The data is invalid, damaged or inconsistent.
+    /// The data is invalid, corrupt or inconsistent.
     #[error("{0}")]
     Data(String),
     /// An import ended early.

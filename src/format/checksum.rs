@@ -2,7 +2,7 @@
 //!
 //! A sum does not depend on the order of the rows, so a transaction updates it from the rows that it
 //! changes alone. It is stored with the position that it is valid for. A program that does not know
-//! the record moves the position of the file and leaves the record behind, which is no damage.
+//! the record moves the position of the file and leaves the record behind, which is not corruption.
 //! `docs/internals/formats.md` has the encoding.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -90,7 +90,7 @@ pub(crate) enum Coverage {
     Changes = 0,
     /// All rows.
     Whole = 1,
-    /// The record or the file's position was damaged. This stays until the rows are accepted.
+    /// The record or the file's position was corrupt. This stays until the rows are accepted.
     Broken = 2,
 }
 

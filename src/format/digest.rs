@@ -2,7 +2,7 @@
 //! and on nothing else, so that two engines can be compared.
 //!
 //! It is xxh3-128 over the rows in ascending byte order of their keys, each as
-//! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 detects damage, not forgery; an
+//! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 detects corruption, not forgery; an
 //! attacker who can forge a row can also replace the file.
 
 use std::fmt;

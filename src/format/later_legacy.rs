@@ -1,5 +1,5 @@
 //! Recognises what later versions of the legacy program stored. Aspen reads the formats up to that
-//! of 7 December 2025; the later ones must be refused by name, and not as damage.
+//! of 7 December 2025; the later ones must be refused by name, and not as corruption.
 
 use std::collections::BTreeSet;
 

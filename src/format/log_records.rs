@@ -18,8 +18,8 @@ pub(crate) const PEER_INCARNATIONS: &str = "met";
 /// entry, so that a start can check the state machine's record. It may be missing or out of date.
 pub(crate) const COMMITTED_MEMBERSHIP: &str = "committed_membership";
 
-/// Key of the cause of damage in the state machine: text, empty while the node is sound.
-pub(crate) const DAMAGE: &str = "damage";
+/// Key of the cause of corruption in the state machine: text, empty while the node is sound.
+pub(crate) const CORRUPTION: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
 pub(crate) const ACCEPTED: &str = "accepted";
 
@@ -48,7 +48,7 @@ pub(crate) struct NodeIdentity {
 }
 
 /// The message for an identity in `log`, the node's or a peer's, that does not decode.
-pub(crate) fn identity_damaged(log: &Path) -> String {
+pub(crate) fn identity_corrupt(log: &Path) -> String {
     let log = log.display();
     format!("the identity recorded in {log} is corrupt")
 }

@@ -247,7 +247,7 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Result<T, RecordError> {
     use bincode::Options as _;
-    // A damaged length field cannot exhaust memory: bincode compares the length of a string with
+    // A corrupt length field cannot exhaust memory: bincode compares the length of a string with
     // the remaining bytes before it allocates, and serde reserves at most 1 MiB for a list.
     bincode::DefaultOptions::new()
         .with_fixint_encoding()
@@ -295,9 +295,9 @@ mod tests {
         assert_eq!(membership(&bytes).unwrap(), stored);
     }
 
-    /// Regression: the message said that the record cannot be decoded, and that data is damaged.
+    /// Regression: the message said that the record cannot be decoded, and that data is corrupt.
     #[test]
-    fn a_failure_to_encode_is_not_reported_as_damage() {
+    fn a_failure_to_encode_is_not_reported_as_corruption() {
         struct Refused;
         impl Serialize for Refused {
             fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_missing_or_left_over_are_damage_not_absence() {
+    fn bytes_missing_or_left_over_are_corruption_not_absence() {
         let whole = bincode::serialize(&Some(LogId::of(1, 1, 9))).unwrap();
         for length in 0..whole.len() {
             assert!(last_applied(&whole[..length]).is_err(), "{length} bytes");

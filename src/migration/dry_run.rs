@@ -146,7 +146,7 @@ impl DryRun<'_> {
         Ok(())
     }
 
-    /// redb verifies all of a file that was not closed. In another file, the node meets damage only
+    /// redb verifies all of a file that was not closed. In another file, the node meets corruption only
     /// when it reads that page.
     fn check_redb_files(&self, files: &[OwnRedbFile], plan: &mut StartPlan) {
         if self.caller == PlanCaller::BesideNode {

@@ -25,7 +25,7 @@ use crate::statefile::reader::{identify, lock_shared};
 ///
 /// An existing backup is compared with the source byte for byte, and its path is recorded before
 /// the source is removed. Afterwards only the fingerprint could identify the backup, and a backup
-/// that is damaged in the middle has the same fingerprint.
+/// that is corrupt in the middle has the same fingerprint.
 ///
 /// # Errors
 /// When the source cannot be read, is locked by another process, or is not the file that was

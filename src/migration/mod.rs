@@ -196,7 +196,7 @@ fn plan_without_node(
 /// nothing.
 ///
 /// # Errors
-/// When the log is in use, unreadable or damaged, or `control` says to stop.
+/// When the log is in use, unreadable or corrupt, or `control` says to stop.
 pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationError> {
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);

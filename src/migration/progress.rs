@@ -179,7 +179,7 @@ pub enum MigrationEvent<'a> {
     LogTakenOver(&'a LogTakenOver),
     /// The target is durable under its name: the commit point.
     Published(&'a Path),
-    /// redb's allocator state in this source is damaged, and was rebuilt in memory. The rows are
+    /// redb's allocator state in this source is corrupt, and was rebuilt in memory. The rows are
     /// intact.
     BookkeepingRebuilt(&'a Path),
     /// A phase is done.
@@ -225,7 +225,7 @@ pub enum MigrationEvent<'a> {
 
 /// Whether the reason of a [`MigrationEvent::ReadInKeyOrder`] suggests a faulty disk or faulty
 /// memory. The source has passed its integrity check before that event. So if the sorted rows are
-/// wrong, they were damaged during the sorting.
+/// wrong, they were corrupt during the sorting.
 #[must_use]
 pub fn suggests_a_fault(why: &Unsortable) -> bool {
     match why {

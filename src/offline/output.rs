@@ -15,7 +15,7 @@ use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::os::exit::Exit;
 use crate::statefile::progress_and_cancel::VerifiedPart;
@@ -218,7 +218,7 @@ impl<'a> Output<'a> {
     pub(super) fn failure(&self, error: &ToolError) {
         self.finish_bar();
         let message = match error {
-            ToolError::Offline(OfflineError::Migration(error)) => damage::explain(error),
+            ToolError::Offline(OfflineError::Migration(error)) => corruption::explain(error),
             error => Chain(error).to_string(),
         };
         if self.arguments.json {

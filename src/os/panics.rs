@@ -1,4 +1,4 @@
-//! Turns panics into errors, for libraries that panic on a damaged file.
+//! Turns panics into errors, for libraries that panic on a corrupt file.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, set_hook, take_hook};

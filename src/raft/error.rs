@@ -78,13 +78,13 @@ pub enum CommandError {
 }
 
 /// Logs why the state machine failed, and returns the error for the client. A closed state machine
-/// is not logged: it only means that the node stops. Nor is one that migrates. Damage is logged
+/// is not logged: it only means that the node stops. Nor is one that migrates. Corruption is logged
 /// once, by its owner.
 pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
     if matches!(error, StorageError::Closed) {
         return RequestError::Stopping;
     }
-    if matches!(error, StorageError::Migrating) || error.damage().is_some() {
+    if matches!(error, StorageError::Migrating) || error.corruption().is_some() {
         return RequestError::Storage(Arc::new(error));
     }
     tracing::error!(

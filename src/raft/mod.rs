@@ -3,9 +3,9 @@
 //! A part imports only those before it (`tests/project/dependencies.rs` checks that):
 //!
 //! 1. `types`, `timing`, `member_count_limits`, `run_state`, `error`, `start_error`, `requests`.
-//! 2. `damage`, `disk`, `identity`, `store`, `network`.
+//! 2. `corruption`, `disk`, `identity`, `store`, `network`.
 //! 3. `options`, `context`.
-//! 4. `leader`, `client`, `tasks`, `damage::actions`, `server`, `start`, `rebuild`, `node`, `released`.
+//! 4. `leader`, `client`, `tasks`, `corruption::actions`, `server`, `start`, `rebuild`, `node`, `released`.
 //!
 //! Invariants:
 //!
@@ -17,12 +17,12 @@
 //! - After a restart, a former leader needs a new election, in a new term.
 //! - The log is purged only up to what the state machine has made durable.
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
-//!   full disk is an exception: the node waits for space. So is a damaged state machine: see
-//!   `damage`.
+//!   full disk is an exception: the node waits for space. So is a corrupt state machine: see
+//!   `corruption`.
 
 mod client;
 mod context;
-mod damage;
+mod corruption;
 mod disk;
 mod error;
 mod identity;
@@ -45,7 +45,7 @@ mod tests;
 mod timing;
 mod types;
 
-pub(crate) use self::damage::error::{Corruption, ServeError};
+pub(crate) use self::corruption::error::{Corruption, ServeError};
 pub use self::disk::health::LockReport;
 pub use self::error::{CommandError, RequestError};
 pub use self::identity::cluster_view::new_cluster_id;

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::format::log_records::identity_damaged;
+use crate::format::log_records::identity_corrupt;
 use crate::format::raft_metadata::RecordError;
 use crate::migration::planner::wording::{CORRUPTION, misfit, settings};
 use crate::net::certificate::TlsError;
@@ -89,14 +89,14 @@ pub enum StartError {
         restore: String,
     },
     /// The recorded identity of this node, or of its peers, does not decode.
-    #[error("{}", identity_damaged(path))]
+    #[error("{}", identity_corrupt(path))]
     Identity {
         /// The log.
         path: PathBuf,
         /// The decoder's reason.
         source: serde_json::Error,
     },
-    /// A record in the log's metadata is damaged.
+    /// A record in the log's metadata is corrupt.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// Log and state machine do not belong together.

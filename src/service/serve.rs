@@ -102,8 +102,8 @@ impl Lifecycle {
                     return Ok(());
                 }
                 reason = &mut failed => {
-                    return Err(match node.damage_of_log() {
-                        Some(damage) => NodeError::Raft(damage.into()),
+                    return Err(match node.log_corruption() {
+                        Some(corruption) => NodeError::Raft(corruption.into()),
                         None => cause_of_failure(reason, state_machine).await,
                     });
                 }
@@ -153,8 +153,8 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let migration = app_state.live_migration();
     let migration = migration.map_or(String::new(), |state| format!("; {state}"));
     let status = node.status();
-    if let Some(damage) = &status.integrity.damage {
-        return format!("Degraded: {damage}");
+    if let Some(corruption) = &status.integrity.damage {
+        return format!("Degraded: {corruption}");
     }
     if let Some(why) = &status.barred {
         return format!("Barred from its cluster: {why}");

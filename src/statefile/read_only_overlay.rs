@@ -280,7 +280,7 @@ impl redb2::StorageBackend for Overlay {
     }
 
     fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        // `len` may come from a damaged page. Do not allocate more bytes than the file has.
+        // `len` may come from a corrupt page. Do not allocate more bytes than the file has.
         if len as u64 > self.length() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -24,7 +24,7 @@ pub(crate) fn read_all(read: &ReadTransaction) -> Result<Expiries, redb::Error> 
         .transpose()?;
     for row in rows.into_iter().flatten() {
         let (key, expiry) = row?;
-        // The scan of a damaged tree could be endless.
+        // The scan of a corrupt tree could be endless.
         if all.insert(key.value().to_owned(), expiry.value()).is_some() {
             return Err(redb::Error::Corrupted("a key has two ttls".into()));
         }

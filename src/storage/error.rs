@@ -115,7 +115,7 @@ pub enum StorageError {
     /// A file operation fails.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// A snapshot, or the database whose digest is computed, cannot be read or is damaged.
+    /// A snapshot, or the database whose digest is computed, cannot be read or is corrupt.
     #[error(transparent)]
     Source(#[from] SourceError),
     /// A snapshot that holds more than a state machine.
@@ -131,7 +131,7 @@ pub enum StorageError {
     /// A snapshot cannot be written.
     #[error(transparent)]
     Copy(#[from] TargetError),
-    /// A metadata record is damaged.
+    /// A metadata record is corrupt.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The node is stopping.

@@ -17,7 +17,7 @@ use crate::storage::redb::check_and_open;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The file does not hold what the node has written.
-    Damage(String),
+    Corruption(String),
     /// The disk has failed an access, and the next one may succeed.
     MayPass(String),
     /// The same operation succeeds once there is space.
@@ -32,15 +32,15 @@ impl StorageError {
     }
 
     /// What is wrong with the file, if its content is wrong or the disk cannot read it.
-    pub(crate) fn damage(&self) -> Option<String> {
+    pub(crate) fn corruption(&self) -> Option<String> {
         match self.fault()? {
-            Fault::Damage(cause) | Fault::MayPass(cause) => Some(cause),
+            Fault::Corruption(cause) | Fault::MayPass(cause) => Some(cause),
             Fault::Full => None,
         }
     }
 
     pub(super) fn has_wrong_content(&self) -> bool {
-        matches!(self.fault(), Some(Fault::Damage(_)))
+        matches!(self.fault(), Some(Fault::Corruption(_)))
     }
 
     /// `None` for what is no fault of the file or its disk, such as a lock or a stop. The source of a
@@ -77,7 +77,7 @@ impl StorageError {
             }) => error.to_string(),
             _ => return None,
         };
-        Some(Fault::Damage(cause))
+        Some(Fault::Corruption(cause))
     }
 }
 
@@ -89,7 +89,7 @@ fn of_sqlite(error: &rusqlite::Error) -> Option<Fault> {
     if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_READ) {
         return Some(Fault::MayPass(cause));
     }
-    sqlite::shows_damage(error).then_some(Fault::Damage(cause))
+    sqlite::shows_corruption(error).then_some(Fault::Corruption(cause))
 }
 
 fn of_redb(error: &redb::Error) -> Option<Fault> {
@@ -99,7 +99,7 @@ fn of_redb(error: &redb::Error) -> Option<Fault> {
         // Another thread has met the error itself. The engine opens the file again.
         redb::Error::PreviousIo => Some(Fault::MayPass(cause)),
         redb::Error::Corrupted(_) | redb::Error::Io(_) => {
-            (check_and_open::exit(error) == Exit::Data).then_some(Fault::Damage(cause))
+            (check_and_open::exit(error) == Exit::Data).then_some(Fault::Corruption(cause))
         }
         _ => None,
     }

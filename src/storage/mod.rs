@@ -11,7 +11,7 @@
 //!   crash undoes are applied again from the log.
 //! - So the log may be purged only up to the entry that [`StateMachine::persist`] has returned.
 //! - Applying never fails because of a request's content: limits were enforced before the request
-//!   entered the log. Applying fails only because of the disk, a damaged file or another process,
+//!   entered the log. Applying fails only because of the disk, a corrupt file or another process,
 //!   and then no part of the batch is visible.
 //! - A file has a running checksum, which changes in the same transaction. No snapshot, digest or
 //!   compaction of rows that do not match it succeeds.

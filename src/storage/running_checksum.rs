@@ -1,6 +1,6 @@
 //! Keeps a file's [checksum](crate::format::checksum) in step with its rows, for both engines.
 //!
-//! The hash of an old row is taken from the row as it is read. So a write over a damaged row does
+//! The hash of an old row is taken from the row as it is read. So a write over a corrupt row does
 //! not heal the sum: a condition may have been decided by that row.
 
 use super::apply::{Effect, Rows, apply};
@@ -17,7 +17,7 @@ pub(super) trait StoredRows: Rows {
     fn set_metadata(&mut self, name: &str, record: &[u8]) -> Result<(), Self::Error>;
     /// The hash of the idempotent write of the entry at `index`, as it is stored.
     fn sum_of_record(&mut self, index: u64) -> Result<RowSum, Self::Error>;
-    fn damaged(error: RecordError) -> Self::Error;
+    fn corrupt(error: RecordError) -> Self::Error;
 }
 
 /// Applies entries, and sets the metadata `records` and the checksum.
@@ -66,7 +66,7 @@ pub(super) fn correct<R: StoredRows>(rows: &mut R, correction: Correction) -> Re
 
 fn stored<R: StoredRows>(rows: &mut R) -> Result<Checksum, R::Error> {
     let position = match rows.metadata(LAST_APPLIED)? {
-        Some(record) => raft_metadata::last_applied(&record).map_err(R::damaged)?,
+        Some(record) => raft_metadata::last_applied(&record).map_err(R::corrupt)?,
         None => None,
     };
     Ok(Checksum::of(rows.metadata(CHECKSUM)?.as_deref(), position))
@@ -136,7 +136,7 @@ impl<R: StoredRows> Rows for Summed<'_, R> {
         key: &str,
         record: IdempotencyRecord,
     ) -> Result<(), R::Error> {
-        *self.sum += RowSum::idempotent(index, key, &record.encode().map_err(R::damaged)?);
+        *self.sum += RowSum::idempotent(index, key, &record.encode().map_err(R::corrupt)?);
         self.rows.insert_record(index, key, record)
     }
 

@@ -256,7 +256,7 @@ fn the_operators_own_backup_is_used_and_no_second_one_made() {
 }
 
 #[test(slow)]
-fn a_damaged_backup_of_the_operator_is_kept_and_a_new_one_is_made() {
+fn a_corrupt_backup_of_the_operator_is_kept_and_a_new_one_is_made() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
         flip(&dir.join(FROM_THE_FUTURE));
@@ -315,7 +315,7 @@ fn after_a_manual_migration_the_operators_backup_is_the_only_backup() {
 }
 
 #[test(slow)]
-fn after_a_manual_migration_with_a_damaged_backup_the_source_becomes_the_backup() {
+fn after_a_manual_migration_with_a_corrupt_backup_the_source_becomes_the_backup() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
         flip(&dir.join(FROM_THE_FUTURE));

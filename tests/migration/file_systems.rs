@@ -185,7 +185,7 @@ fn a_data_directory_without_locks_is_not_blamed_on_permissions() {
     assert!(run.err.contains("file system has no locks"), "{run:?}");
 }
 
-/// Regression test: both nodes kept confirming writes until the Raft log was damaged.
+/// Regression test: both nodes kept confirming writes until the Raft log was corrupt.
 #[test]
 fn a_node_ends_when_the_file_system_gives_its_lock_to_another_process() {
     if !is_root("a file system of a program") || !has(&["bindfs"]) {

@@ -349,7 +349,7 @@ fn a_downgrade_is_refused_if_the_state_machine_is_older_than_the_raft_log() {
 
 /// Regression: the entries of the log were read without their checksums.
 #[test]
-fn a_damaged_log_is_not_trusted_to_hold_no_further_writes() {
+fn a_corrupt_log_is_not_trusted_to_hold_no_further_writes() {
     const VALUE: &[u8] = b"only in the test of a damaged log";
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let mut node = node_on(&dir).start();
@@ -357,12 +357,12 @@ fn a_damaged_log_is_not_trusted_to_hold_no_further_writes() {
     assert_eq!(send(node.ready(), "PUT", "/api/kv/key", &body).status, 200);
     node.stop().with(0);
     let mut log = std::fs::read(dir.join(LOG)).unwrap();
-    let mut damaged = 0;
+    let mut corrupt = 0;
     while let Some(at) = log.windows(VALUE.len()).position(|bytes| bytes == VALUE) {
         log[at] ^= 1;
-        damaged += 1;
+        corrupt += 1;
     }
-    assert!(damaged > 0);
+    assert!(corrupt > 0);
     std::fs::write(dir.join(LOG), log).unwrap();
 
     let back = scratch();

@@ -1,9 +1,9 @@
-//! Migration from redb to SQLite and back, with crashes, damage, full disks and interference.
+//! Migration from redb to SQLite and back, with crashes, corruption, full disks and interference.
 
 mod actors;
 mod concurrency;
+mod corruption;
 mod crash_matrix;
-mod damage;
 mod decision_table;
 mod durability;
 mod file_systems;

@@ -1,5 +1,5 @@
 //! A start converts a legacy Raft log and keeps every entry and all metadata byte for byte. A
-//! damaged log stops the start before it changes anything.
+//! corrupt log stops the start before it changes anything.
 //!
 //! The tests encode the entries by hand and write them with the legacy nodes' redb release.
 
@@ -244,7 +244,7 @@ fn refused(dir: &Path, backend: Backend) -> String {
 }
 
 #[test]
-fn a_damaged_entry_is_named_and_nothing_is_changed() {
+fn a_corrupt_entry_is_named_and_nothing_is_changed() {
     let changed = |change: fn(&mut Vec<(u64, Vec<u8>)>)| {
         let mut entries = every_kind(7);
         change(&mut entries);
@@ -274,7 +274,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_log_with_damaged_metadata_an_unknown_table_or_another_file_format_is_refused() {
+fn a_log_with_corrupt_metadata_an_unknown_table_or_another_file_format_is_refused() {
     for name in ["vote", "committed", "last_purged_log_id"] {
         let dir = legacy(&every_kind(0), &[(name, vec![1; 23])]);
         assert!(refused(&dir, Backend::Memory).contains("metadata"));
@@ -299,7 +299,7 @@ fn a_log_with_damaged_metadata_an_unknown_table_or_another_file_format_is_refuse
 }
 
 #[test]
-fn a_damaged_log_stops_the_migration_before_anything_is_changed() {
+fn a_corrupt_log_stops_the_migration_before_anything_is_changed() {
     for backend in [Backend::Sqlite, Backend::Redb] {
         let dir = fixture::one("legacy", "plain").unpack();
         let broken = legacy(&[entry(0, 9, &[])], &[]);
@@ -326,7 +326,7 @@ fn flipped_bits_and_cut_files_are_refused_or_change_nothing() {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         usize::try_from(seed >> 33).unwrap() % limit
     };
-    let (mut damaged, mut intact) = (Vec::new(), Vec::new());
+    let (mut corrupt, mut intact) = (Vec::new(), Vec::new());
     for name in ["plain", "unclean"] {
         let dir = fixture::one("legacy", name).unpack();
         let original = std::fs::read(dir.join(LOG)).unwrap();
@@ -353,12 +353,12 @@ fn flipped_bits_and_cut_files_are_refused_or_change_nothing() {
                     format!("{name} bit {bit} of byte {at}")
                 }
             };
-            damaged.push((name, what, bytes));
+            corrupt.push((name, what, bytes));
         }
     }
     let refusals = AtomicUsize::new(0);
     each(
-        &damaged,
+        &corrupt,
         |(_, what, _)| what.clone(),
         |(name, _, bytes)| {
             let dir = scratch();
@@ -385,8 +385,8 @@ fn flipped_bits_and_cut_files_are_refused_or_change_nothing() {
     );
     let refusals = refusals.into_inner();
     assert!(
-        refusals > damaged.len() / 4,
+        refusals > corrupt.len() / 4,
         "{refusals} of {}",
-        damaged.len()
+        corrupt.len()
     );
 }

@@ -81,7 +81,7 @@ fn the_power_of_all_nodes_is_cut_under_load_and_nothing_acknowledged_is_lost() {
         assert!(acknowledged > 0);
         IDS.map(api)
             .into_iter()
-            .for_each(common::damage::assert_no_alarm);
+            .for_each(common::corruption::assert_no_alarm);
     });
 }
 

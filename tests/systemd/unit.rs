@@ -241,7 +241,7 @@ fn assert_refused(node: &Node, named: &[&str]) {
 }
 
 #[test]
-fn damaged_data_fails_the_unit_once_and_says_what_is_wrong() {
+fn corrupt_data_fails_the_unit_once_and_says_what_is_wrong() {
     let Some(node) = Node::legacy() else { return };
     // Flip one bit of one value, also in the stale copies of its page: only redb knows which copy
     // is live.

@@ -68,7 +68,7 @@ async fn scrub(server: &Server) -> Result<()> {
     };
     let (_, body) = asked.await.map_err(|error| server.with_output(error))?;
     match serde_json::from_slice::<serde_json::Value>(&body)?["damage"].as_str() {
-        Some(damage) => Err(damage.into()),
+        Some(corruption) => Err(corruption.into()),
         None => Ok(()),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-#[path = "../../../tests/migration/damage/redb_pages.rs"]
+#[path = "../../../tests/migration/corruption/redb_pages.rs"]
 #[allow(dead_code)]
 mod redb_pages;
 

@@ -397,7 +397,7 @@ fn a_very_long_value_is_shown_in_part() {
     assert!(problems[0].len() < 300);
 }
 
-/// A configuration that touches every kind of key, to be damaged.
+/// A configuration that touches every kind of key, to be corrupt.
 const WHOLE: &str = r#"# Aspen
 [node]
 id = 3
@@ -420,7 +420,7 @@ filter = """info"""
 "#;
 
 /// Random edits: each removes and inserts bytes at one position.
-fn damage() -> impl Strategy<Value = Vec<(prop::sample::Index, usize, Vec<u8>)>> {
+fn edits() -> impl Strategy<Value = Vec<(prop::sample::Index, usize, Vec<u8>)>> {
     let bytes = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..4),
         prop::sample::select(vec![
@@ -435,7 +435,7 @@ proptest! {
     #![proptest_config(common::seed::cases(2000))]
 
     #[test]
-    fn a_damaged_file_never_panics_and_its_problems_name_file_and_line(changes in damage()) {
+    fn a_corrupt_file_never_panics_and_its_problems_name_file_and_line(changes in edits()) {
         let mut bytes = WHOLE.as_bytes().to_vec();
         for (at, gone, come) in changes {
             let start = at.index(bytes.len() + 1);

@@ -16,7 +16,7 @@ use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::limits::{self, MAX_VALUE_BYTES};
 use crate::format::wire::api::answers::{BatchDone, KeyValue, Removed, Written};
-use crate::format::wire::api::damage::DAMAGED;
+use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
 use crate::telemetry::{self, Chain};
 use crate::typed::{quantity, standard_stream};
@@ -449,10 +449,10 @@ pub(crate) fn export(
         let file = output_file::create(path)?;
         output_file::complete(path, file, |file, temporary| write(file, temporary))?
     };
-    if let Some(damage) = known_damage(client) {
+    if let Some(corruption) = known_corruption(client) {
         return Err(CtlError::Data(format!(
             "warning: {count} keys were exported, but some may be wrong or missing. On the node \
-             that served them, {damage}"
+             that served them, {corruption}"
         )));
     }
     match json {
@@ -464,12 +464,12 @@ pub(crate) fn export(
 
 /// The corruption that the node which has answered last knows of. Without an intact member, it
 /// serves wrong values as they are. This asks `/health`, because not every token may read `/status`.
-fn known_damage(client: &Client) -> Option<String> {
+fn known_corruption(client: &Client) -> Option<String> {
     let preferred = client.by_preference();
     let endpoint = preferred.first().or(client.endpoints().first())?;
     let answer = client.send(endpoint, HttpRequest::get("/health")).ok()?;
     let health: serde_json::Value =
         serde_json::from_reader(answer.into_body().into_reader()).ok()?;
     let problem = health["checks"]["data"]["message"].as_str()?;
-    problem.starts_with(DAMAGED).then(|| problem.to_owned())
+    problem.starts_with(CORRUPT).then(|| problem.to_owned())
 }

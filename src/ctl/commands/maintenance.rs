@@ -15,7 +15,7 @@ use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::{Compacted, Status};
-use crate::format::wire::api::damage::Scrubbed;
+use crate::format::wire::api::corruption::Scrubbed;
 use crate::os::threads;
 
 /// How often a node is asked how far its compaction or its scrub is.
@@ -91,7 +91,7 @@ pub(crate) struct ScrubOptions {
     all: bool,
 }
 
-/// Scrubs every endpoint, and names the members that this leaves out. Fails if one is damaged.
+/// Scrubs every endpoint, and names the members that this leaves out. Fails if one is corrupt.
 pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Result<bool, CtlError> {
     let accept = options.accept;
     if accept && client.endpoints().len() > 1 {
@@ -109,7 +109,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     } else {
         "/admin/scrub"
     };
-    let mut damaged = Vec::new();
+    let mut corrupt = Vec::new();
     let mut members = BTreeSet::new();
     let mut asked = BTreeSet::new();
     on_every_endpoint(endpoints, json, |endpoint| {
@@ -123,7 +123,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
             bar.set_position(bar.position().max(percent));
         };
         let done: Scrubbed = post_with_progress(client, endpoint, target, &bar, show)?;
-        damaged.extend(done.damage.as_ref().map(|_| id));
+        corrupt.extend(done.damage.as_ref().map(|_| id));
         let result = match &done.damage {
             Some(cause) => format!("corrupt: {cause}"),
             None if accept => format!("{} accepted", output::keys(done.keys)),
@@ -145,10 +145,10 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
             "Not checked: {left}. Use --all to check every member."
         ))?;
     }
-    if !json && accept && damaged.is_empty() {
+    if !json && accept && corrupt.is_empty() {
         output::line("Make a backup now: an earlier one no longer serves a repair.")?;
     }
-    if damaged.is_empty() {
+    if corrupt.is_empty() {
         return Ok(true);
     }
     let why = if accept {
@@ -158,7 +158,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     };
     Err(CtlError::Data(format!(
         "corruption was found on {}; {why}",
-        output::nodes(&damaged)
+        output::nodes(&corrupt)
     )))
 }
 

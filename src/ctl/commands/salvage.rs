@@ -1,4 +1,4 @@
-//! Exports what is readable of a damaged state machine, offline.
+//! Exports what is readable of a corrupt state machine, offline.
 
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::answers::KeyValue;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 use crate::raft::Salvage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};
@@ -120,11 +120,11 @@ fn print_doubts(salvaged: &Salvaged, verified: u64, source: &Path) -> bool {
         ));
     }
     let is_complete = salvaged.lost.is_empty() && salvaged.suspect.is_empty() && doubt.is_none();
-    if !is_complete && let Some(way) = damage::lossless_recovery(source) {
+    if !is_complete && let Some(way) = corruption::lossless_recovery(source) {
         output::stderr_line(&format!(
             "aspenctl: unless you have tried it, another way may lose less. {way}"
         ));
-    } else if !is_complete && let Some(step) = damage::lossy_recovery(source) {
+    } else if !is_complete && let Some(step) = corruption::lossy_recovery(source) {
         output::stderr_line(&format!("aspenctl: {step}"));
     }
     is_complete

@@ -167,7 +167,11 @@ pub(crate) fn status(
         );
         rows.push(row(id, member_list.leader, member, node));
     }
-    let notes: Vec<_> = survey.nodes.values().flat_map(notes_on_damage).collect();
+    let notes: Vec<_> = survey
+        .nodes
+        .values()
+        .flat_map(notes_on_corruption)
+        .collect();
     if json {
         output::json(&json!({
             "leader": member_list.leader,
@@ -237,7 +241,7 @@ fn ready_nodes(client: &Client, survey: &Survey) -> BTreeSet<u64> {
 }
 
 /// What is no problem now, but may become one.
-fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
+fn notes_on_corruption(node: &ReachableNode) -> Vec<String> {
     let id = node.status.node_id;
     let integrity = &node.status.integrity;
     let mut notes = Vec::new();
@@ -257,7 +261,7 @@ fn notes_on_damage(node: &ReachableNode) -> Vec<String> {
         }
         notes.push(note);
     }
-    // A member has the others, and a damaged node refuses to make a backup.
+    // A member has the others, and a corrupt node refuses to make a backup.
     let needs_backup = integrity.damage.is_none() && node.status.members.len() == 1;
     if needs_backup && integrity.log_meets_backup == Some(false) {
         notes.push(format!(

@@ -21,7 +21,7 @@ use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
 use crate::migration::planner::lone_file::SourceView;
-use crate::migration::planner::wording::{damage, report};
+use crate::migration::planner::wording::{corruption, report};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 use crate::storage;
@@ -204,7 +204,7 @@ pub(crate) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
             advise_for_backup(error.into())
         }
         CtlError::Source(error) if error.exit() == Exit::Data => {
-            CtlError::Data(damage::explain(&error.into()))
+            CtlError::Data(corruption::explain(&error.into()))
         }
         error => error,
     })
@@ -231,7 +231,7 @@ pub(crate) fn advise_for_backup(error: MigrationError) -> CtlError {
     if error.exit() != Exit::Data {
         return error.into();
     }
-    CtlError::Data(damage::explain_for_backup(&error))
+    CtlError::Data(corruption::explain_for_backup(&error))
 }
 
 /// Locks and opens the state machine `path`, at the commit at which a start would read it.
@@ -309,7 +309,7 @@ fn read_rows(mut source: Source, path: &Path) -> Result<VerifiedBackup, CtlError
     })
 }
 
-/// Examines `path` and prints the result. Never returns false: a damaged file is an error.
+/// Examines `path` and prints the result. Never returns false: a corrupt file is an error.
 pub(crate) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
     let verified = match InputStream::open(path)? {
         Some(stream) => VerifiedBackup {

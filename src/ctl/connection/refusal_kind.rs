@@ -4,7 +4,7 @@
 //! cases differ only in their messages. The rest of `aspenctl` decides by [`RefusalKind`].
 
 use crate::format::wire::api::answers::NEWCOMER_UNREACHABLE;
-use crate::format::wire::api::damage::DAMAGED;
+use crate::format::wire::api::corruption::CORRUPT;
 
 /// The cases of an error response that its code alone does not identify in every release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl RefusalKind {
     pub(super) fn parse(status: u16, code: &str, message: &str) -> Self {
         match (status, code) {
             (500, "data_corrupt") => Self::DataCorrupt,
-            (500, _) if message.starts_with(DAMAGED) => Self::DataCorrupt,
+            (500, _) if message.starts_with(CORRUPT) => Self::DataCorrupt,
             (503, _) if message.contains(NEWCOMER_UNREACHABLE) => Self::NewcomerUnreachable,
             (400, _) if message.contains("unknown field") => Self::UnknownField,
             _ => Self::Other,
@@ -36,14 +36,14 @@ mod tests {
 
     #[test]
     fn responses_are_classified_by_their_code_or_by_the_words_of_released_nodes() {
-        let damaged = "the state machine is damaged (a flipped bit)";
+        let corrupt = "the state machine is damaged (a flipped bit)";
         let newcomer = "node 4 cannot be reached. It must run and wait to be added, with";
         for (status, code, message, kind) in [
             (500, "data_corrupt", "any words", DataCorrupt),
-            (500, "storage_failed", damaged, DataCorrupt),
+            (500, "storage_failed", corrupt, DataCorrupt),
             (500, "storage_failed", "the state machine failed", Other),
             // Another member may answer this one.
-            (503, "data_corrupt", damaged, Other),
+            (503, "data_corrupt", corrupt, Other),
             (503, "not_yet", newcomer, NewcomerUnreachable),
             (503, "not_yet", "node 4 is catching up", Other),
             (400, "bad_request", "unknown field `ttl`", UnknownField),

@@ -176,18 +176,18 @@ fn read_authorities(path: &Path, roots: &mut RootCertStore) -> Result<(), CtlErr
     read.map_err(failed)?;
     let pem = encoding::pem(&bytes);
     let added = CertificateDer::pem_slice_iter(&pem).map(|der| roots.add(der.ok()?).ok());
-    let damaged = added.filter(Option::is_none).count();
+    let corrupt = added.filter(Option::is_none).count();
     // Windows exports a certificate as DER, unless told otherwise.
     if roots.is_empty() && roots.add(bytes.into()).is_err() {
-        return Err(failed(io::Error::other(match damaged {
+        return Err(failed(io::Error::other(match corrupt {
             0 => "there is no certificate in it",
             _ => "its certificate is corrupt or cut short; copy the file again",
         })));
     }
-    if damaged > 0 {
+    if corrupt > 0 {
         let path = path.display();
         output::stderr_line(&format!(
-            "aspenctl: {damaged} of the certificates in {path} are corrupt, and are not used"
+            "aspenctl: {corrupt} of the certificates in {path} are corrupt, and are not used"
         ));
     }
     Ok(())

@@ -21,7 +21,7 @@ use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
     cluster, so do not go on while other members serve.";
@@ -73,7 +73,7 @@ pub(crate) fn run(options: &RestoreOptions, dir: &Path, json: bool) -> Result<bo
         from: restored.path().to_owned(),
     });
     plan.add_all(unit.clone().map(UnitStep::Start));
-    let was_legacy = damage::has_legacy_data(&dir);
+    let was_legacy = corruption::has_legacy_data(&dir);
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
             Some(unit) => format!("Done. {unit} serves the restored data."),

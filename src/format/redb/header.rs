@@ -6,7 +6,7 @@
 //! two commit slots of 128 bytes follow, each protected by xxh3-128.
 //!
 //! Why Aspen reads the header itself: no release of redb reads all format versions. Also, redb
-//! silently falls back to the previous commit when the slot of the newest commit is damaged. A
+//! silently falls back to the previous commit when the slot of the newest commit is corrupt. A
 //! migration must not do that.
 
 use std::fs::File;
@@ -310,11 +310,11 @@ impl Header {
     ///   repairs the file leaves such commits.
     ///
     /// # Errors
-    /// When the primary slot is damaged (even if the other slot is valid), or the primary flag
+    /// When the primary slot is corrupt (even if the other slot is valid), or the primary flag
     /// hides newer data.
     pub fn commit(&self) -> Result<Commit, HeaderError> {
         let primary = self.slot(self.primary())?;
-        // The other slot matters only if it holds a newer commit. If it is damaged, it holds none.
+        // The other slot matters only if it holds a newer commit. If it is corrupt, it holds none.
         match self.slot(self.primary() ^ 1) {
             Ok(other) if other.transaction_id > primary.transaction_id => {
                 if !self.trusts_primary_flag() {
@@ -392,7 +392,7 @@ impl Header {
         full_regions > 0 || last_pages > 0
     }
 
-    /// Fails if the version in a commit slot of format 3 is damaged. A reader needs only the current
+    /// Fails if the version in a commit slot of format 3 is corrupt. A reader needs only the current
     /// slot, but redb opens no file unless it knows the version of both.
     pub(crate) fn check_slot_versions(&self) -> Result<(), HeaderError> {
         let other = self.primary() ^ 1;

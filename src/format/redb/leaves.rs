@@ -8,7 +8,7 @@
 //! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take
 //! gigabytes for a large file. So only a sum is kept, to which each leaf adds a hash of its
 //! position and its checksum. [`read`](Leaves::read) computes the sum again from the leaves that it
-//! reads. If the two sums differ, a leaf is damaged, but it is not known which one.
+//! reads. If the two sums differ, a leaf is corrupt, but it is not known which one.
 //!
 //! Invariants: memory holds two bits for each page of the file, and one read buffer; each leaf is
 //! passed on once; no row may be trusted before `read` has returned `true`.
@@ -83,7 +83,7 @@ impl Leaf<'_> {
         page::count(self.page)
     }
 
-    /// The `n`-th key and its value; none where the page is damaged.
+    /// The `n`-th key and its value; none where the page is corrupt.
     #[must_use]
     pub fn row(&self, n: usize) -> Option<(&[u8], &[u8])> {
         let key = page::key(self.page, self.tree, n)?;
@@ -189,7 +189,7 @@ impl Leaves {
             }
             if next == Some(start) {
                 // No progress: this leaf seems to extend beyond the end of the file. That happens
-                // only if leaves overlap, so the file is damaged.
+                // only if leaves overlap, so the file is corrupt.
                 return Ok(false);
             }
         }

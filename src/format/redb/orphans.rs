@@ -2,8 +2,8 @@
 //!
 //! redb never changes a page, so the file also has former versions of these leaves, and only the
 //! parent told them apart. So a row of a leaf is saved only if each leaf that overlaps it has the
-//! same row. One of those is the current one, unless that is damaged too, or no key of the former
-//! leaf's range is left. A row that was written shortly before the damage is disputed, and left out.
+//! same row. One of those is the current one, unless that is corrupt too, or no key of the former
+//! leaf's range is left. A row that was written shortly before the corruption is disputed, and left out.
 
 use std::collections::HashMap;
 use std::io;

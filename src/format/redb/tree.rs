@@ -117,7 +117,7 @@ pub enum Scope {
 
 /// Walks the trees of `commit` through `read`, and fails where redb could not
 /// follow them. Returns the offset of the first page that does not match its
-/// checksum, if there is one. Such a page may be damaged, or may never have been
+/// checksum, if there is one. Such a page may be corrupt, or may never have been
 /// written; the pages below it are not walked. With [`Scope::OwnTables`], a page outside the file
 /// counts as such a page, and its offset is given as the length of the file.
 ///
@@ -232,10 +232,10 @@ fn walk_trees(
                 branches.for_each(|branch| prefetch(branch.at, branch.length.min(PAGE_BYTES)));
             }
         } else {
-            walk.damaged = walk.damaged.or(Some(next.at));
+            walk.corrupt = walk.corrupt.or(Some(next.at));
         }
     }
-    Ok(walk.damaged)
+    Ok(walk.corrupt)
 }
 
 pub(super) struct Walk<'a> {
@@ -249,7 +249,7 @@ pub(super) struct Walk<'a> {
     /// How many of the user's tables the walk has found. Counted only if `must_be_own`.
     tables: usize,
     /// The offset of the first page that does not match its checksum.
-    damaged: Option<u64>,
+    corrupt: Option<u64>,
 }
 
 impl<'a> Walk<'a> {
@@ -267,7 +267,7 @@ impl<'a> Walk<'a> {
             deferred,
             must_be_own: scope == Scope::OwnTables,
             tables: 0,
-            damaged: None,
+            corrupt: None,
         };
         let tables = |follow, is_user_table| Tree {
             key: None,
@@ -323,7 +323,7 @@ impl<'a> Walk<'a> {
                 // After a power cut, a commit may be on the disk although the file's new length is
                 // not. So treat the missing page like a failed checksum: redb may go back one
                 // commit.
-                self.damaged = self.damaged.or(Some(self.layout.file_bytes));
+                self.corrupt = self.corrupt.or(Some(self.layout.file_bytes));
                 return Ok(());
             }
             return Err(TreeError::OutsideFile(number));

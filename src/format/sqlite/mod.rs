@@ -86,7 +86,7 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 );";
 
 /// The `cure` of an [`OpenError::Foreign`] that no statement corrects.
-pub(crate) const SCHEMA_DAMAGED: &str = "the file is corrupt";
+pub(crate) const SCHEMA_CORRUPT: &str = "the file is corrupt";
 
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -205,7 +205,7 @@ const COMPLAINTS_ABOUT_SCHEMA: [&str; 6] = [
 ];
 
 /// Whether the error means that the file does not hold what a node has written.
-pub(crate) fn shows_damage(error: &rusqlite::Error) -> bool {
+pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
     use rusqlite::Error::{
         FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
     };
@@ -248,7 +248,7 @@ impl OpenError {
                 Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => {
                     Exit::TemporaryFailure
                 }
-                _ if shows_damage(source) => Exit::Data,
+                _ if shows_corruption(source) => Exit::Data,
                 _ => Exit::Io,
             },
             Self::Empty(_)
@@ -271,7 +271,7 @@ pub enum Access {
 /// Opens a state machine as the node does. The file must exist and have its tables.
 ///
 /// # Errors
-/// When the file is missing, empty, inaccessible, damaged or not a state machine.
+/// When the file is missing, empty, inaccessible, corrupt or not a state machine.
 pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     let file = |source| OpenError::File {
         path: path.to_owned(),

@@ -1,4 +1,4 @@
-//! The pages of a SQLite file, read without SQLite, which gives up at the first damage.
+//! The pages of a SQLite file, read without SQLite, which gives up at the first corruption.
 //!
 //! Source of the layout: <https://sqlite.org/fileformat2.html>.
 
@@ -52,7 +52,7 @@ pub(crate) struct PageFile<'a> {
 /// The pages that hold nothing. They keep their former content.
 pub(crate) struct FreePages {
     pub(crate) pages: BTreeSet<PageNumber>,
-    /// Whether the list is undamaged. Otherwise other pages may be free, too.
+    /// Whether the list is intact. Otherwise other pages may be free, too.
     pub(crate) is_intact: bool,
 }
 
@@ -86,7 +86,7 @@ impl<'a> PageFile<'a> {
         }
         let stated = usize::from(u16::from_be_bytes([header[16], header[17]]));
         let usual = usize::try_from(PAGE_BYTES).ok()?;
-        // The header may be damaged, so its page size is only the first one to try.
+        // The header may be corrupt, so its page size is only the first one to try.
         let mut sizes = Vec::from_iter((9..=16).map(|power| 1_usize << power));
         sizes.sort_by_key(|bytes| (*bytes != stated, *bytes != usual));
         let with_size = |bytes| Self::with_page_size(database, wal, bytes);
@@ -172,7 +172,7 @@ impl<'a> PageFile<'a> {
         (1..=self.last_page).filter(has_failed).count() + usize::from(is_cut)
     }
 
-    /// The header may be damaged, so bytes that a row takes do not count as reserved.
+    /// The header may be corrupt, so bytes that a row takes do not count as reserved.
     fn reserved_bytes(&self) -> usize {
         if self.has_checksums {
             return page_checksum::RESERVED_BYTES;
@@ -208,7 +208,7 @@ impl<'a> PageFile<'a> {
         }
     }
 
-    /// `None` if it is damaged.
+    /// `None` if it is corrupt.
     fn read_free_list(&self) -> Option<BTreeSet<PageNumber>> {
         let header = self.intact_header()?;
         let mut free = BTreeSet::new();

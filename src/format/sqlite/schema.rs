@@ -170,7 +170,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     if encoding != "UTF-8" {
         return foreign(
             format!("text in {encoding}"),
-            super::SCHEMA_DAMAGED.to_owned(),
+            super::SCHEMA_CORRUPT.to_owned(),
         );
     }
     let unknown = unknown_objects(connection).map_err(failed)?;
@@ -191,17 +191,17 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         return foreign(found, later_legacy::UNSUPPORTED.to_owned());
     }
     if !unknown.iter().all(SchemaObject::is_removable) {
-        return foreign(found, super::SCHEMA_DAMAGED.to_owned());
+        return foreign(found, super::SCHEMA_CORRUPT.to_owned());
     }
     foreign(found, removal_advice(&unknown, path))
 }
 
 /// The first of Aspen's own objects whose definition has changed. What an operator has added is no
-/// damage.
-pub(crate) fn damaged_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
+/// corruption.
+pub(crate) fn corrupt_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let mut unknown = unknown_objects(connection)?.into_iter();
-    let damaged = unknown.find(|object| !object.is_removable());
-    Ok(damaged.map(|it| {
+    let corrupt = unknown.find(|object| !object.is_removable());
+    Ok(corrupt.map(|it| {
         format!(
             "the definition of the {} {:?} has changed",
             it.kind, it.name

@@ -41,7 +41,7 @@ pub(crate) struct TreePages {
     /// Those that fail their checksum, or lie below a branch that does.
     pub(crate) suspect: BTreeSet<PageNumber>,
     pub(crate) has_gap: bool,
-    /// Whether a damaged page may have had children.
+    /// Whether a corrupt page may have had children.
     pub(crate) has_lost_branch: bool,
 }
 
@@ -102,11 +102,11 @@ impl TreePage {
             .collect()
     }
 
-    /// The row of each cell; `None` for one that is damaged.
+    /// The row of each cell; `None` for one that is corrupt.
     fn rows(&self, file: &PageFile<'_>) -> Vec<Option<TreeRow>> {
         let cells: Vec<_> = self.cells.iter().map(|at| self.cell(file, *at)).collect();
-        let is_damaged = cells.iter().any(Option::is_none);
-        // A value may hold zeros, so these count against it only beside other damage.
+        let is_corrupt = cells.iter().any(Option::is_none);
+        // A value may hold zeros, so these count against it only beside other corruption.
         let has_zeroed_sector = |place: &Range<usize>| {
             let sectors = self.bytes.chunks(SECTOR_BYTES);
             let sectors = sectors.take(place.end.div_ceil(SECTOR_BYTES));
@@ -114,7 +114,7 @@ impl TreePage {
         };
         let row_of = |cell: Option<(TreeRow, Range<usize>)>| {
             let (row, place) = cell?;
-            if is_damaged && has_zeroed_sector(&place) {
+            if is_corrupt && has_zeroed_sector(&place) {
                 return None;
             }
             Some(row)
@@ -239,14 +239,14 @@ impl PageFile<'_> {
             root,
             ..TreePages::default()
         };
-        // All leaves have the same depth, so damage above it has hit a branch.
-        let (mut leaf_depth, mut damage_depth) = (usize::MAX, usize::MAX);
+        // All leaves have the same depth, so corruption above it has hit a branch.
+        let (mut leaf_depth, mut corrupt_depth) = (usize::MAX, usize::MAX);
         let mut pending = vec![(root, 1, false)];
         while let Some((number, depth, is_below_suspect)) = pending.pop() {
             let Some(page) = TreePage::read(self, number).filter(|_| tree.pages.insert(number))
             else {
                 tree.has_gap = true;
-                damage_depth = damage_depth.min(depth - usize::from(number == 0));
+                corrupt_depth = corrupt_depth.min(depth - usize::from(number == 0));
                 continue;
             };
             let is_suspect = is_below_suspect || page.is_suspect;
@@ -254,7 +254,7 @@ impl PageFile<'_> {
             tree.suspect.extend(is_suspect.then_some(number));
             tree.has_gap |= page.is_malformed();
             if is_suspect || page.is_malformed() {
-                damage_depth = damage_depth.min(depth);
+                corrupt_depth = corrupt_depth.min(depth);
             } else if children.is_empty() {
                 leaf_depth = depth;
             }
@@ -264,7 +264,7 @@ impl PageFile<'_> {
                     .map(|child| (child, depth + 1, is_suspect)),
             );
         }
-        tree.has_lost_branch = damage_depth < leaf_depth;
+        tree.has_lost_branch = corrupt_depth < leaf_depth;
         tree
     }
 
@@ -272,7 +272,7 @@ impl PageFile<'_> {
         TreePage::read(self, number).map_or_else(Vec::new, |page| page.children())
     }
 
-    /// The rows or index entries in a page, if it has any; `None` for one that is damaged.
+    /// The rows or index entries in a page, if it has any; `None` for one that is corrupt.
     pub(crate) fn rows_of_page(&self, number: PageNumber) -> Vec<Option<TreeRow>> {
         let page = TreePage::read(self, number).filter(|page| page.kind != TABLE_BRANCH);
         page.map(|page| page.rows(self)).unwrap_or_default()

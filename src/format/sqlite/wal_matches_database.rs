@@ -75,7 +75,7 @@ pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
 /// The last applied entry as a connection sees it.
 ///
 /// # Errors
-/// When SQLite cannot read it, or it is damaged.
+/// When SQLite cannot read it, or it is corrupt.
 pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
     const SELECT: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
     let mut select = connection.prepare_cached(SELECT)?;
@@ -91,7 +91,7 @@ pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> 
 /// count if that is larger.
 ///
 /// # Errors
-/// When SQLite cannot read it, or it is damaged.
+/// When SQLite cannot read it, or it is corrupt.
 pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);

@@ -51,7 +51,7 @@ pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusql
     TAIL.set(Some(FileTail::default()));
     let done = work();
     // A failed write takes precedence over the error of `work`. If a read triggered the write,
-    // SQLite saw a failed read, and may report a damaged database.
+    // SQLite saw a failed read, and may report a corrupt database.
     if let Some(code) = with_tail(FileTail::finish).flatten() {
         let what = Some("a write at the end of the file failed".to_owned());
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), what));

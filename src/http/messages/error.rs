@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::build_answer;
 use crate::format::wire::api::answers::{Failure, Reason};
-use crate::format::wire::api::damage::DAMAGED;
+use crate::format::wire::api::corruption::CORRUPT;
 use crate::os::exit::Exit;
 use crate::raft::{CommandError, Corruption, RequestError, ServeError, WatchError};
 use crate::storage::StorageError;
@@ -271,9 +271,9 @@ impl From<RequestError> for ApiError {
 }
 
 fn corruption_message(error: &StorageError) -> Option<String> {
-    match (error.damage(), error) {
+    match (error.corruption(), error) {
         (Some(cause), _) => Some(format!(
-            "{DAMAGED} ({cause}); `aspenctl status` says what to do"
+            "{CORRUPT} ({cause}); `aspenctl status` says what to do"
         )),
         // Only the source of a live migration is read through a `Source`.
         (None, StorageError::Source(error)) if error.exit() == Exit::Data => {
@@ -281,7 +281,7 @@ fn corruption_message(error: &StorageError) -> Option<String> {
                 .corrupt_range()
                 .map_or_else(String::new, |range| format!(": {range}"));
             Some(format!(
-                "{DAMAGED} (the source of its live migration){range}; see \"If the source is \
+                "{CORRUPT} (the source of its live migration){range}; see \"If the source is \
                  corrupt\" in migrate/live-migration.md. To keep the new writes and every readable \
                  key, run `aspenctl repair --salvage` on the node's machine"
             ))

@@ -5,7 +5,7 @@
 //! - Healthy: no problem on this node blocks requests, or is about to block them.
 //! - Migrating: the node migrates its data, and does not serve yet.
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
-//!   write-ahead log is large, the state machine is damaged, members hold different data, or the
+//!   write-ahead log is large, the state machine is corrupt, members hold different data, or the
 //!   node is behind its cluster or cannot replicate. The problem may resolve by itself.
 //! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
 //!   starting or stopping.
@@ -195,7 +195,7 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
             };
             let restart_ok = restart.as_ref().is_none_or(|obstacle| obstacle.is_none());
             let restart = restart.map(restart_check);
-            let may_be_ready = restart_ok && !node.is_damaged();
+            let may_be_ready = restart_ok && !node.is_corrupt();
             // Only a verbose answer needs the status.
             if verbose {
                 let (status, ready) = tokio::join!(app.status(), readiness(&node));
@@ -288,8 +288,8 @@ fn checks(
     let degraded_if = |has_problem: bool| if has_problem { Degraded } else { Healthy };
     let disk = degraded_if(disk_problem.is_some());
     let lock = degraded_if(status.locked.is_some());
-    let damage = status.integrity.damage.as_ref().map(ToString::to_string);
-    let data_problem = damage.or_else(|| status.difference.clone());
+    let corruption = status.integrity.damage.as_ref().map(ToString::to_string);
+    let data_problem = corruption.or_else(|| status.difference.clone());
     let data = degraded_if(data_problem.is_some());
     let replication_problem = replication_stall.or_else(|| status.behind.clone());
     let replication = degraded_if(replication_problem.is_some());

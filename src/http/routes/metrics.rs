@@ -91,7 +91,7 @@ mod tests {
 
     use super::*;
     use crate::format::wire::api::answers::LiveMigration;
-    use crate::format::wire::api::damage::{Repaired, Scrubbed};
+    use crate::format::wire::api::corruption::{Repaired, Scrubbed};
     use crate::http::access::refusals;
     use crate::http::request_metrics::method_index;
     use crate::http::tests::status;

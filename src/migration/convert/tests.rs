@@ -1,4 +1,4 @@
-//! Copies of sources whose rows were sorted, or that are damaged.
+//! Copies of sources whose rows were sorted, or that are corrupt.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -87,7 +87,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
 }
 
 #[test]
-fn a_damaged_source_is_reported_as_damaged_on_a_disk_without_room_for_its_copy() {
+fn a_corrupt_source_is_reported_as_corrupt_on_a_disk_without_room_for_its_copy() {
     let dir = tempfile::tempdir().unwrap();
     let [path, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));

@@ -156,7 +156,7 @@ pub enum ForLegacyError {
         .0.display()
     )]
     LogExists(PathBuf),
-    /// A metadata record or an entry of the log is damaged.
+    /// A metadata record or an entry of the log is corrupt.
     #[error("the Raft log {} cannot be read", log.display())]
     Damaged {
         /// The log.

@@ -7,7 +7,7 @@ use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
 use crate::format::raft_metadata::{self, LogId};
 use crate::migration::MigrationError;
 use crate::migration::error::step::RaftLogError;
-use crate::migration::planner::stored_log::{damaged_record, decode_entry, read_records};
+use crate::migration::planner::stored_log::{corrupt_record, decode_entry, read_records};
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::statefile::reader::{EntryScan, Source, StopScan};
 use crate::statefile::writer::raft_log::{self, LogContents};
@@ -44,7 +44,7 @@ pub(super) fn read(
         && purged.is_none_or(|purged| purged.index < cut.index)
     {
         let record =
-            raft_metadata::encode_position(LAST_PURGED, cut).map_err(damaged_record(source))?;
+            raft_metadata::encode_position(LAST_PURGED, cut).map_err(corrupt_record(source))?;
         records.insert(LAST_PURGED.to_owned(), record);
         (last, total) = (Some(cut.index), kept);
     }
@@ -63,7 +63,7 @@ pub(super) fn read_in_order(
     let mut records = read_records(source)?;
     for name in [COMMITTED, LAST_PURGED] {
         let position = raft_metadata::encode_position(name, applied);
-        records.insert(name.to_owned(), position.map_err(damaged_record(source))?);
+        records.insert(name.to_owned(), position.map_err(corrupt_record(source))?);
     }
     let vote = Vote {
         term: highest_term.saturating_add(1),
@@ -72,7 +72,7 @@ pub(super) fn read_in_order(
     };
     records.insert(
         VOTE.to_owned(),
-        vote.encode().map_err(damaged_record(source))?,
+        vote.encode().map_err(corrupt_record(source))?,
     );
     let unread = LogTail::unread(Some(applied.index), records, Some(applied));
     unread.read_entries(source, source.entries()?, control)
@@ -149,7 +149,7 @@ fn raised(
 ) -> Result<Vec<u8>, MigrationError> {
     let mut entry = decode_entry(source, index, bytes)?;
     entry.log_id = entry.log_id.max(LogId { index, ..floor });
-    Ok(entry.encode().map_err(damaged_record(source))?)
+    Ok(entry.encode().map_err(corrupt_record(source))?)
 }
 
 /// The entry before the last `keep` bytes up to `counted`, and how many entries follow it.

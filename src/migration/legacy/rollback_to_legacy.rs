@@ -75,7 +75,7 @@ impl CheckedLog {
     /// Reads the log beside `source`, whose last applied entry is `applied`.
     ///
     /// # Errors
-    /// When the log is unreadable or damaged, was not closed cleanly, is missing although its
+    /// When the log is unreadable or corrupt, was not closed cleanly, is missing although its
     /// write-ahead log exists, or holds writes or membership changes after that entry.
     pub fn beside(
         source: &Path,
@@ -105,7 +105,7 @@ impl CheckedLog {
         applied: Option<LogId>,
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
-        let damaged = |source| ForLegacyError::Damaged {
+        let corrupt = |source| ForLegacyError::Damaged {
             log: log.clone(),
             source,
         };
@@ -114,10 +114,10 @@ impl CheckedLog {
         if records.contains_key(WAL_MARK) {
             return Err(ForLegacyError::NotStopped(log).into());
         }
-        // A damaged entry could hide a write that the state machine lacks.
+        // A corrupt entry could hide a write that the state machine lacks.
         opened.check_integrity(FileRole::RaftLog)?;
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
-        let vote = vote.transpose().map_err(damaged)?;
+        let vote = vote.transpose().map_err(corrupt)?;
         let (mut writes, mut decode_error) = (0, None);
         let mut most_pairs = 0;
         opened.scan_entries(EntryScan::From(0), &mut |index, bytes| {
@@ -137,7 +137,7 @@ impl CheckedLog {
             StopScan::when(decode_error.is_some())
         })?;
         match (decode_error, writes) {
-            (Some(error), _) => Err(damaged(error).into()),
+            (Some(error), _) => Err(corrupt(error).into()),
             (None, 0) => Ok(Self { vote, most_pairs }),
             (None, writes) => Err(ForLegacyError::Unapplied { log, writes }.into()),
         }
@@ -215,13 +215,13 @@ pub fn publish(
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let path = log_of(target);
-    let damaged = |source| ForLegacyError::Damaged {
+    let corrupt = |source| ForLegacyError::Damaged {
         log: path.clone(),
         source,
     };
     let records = log
         .records(converted.record.last_applied)
-        .map_err(damaged)?;
+        .map_err(corrupt)?;
     let copy = converted.handle_of_copy()?;
     write_log(&path, &records, &converted.source).map_err(|error| error.normalize(&path, 0))?;
     let published = converted.publish(target, false, control);

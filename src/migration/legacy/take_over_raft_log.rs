@@ -4,7 +4,7 @@
 //!
 //! - `examine`: lock the log and open it read-only; verify its own
 //!   checksums; read the last entries and all metadata. Writes nothing. It runs before the
-//!   state machine is converted, so a damaged log fails the start before any data has changed.
+//!   state machine is converted, so a corrupt log fails the start before any data has changed.
 //! - `LegacyLog::take_over`: back the log up, copy it into a temporary file,
 //!   read that back and compare it.
 //! - Publish: rename over the log, sync the directory.
@@ -71,7 +71,7 @@ pub(crate) struct LegacyLog {
 /// [`applied_bytes`].
 ///
 /// # Errors
-/// When the file is in use, damaged or not a Raft log, or `control` says to stop.
+/// When the file is in use, corrupt or not a Raft log, or `control` says to stop.
 pub(crate) fn check(
     path: &Path,
     log: &LogToTakeOver,

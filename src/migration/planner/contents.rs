@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::path::Path;
 
-use super::damaged_records;
+use super::corrupt_records;
 use super::data_files::DataFiles;
 use super::fit::LogAndState;
 use super::last_writes;
@@ -14,7 +14,7 @@ use super::stale_ttls;
 use super::stored_log::{Disorder, StoredLog};
 use crate::format::Kind;
 use crate::format::entry::Entry;
-use crate::format::log_records::{self, ACCEPTED, DAMAGE, IDENTITY, INSTALLING, NodeIdentity};
+use crate::format::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING, NodeIdentity};
 use crate::format::raft_metadata::{self, LogId, Membership};
 use crate::migration::error::step::RaftLogError;
 use crate::os::exit::Exit;
@@ -28,8 +28,8 @@ pub(super) struct FileContents {
     pub(super) state_commit: CommitChoice,
     /// How many keys a state machine in redb has. SQLite would have to count them.
     pub(super) keys_in_redb: u64,
-    /// Whether the rows were read to explain a key that differs from the log, and are damaged.
-    pub(super) has_damaged_rows: bool,
+    /// Whether the rows were read to explain a key that differs from the log, and are corrupt.
+    pub(super) has_corrupt_rows: bool,
     /// See [`stale_ttls`].
     pub(super) stale_ttls: Vec<String>,
     pub(super) log: Option<LogFacts>,
@@ -196,8 +196,8 @@ impl ContentsReader {
         }
     }
 
-    /// Looks for a recent entry whose write the state machine lacks. If the rows are damaged, that
-    /// explains it: such a node must start, to be repaired. A damaged source is never converted.
+    /// Looks for a recent entry whose write the state machine lacks. If the rows are corrupt, that
+    /// explains it: such a node must start, to be repaired. A corrupt source is never converted.
     fn compare_last_writes(
         &mut self,
         contents: &mut FileContents,
@@ -208,8 +208,8 @@ impl ContentsReader {
             return Ok(());
         };
         let record = |name| log.records.get(name).map(Vec::as_slice);
-        if record(DAMAGE).is_some_and(|cause| !cause.is_empty()) {
-            contents.has_damaged_rows = true;
+        if record(CORRUPTION).is_some_and(|cause| !cause.is_empty()) {
+            contents.has_corrupt_rows = true;
             return Ok(());
         }
         let can_be_repaired = files.can_be_repaired();
@@ -226,42 +226,42 @@ impl ContentsReader {
         )?;
         if differing.is_some()
             && can_be_repaired
-            && self.state.as_mut().map_or(Ok(false), is_damaged)?
+            && self.state.as_mut().map_or(Ok(false), is_corrupt)?
         {
-            contents.has_damaged_rows = true;
+            contents.has_corrupt_rows = true;
         } else {
             facts.with_state.differing_entry = differing;
         }
         Ok(())
     }
 
-    /// Fails if a record of the state machine is damaged: see [`damaged_records`].
+    /// Fails if a record of the state machine is corrupt: see [`corrupt_records`].
     fn check_records(&mut self, contents: &FileContents) -> Result<(), StartObstacle> {
         let Some(state) = &self.state else {
             return Ok(());
         };
-        damaged_records::require_usable(state, &contents.state)?;
+        corrupt_records::require_usable(state, &contents.state)?;
         let (Some(log), Some(facts)) = (&self.log, &contents.log) else {
             return Ok(());
         };
         let fit = &facts.with_state;
-        if let Some(position) = damaged_records::disputed_position(&contents.state, fit) {
+        if let Some(position) = corrupt_records::disputed_position(&contents.state, fit) {
             let in_log = self.entry(position.index)?.map(|entry| entry.log_id);
             if in_log.or(log.purged) == Some(position) {
-                damaged_records::require_rows_changed_since(state, position)?;
+                corrupt_records::require_rows_changed_since(state, position)?;
             }
         }
-        if damaged_records::is_contradicted(&contents.state, log, fit)
+        if corrupt_records::is_contradicted(&contents.state, log, fit)
             && let Some(state) = &mut self.state
         {
-            damaged_records::require_sound_rows(state)?;
+            corrupt_records::require_sound_rows(state)?;
         }
         Ok(())
     }
 }
 
-fn is_damaged(state: &mut Source) -> Result<bool, SourceError> {
-    match damaged_records::require_sound_rows(state) {
+fn is_corrupt(state: &mut Source) -> Result<bool, SourceError> {
+    match corrupt_records::require_sound_rows(state) {
         Ok(()) => Ok(false),
         Err(error) if error.exit() == Exit::Data => Ok(true),
         Err(error) => Err(error),
@@ -277,7 +277,7 @@ pub(super) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, Start
         .map(Some)
         .map_err(|error| StartObstacle::LogFailed {
             exit: Exit::Data,
-            text: format!("{}: {error}", log_records::identity_damaged(log.path())),
+            text: format!("{}: {error}", log_records::identity_corrupt(log.path())),
         })
 }
 

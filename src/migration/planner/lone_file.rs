@@ -31,7 +31,7 @@ impl SourceView {
     pub(crate) fn of(state: &Path) -> Self {
         let dir = DataDir::new(durable::parent(state));
         if is_among(state, &[dir.raft_log(), dir.legacy_sqlite_log()]) {
-            // It is no state machine, and a torn commit must not make it seem damaged instead.
+            // It is no state machine, and a torn commit must not make it seem corrupt instead.
             return Self::at(
                 StoredLog::peek(state)
                     .map(|it| it.commit())

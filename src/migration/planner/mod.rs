@@ -2,7 +2,7 @@
 //! in this folder.
 //!
 //! - `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
-//!   a few records of each, `damaged_records` checks those, and `signs_of_data` and `machine_signs`
+//!   a few records of each, `corrupt_records` checks those, and `signs_of_data` and `machine_signs`
 //!   look around if there are no files.
 //! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!   obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
@@ -17,7 +17,7 @@
 //! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
 
 mod contents;
-pub(crate) mod damaged_records;
+pub(crate) mod corrupt_records;
 mod data_files;
 pub(crate) mod decide;
 mod facts;

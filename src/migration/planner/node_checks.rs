@@ -118,8 +118,8 @@ impl NodeChecks<'_> {
         if self.contents.is_new() && self.node.members.len() > 1 {
             self.check_founding_member(plan);
         }
-        if self.contents.has_damaged_rows {
-            plan.warnings.push(StartWarning::DamagedRows);
+        if self.contents.has_corrupt_rows {
+            plan.warnings.push(StartWarning::CorruptRows);
         }
         self.check_log(peer, plan);
     }

@@ -18,7 +18,7 @@ use crate::os::exit::Exit;
 /// Why a node does not start.
 #[derive(Debug)]
 pub(crate) enum StartObstacle {
-    /// A file is unreadable or damaged, or a step has failed or would fail.
+    /// A file is unreadable or corrupt, or a step has failed or would fail.
     Failed(MigrationError),
     /// The same for a part of the Raft log that a later module reads. The text has its advice.
     LogFailed { exit: Exit, text: String },
@@ -56,7 +56,7 @@ pub(crate) enum StartObstacle {
     // Whether the log belongs to the state machine.
     /// The two do not fit.
     Misfit(Misfit, NodeFiles),
-    /// The last commit of this file is torn or damaged, and the commit before it may lack a write.
+    /// The last commit of this file is torn or corrupt, and the commit before it may lack a write.
     LastCommitNeeded(PathBuf),
     /// A member has lost its log, and with it its votes.
     LogMissing { members: Vec<u64>, files: NodeFiles },

@@ -122,7 +122,7 @@ pub(crate) enum StartWarning {
     /// The state machine has applied entries, and a new log begins after them.
     LogMissing,
     /// The rows do not match their checksum. The node starts, to be repaired.
-    DamagedRows,
+    CorruptRows,
     /// A legacy program has or may have overwritten so many keys that had a ttl.
     TtlsEnded(usize),
     /// The legacy node had no cluster, and this node forms one.

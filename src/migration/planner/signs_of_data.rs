@@ -28,7 +28,7 @@ const NAME_PARTS: [&str; 7] = [
 /// Where `aspen-backup.service` puts its backups. Each instance has a directory of its own in there.
 pub(crate) const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
 /// How the name of a directory begins in which `aspenctl repair` keeps corrupt files.
-pub(crate) const SET_ASIDE_DAMAGED: &str = "set-aside-damaged";
+pub(crate) const SET_ASIDE_CORRUPT: &str = "set-aside-damaged";
 
 /// What was found.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl Signs {
 
     /// The state machines among the signs, the one with the most entries first. This opens each.
     pub(super) fn state_files(&self) -> Vec<StateFile> {
-        let is_intact = |dir: &&PathBuf| !lowercase_name(dir).starts_with(SET_ASIDE_DAMAGED);
+        let is_intact = |dir: &&PathBuf| !lowercase_name(dir).starts_with(SET_ASIDE_CORRUPT);
         let dirs = self.dirs.iter().filter(is_intact).map(DataDir::new);
         let paths = dirs.flat_map(|dir| [dir.sqlite(), dir.redb()]);
         let paths = paths.chain(self.files.iter().cloned()).enumerate();

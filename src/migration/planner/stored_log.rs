@@ -80,7 +80,7 @@ impl StoredLog {
     }
 
     /// Verifies all pages of a short log that Aspen has closed. Raft reads scattered entries at its
-    /// start, so damage would otherwise end one start and not another. Any other log is verified when
+    /// start, so corruption would otherwise end one start and not another. Any other log is verified when
     /// it is taken over or recovered.
     pub(super) fn verify_if_short(&mut self) -> Result<(), SourceError> {
         let file = self.source.identity();
@@ -230,13 +230,13 @@ pub(crate) fn after(id: Option<LogId>) -> u64 {
 pub(crate) fn read_records(source: &Source) -> Result<BTreeMap<String, Vec<u8>>, MigrationError> {
     let mut records = BTreeMap::new();
     for (name, bytes) in source.log_records()? {
-        let record = convert_record(&name, bytes).map_err(damaged_record(source))?;
+        let record = convert_record(&name, bytes).map_err(corrupt_record(source))?;
         records.extend(record.map(|bytes| (name, bytes)));
     }
     Ok(records)
 }
 
-pub(crate) fn damaged_record(log: &Source) -> impl Fn(RecordError) -> RaftLogError {
+pub(crate) fn corrupt_record(log: &Source) -> impl Fn(RecordError) -> RaftLogError {
     move |source| RaftLogError::Record {
         path: log.path().to_owned(),
         source,

@@ -1,6 +1,6 @@
 //! When the commit before a torn one may be taken. Nothing here touches a file.
 //!
-//! A commit that a stop has interrupted looks like one that was complete and is damaged now. Only the
+//! A commit that a stop has interrupted looks like one that was complete and is corrupt now. Only the
 //! node's other file can tell whether anything has relied on it. `docs/internals/migration.md` has the
 //! argument for each file and backend.
 

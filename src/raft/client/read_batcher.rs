@@ -176,9 +176,9 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
                 keys.remove(0);
                 let _ = answers.remove(0).send(Ok(None));
             }
-            // A damaged page fails only the keys that it holds.
+            // A corrupt page fails only the keys that it holds.
             Err(error)
-                if (store.condition.damage.note(&error)
+                if (store.condition.corruption.note(&error)
                     || matches!(error, StorageError::Source(_)))
                     && asked > 1 =>
             {

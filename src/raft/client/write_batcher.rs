@@ -91,10 +91,10 @@ impl LeaderClient {
         let demands: Vec<_> = requests.iter().map(Demand::of).collect();
         let (mut requests, mut results) = (requests.into_iter(), Vec::with_capacity(count));
         let deadline = Instant::now() + SPACE_TIME;
-        // One round, unless the disk is nearly full or the state machine is damaged.
+        // One round, unless the disk is nearly full or the state machine is corrupt.
         while let Some(demands @ [_, ..]) = demands.get(results.len()..) {
-            let damage = &self.context.condition.damage;
-            let claimed = match damage.decidable(self.context.id, requests.as_slice()) {
+            let corruption = &self.context.condition.corruption;
+            let claimed = match corruption.decidable(self.context.id, requests.as_slice()) {
                 Ok(count) => self.context.gate.claim(&demands[..count], deadline).await,
                 Err(refusal) => Err(refusal),
             };
@@ -133,14 +133,14 @@ impl LeaderClient {
             }
             Some(())
         };
-        // Stop waiting after the timeout, if the database stays locked or is damaged, or if this node
+        // Stop waiting after the timeout, if the database stays locked or is corrupt, or if this node
         // no longer leads and its disk hangs. Writes that have no result yet are unconfirmed.
         tokio::select! {
             biased;
             _ = self.context.peers.traffic().timeout(REQUEST_TIME, bytes, proposed) => {}
             _ = self.context.condition.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
-            () = self.context.condition.damage.until_behind() => {}
+            () = self.context.condition.corruption.until_behind() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);
         results

@@ -15,12 +15,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::health::{HealthChannel, LOCK_TIME, Lock};
 use super::work_counter::WorkCounter;
-use crate::raft::damage::state::DamageState;
+use crate::raft::corruption::state::CorruptionState;
 use crate::raft::run_state::RunState;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::{Fault, StorageError};
 
-/// After a fault that may pass, work is tried again after each of these pauses. Then it counts as damage.
+/// After a fault that may pass, work is tried again after each of these pauses. Then it counts as
+/// corruption.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 
 /// State that the state machine shares with the node directly, bypassing openraft.
@@ -28,7 +29,7 @@ pub(crate) struct ApplyCondition {
     /// Retries an operation until the disk has space for it.
     space: EnospcRetry,
     pub(crate) health: HealthChannel,
-    pub(crate) damage: Arc<DamageState>,
+    pub(crate) corruption: Arc<CorruptionState>,
     /// Counts the batches of entries that are applied.
     pub(crate) applying: WorkCounter,
     /// Counts the read transactions that `read_batcher` runs.
@@ -41,7 +42,7 @@ impl ApplyCondition {
         Self {
             space: EnospcRetry::default(),
             health,
-            damage: Arc::default(),
+            corruption: Arc::default(),
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
             run: RunState::default(),
@@ -138,8 +139,8 @@ impl ApplyCondition {
     }
 
     /// Like [`retry_while_blocked`](Self::retry_while_blocked), for work on the node's own state
-    /// machine. Damage does not end the node: it is noted, and the inner error is its cause.
-    pub(crate) fn unless_damaged<T>(
+    /// machine. Corruption does not end the node: it is noted, and the inner error is its cause.
+    pub(crate) fn unless_corrupt<T>(
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,
     ) -> io::Result<Result<T, String>> {
@@ -148,8 +149,8 @@ impl ApplyCondition {
                 Ok(done) => return Ok(Ok(done)),
                 Err(error) => error,
             };
-            let cause = error.damage().ok_or(error)?;
-            self.damage.found(cause.clone());
+            let cause = error.corruption().ok_or(error)?;
+            self.corruption.found(cause.clone());
             Ok(Err(cause))
         })
     }
@@ -167,7 +168,7 @@ impl ApplyCondition {
             std::thread::sleep(pause);
             result = match work() {
                 Ok(done) => {
-                    self.damage.note_passed(&cause);
+                    self.corruption.note_passed(&cause);
                     Ok(done)
                 }
                 // The fault was a failed sync, after which an engine refuses all work.

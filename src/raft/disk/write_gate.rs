@@ -103,7 +103,7 @@ impl WriteGate {
 
     /// Why no write at all may enter the log now, if so.
     pub(crate) fn refusal(&self) -> Option<WriteResult> {
-        if let Some(refusal) = self.condition.damage.refusal_of_write(self.id) {
+        if let Some(refusal) = self.condition.corruption.refusal_of_write(self.id) {
             return Some(refusal);
         }
         let health = self.health();
@@ -177,7 +177,7 @@ impl WriteGate {
     pub(crate) fn can_lead(&self) -> bool {
         let health = self.health();
         let is_responsive = !health.delayed && health.stall.is_none() && health.lock.is_none();
-        let is_sound = self.condition.damage.now().is_none();
+        let is_sound = self.condition.corruption.now().is_none();
         is_sound && is_responsive && health.exhausted.is_none() && self.space.is_ample()
     }
 

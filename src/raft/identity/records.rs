@@ -42,7 +42,7 @@ pub(crate) fn recorded(log: &Log, path: &Path) -> Result<Option<NodeIdentity>, S
 
 /// Records the identity.
 pub(crate) fn record(log: &Log, identity: &NodeIdentity, path: &Path) -> Result<(), StartError> {
-    let bytes = serde_json::to_vec(identity).map_err(|source| identity_damaged(path, source))?;
+    let bytes = serde_json::to_vec(identity).map_err(|source| identity_corrupt(path, source))?;
     Ok(log.set_meta(IDENTITY, &bytes)?)
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn record_incarnations(
     path: &Path,
 ) -> Result<(), StartError> {
     let bytes =
-        serde_json::to_vec(incarnations).map_err(|source| identity_damaged(path, source))?;
+        serde_json::to_vec(incarnations).map_err(|source| identity_corrupt(path, source))?;
     Ok(log.set_meta(PEER_INCARNATIONS, &bytes)?)
 }
 
@@ -145,10 +145,10 @@ fn read_json<T: DeserializeOwned>(
     let value = log.meta(key)?.map(|bytes| serde_json::from_slice(&bytes));
     value
         .transpose()
-        .map_err(|source| identity_damaged(path, source))
+        .map_err(|source| identity_corrupt(path, source))
 }
 
-fn identity_damaged(path: &Path, source: serde_json::Error) -> StartError {
+fn identity_corrupt(path: &Path, source: serde_json::Error) -> StartError {
     StartError::Identity {
         path: path.to_owned(),
         source,

@@ -295,8 +295,8 @@ pub(crate) async fn try_transfer_among(
     writable: &[(u64, bool)],
 ) -> bool {
     let mut storing: BTreeSet<u64> = writable.iter().map(|(id, _)| *id).collect();
-    // A node with a damaged state machine still stores entries.
-    if context.condition.damage.now().is_some() && context.gate.can_follow() {
+    // A node with a corrupt state machine still stores entries.
+    if context.condition.corruption.now().is_some() && context.gate.can_follow() {
         storing.insert(metrics.id);
     }
     if !is_quorum(metrics, &storing) {

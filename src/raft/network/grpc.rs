@@ -27,9 +27,9 @@ pub(crate) const CALL: &str = "/aspen.Peer/Call";
 pub(crate) const APPEND: &str = "/aspen.Peer/Append";
 /// The stream of a snapshot.
 pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
-/// The stream of a copy that a damaged member asks for.
+/// The stream of a copy that a corrupt member asks for.
 pub(crate) const COPY: &str = "/aspen.Peer/Copy";
-/// A read of keys that a damaged member forwards, with one answer.
+/// A read of keys that a corrupt member forwards, with one answer.
 pub(crate) const READ: &str = "/aspen.Peer/Read";
 /// The question for a member's settings, with one answer. The member reads the whole message and ignores
 /// it, which `probe` relies on.

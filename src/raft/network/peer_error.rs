@@ -68,7 +68,7 @@ impl PeerError {
 /// Encodes a message for node `id`.
 pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, PeerError> {
     encode(message).map(Bytes::from).map_err(|error| {
-        // Use the text of the error's source. The error's own text speaks of damaged data, which is
+        // Use the text of the error's source. The error's own text speaks of corrupt data, which is
         // misleading for a message that cannot be encoded.
         let what = error.source().unwrap_or(&error).to_string();
         PeerError::NotEncoded { id, what }

@@ -331,7 +331,7 @@ async fn install(
         let path = path.clone();
         blocking(move || {
             durable::fsync(&file, &path).map_err(internal_error)?;
-            check(&path).map_err(|error| match error.damage() {
+            check(&path).map_err(|error| match error.corruption() {
                 Some(why) => Status::data_loss(format!(
                     "it is corrupt ({why}); run `aspenctl scrub` on node {from}"
                 )),

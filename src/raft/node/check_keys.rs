@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::format::entry::{Change, Request};
-use crate::format::wire::api::damage::Repair;
+use crate::format::wire::api::corruption::Repair;
 use crate::os::blocking_pool::READS;
 use crate::raft::RequestError;
 use crate::raft::timing::REQUEST_TIME;
@@ -22,8 +22,9 @@ struct Keys {
 impl Node {
     pub(super) async fn check_keys_of(&self, request: &Request) -> Result<(), RequestError> {
         // A member that can repair itself leaves the write to an intact leader.
-        let damage = self.0.context.condition.damage.now();
-        let stays_corrupt = damage.is_some_and(|damage| damage.repair == Repair::NoSoundMember);
+        let corruption = self.0.context.condition.corruption.now();
+        let stays_corrupt =
+            corruption.is_some_and(|corruption| corruption.repair == Repair::NoSoundMember);
         if !stays_corrupt && !self.is_migrating() {
             return Ok(());
         }

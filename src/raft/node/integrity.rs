@@ -1,14 +1,14 @@
-//! The node's handle for what `damage` decides and does.
+//! The node's handle for what `corruption` decides and does.
 
 use std::sync::Arc;
 
 use super::{Node, blocking_step, request_error};
-use crate::format::wire::api::damage::{Damage, Integrity, Scrubbed};
+use crate::format::wire::api::corruption::{Damage, Integrity, Scrubbed};
 use crate::fs::names::DataDir;
-use crate::raft::damage::actions::accept;
-use crate::raft::damage::actions::forwarded_read::{self, Wanted};
-use crate::raft::damage::backup_reach::BackupReach;
-use crate::raft::damage::scrubber::Scrubber;
+use crate::raft::corruption::actions::accept;
+use crate::raft::corruption::actions::forwarded_read::{self, Wanted};
+use crate::raft::corruption::backup_reach::BackupReach;
+use crate::raft::corruption::scrubber::Scrubber;
 use crate::raft::disk::apply_blocked::ApplyCondition;
 use crate::raft::start::consensus::OpenedLog;
 use crate::raft::start_error::StartError;
@@ -18,7 +18,7 @@ use crate::raft::{CommandError, Consistency, Corruption, RequestError, ServeErro
 use crate::storage::log::LogError;
 use crate::storage::{QueryResult, StateMachine, StorageError};
 
-/// Reads what earlier starts have recorded about damage, scrubs and backups.
+/// Reads what earlier starts have recorded about corruption, scrubs and backups.
 pub(super) async fn load(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
@@ -27,17 +27,17 @@ pub(super) async fn load(
 ) -> Result<(ComparisonState, Arc<BackupReach>), StartError> {
     let dir = dir.clone();
     let state_machine = Arc::clone(state_machine);
-    let damage = Arc::clone(&condition.damage);
+    let corruption = Arc::clone(&condition.corruption);
     let log = opened.log.clone();
     let is_alone = opened.alone;
-    let found = opened.damage.clone();
+    let found = opened.corruption.clone();
     blocking_step(move || {
         let backups = Arc::new(BackupReach::load(&log, &dir)?);
-        damage.load(&log, &dir, &backups, is_alone)?;
+        corruption.load(&log, &dir, &backups, is_alone)?;
         if let Some(cause) = found {
-            damage.found(cause);
+            corruption.found(cause);
         }
-        let scrubber = Scrubber::load(&state_machine, &damage, &log)?;
+        let scrubber = Scrubber::load(&state_machine, &corruption, &log)?;
         let comparison = ComparisonState::new(Digests::new(scrubber));
         Ok((comparison, backups))
     })
@@ -48,18 +48,18 @@ impl Node {
     pub(super) fn integrity(&self) -> Integrity {
         let scrubber = &self.0.service.comparison.digests().scrubber;
         Integrity {
-            damage: scrubber.damage.now(),
+            damage: scrubber.corruption.now(),
             last_scrub: scrubber.last(),
             scrub_percent: scrubber.percent(),
-            history: scrubber.damage.history(),
+            history: scrubber.corruption.history(),
             log_meets_backup: Some(self.0.backup_reach.meets(&self.0.context.log)),
             page_checksums: scrubber.machine.has_page_checksums(),
         }
     }
 
     /// Whether this node knows that its state machine is corrupt.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.0.context.condition.damage.now().is_some()
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.0.context.condition.corruption.now().is_some()
     }
 
     /// Has another member answer a read that has failed here with `error`, if corruption is the reason.
@@ -70,7 +70,7 @@ impl Node {
         consistency: Consistency,
     ) -> Result<QueryResult, ServeError> {
         let is_corruption = match &error {
-            ServeError::Other(RequestError::Storage(error)) => error.damage().is_some(),
+            ServeError::Other(RequestError::Storage(error)) => error.corruption().is_some(),
             ServeError::Corrupt(_) => self.0.client.why_not_member().is_none(),
             ServeError::Other(_) => false,
         };
@@ -112,17 +112,23 @@ impl Node {
 
     /// Fails if this node must not answer from its own copy.
     pub(super) fn require_servable(&self, consistency: Consistency) -> Result<(), Corruption> {
-        match self.0.context.condition.damage.refusal_of_read(consistency) {
-            Some(damage) => Err(self.refusal_for(&damage)),
+        match self
+            .0
+            .context
+            .condition
+            .corruption
+            .refusal_of_read(consistency)
+        {
+            Some(corruption) => Err(self.refusal_for(&corruption)),
             None => Ok(()),
         }
     }
 
-    pub(super) fn refusal_for(&self, damage: &Damage) -> Corruption {
-        Corruption::Node(self.0.context.gate.with_node_id(damage))
+    pub(super) fn refusal_for(&self, corruption: &Damage) -> Corruption {
+        Corruption::Node(self.0.context.gate.with_node_id(corruption))
     }
 
-    /// Runs a `read` of keys. It may find the damage itself, so the node is asked afterwards, too.
+    /// Runs a `read` of keys. It may find the corruption itself, so the node is asked afterwards, too.
     pub(super) async fn if_servable<T>(
         &self,
         consistency: Consistency,
@@ -135,24 +141,24 @@ impl Node {
     }
 
     pub(super) fn storage_failed(&self, error: StorageError) -> RequestError {
-        self.0.context.condition.damage.note(&error);
+        self.0.context.condition.corruption.note(&error);
         request_error(error)
     }
 
-    /// The damage that a read of the Raft log has met, if any.
-    pub(crate) fn damage_of_log(&self) -> Option<LogError> {
-        self.0.context.log.damage()
+    /// The corruption that a read of the Raft log has met, if any.
+    pub(crate) fn log_corruption(&self) -> Option<LogError> {
+        self.0.context.log.corruption()
     }
 
-    /// Scrubs the state machine now. Damage is a result, not an error. With `accept`, the rows get
+    /// Scrubs the state machine now. Corruption is a result, not an error. With `accept`, the rows get
     /// a new checksum as they are, and become those of all members.
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
         let context = &self.0.context;
-        let damage = &context.condition.damage;
+        let corruption = &context.condition.corruption;
         let refused = |why: &str| CommandError::Refused(format!("no row was accepted: {why}"));
-        if !accept || damage.now().is_none() {
+        if !accept || corruption.now().is_none() {
             let scrubbed = self.scrub_once(false).await?;
-            if !accept || scrubbed.damage.is_none() && damage.is_alone() {
+            if !accept || scrubbed.damage.is_none() && corruption.is_alone() {
                 return Ok(scrubbed);
             }
             if scrubbed.damage.is_none() {
@@ -171,7 +177,7 @@ impl Node {
     async fn scrub_once(&self, accept: bool) -> Result<Scrubbed, RequestError> {
         let digests = self.0.service.comparison.digests();
         match digests.scrub(accept).await {
-            Err(error) if error.damage().is_none() => Err(request_error(error)),
+            Err(error) if error.corruption().is_none() => Err(request_error(error)),
             _ => digests.scrubber.last().ok_or(RequestError::Stopping),
         }
     }

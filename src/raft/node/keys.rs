@@ -3,7 +3,7 @@
 use super::Node;
 use crate::format::entry::Request;
 use crate::os::blocking_pool::SCANS;
-use crate::raft::damage::actions::forwarded_read::Wanted;
+use crate::raft::corruption::actions::forwarded_read::Wanted;
 use crate::raft::timing::LEADER_WAIT_LIMIT;
 use crate::raft::{AppliedWrite, Consistency, KeyAt, RequestError, ServeError};
 use crate::storage::{

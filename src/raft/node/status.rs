@@ -7,7 +7,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 
 use super::Node;
 use crate::format::raft_metadata::LogId;
-use crate::format::wire::api::damage::Integrity;
+use crate::format::wire::api::corruption::Integrity;
 use crate::fs::names::DataDir;
 use crate::raft::Member;
 use crate::raft::client::feature_level;

@@ -138,7 +138,7 @@ impl Node {
         }
         // openraft does not wait for the entries that are being applied, and the saved history must
         // have their effects. A repair holds this lock for long, and discards the history anyway.
-        let _no_more_entries = match node.context.condition.damage.now() {
+        let _no_more_entries = match node.context.condition.corruption.now() {
             None => Some(node.offered.lock().await),
             Some(_) => None,
         };

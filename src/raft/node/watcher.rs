@@ -88,7 +88,7 @@ impl Watch {
     /// Dropping the future loses nothing.
     ///
     /// # Errors
-    /// [`WatchError::Gone`]; or [`WatchError::Request`] if damage keeps the node from answering.
+    /// [`WatchError::Gone`]; or [`WatchError::Request`] if corruption keeps the node from answering.
     pub async fn next(
         &mut self,
         give_up: impl Future<Output = ()>,
@@ -101,10 +101,10 @@ impl Watch {
         &mut self,
         give_up: impl Future<Output = ()>,
     ) -> Result<ChangeBatch, ServeError<WatchError>> {
-        let damage = &self.node.0.context.condition.damage;
+        let corruption = &self.node.0.context.condition.corruption;
         tokio::select! {
             biased;
-            damage = damage.until_reads_are_refused() => Err(self.node.refusal_for(&damage).into()),
+            corruption = corruption.until_reads_are_refused() => Err(self.node.refusal_for(&corruption).into()),
             next = self.cursor.next(give_up) => {
                 next.map_err(|HistoryFloor(floor)| ServeError::Other(WatchError::Gone(floor)))
             }

@@ -2,7 +2,7 @@
 //! none at all if the log has every entry. The next start applies the rest, as after any crash. The log
 //! keeps the node's identity, its vote and its indexes.
 //!
-//! All is checked, and the copy is made, before the damaged files are moved. After a crash in between,
+//! All is checked, and the copy is made, before the corrupt files are moved. After a crash in between,
 //! a start refuses the directory or makes the state machine from a whole log, and another run ends
 //! the work.
 
@@ -23,7 +23,7 @@ use crate::migration::history::{RunInfo, Verified};
 use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::stored_log::after;
 use crate::migration::progress::Control;
-use crate::raft::damage::state;
+use crate::raft::corruption::state;
 use crate::statefile::reader::{FileRole, Source};
 use crate::storage::log::Log;
 use crate::telemetry::Chain;
@@ -38,11 +38,11 @@ pub(crate) struct Rebuild {
     pub(crate) dir: DataDir,
     /// `None` if the log is whole.
     pub(crate) backup: Option<PathBuf>,
-    /// Makes `backup` from the damaged file first.
+    /// Makes `backup` from the corrupt file first.
     pub(crate) salvage: Option<Box<Salvage>>,
     /// What is wrong with the state machine.
     pub(crate) cause: String,
-    /// The directory that gets the damaged files.
+    /// The directory that gets the corrupt files.
     pub(crate) aside: PathBuf,
 }
 
@@ -143,8 +143,8 @@ fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
 /// A verified copy of `backup`, which is yet to get the name `target`.
 fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Converted, RebuildError> {
     let is_sqlite = target.ends_with(names::STATE_MACHINE_SQLITE);
-    let mut damaged = names::with_companions(target).to_vec();
-    damaged.retain(|file| durable::exists(file));
+    let mut corrupt = names::with_companions(target).to_vec();
+    corrupt.retain(|file| durable::exists(file));
     let request = Conversion {
         source: backup,
         target,
@@ -153,7 +153,7 @@ fn copy_of(backup: &Path, target: &Path, control: &Control<'_>) -> Result<Conver
         backup: None,
         verify: Verified::Full,
         extra_bytes: 0,
-        files_to_retire: &damaged,
+        files_to_retire: &corrupt,
         run_info: &RunInfo::now(PROGRAM),
     };
     let commit = Source::peek(backup, FileRole::StateMachine).map(|it| it.commit());

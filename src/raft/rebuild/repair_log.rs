@@ -10,12 +10,12 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
-use crate::migration::planner::damaged_records::require_usable;
+use crate::migration::planner::corrupt_records::require_usable;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
 use crate::migration::planner::obstacle::Misfit;
 use crate::migration::planner::stored_log::StoredLog;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;
 use crate::raft::identity::records::NodeIdentity;
 use crate::raft::start::force_new_cluster::NewClusterError;
@@ -23,9 +23,9 @@ use crate::statefile::reader::{FileRole, Source};
 use crate::storage::StorageError;
 use crate::storage::log::{self, LogError};
 
-/// The directory of the damaged files, until the new one is in place.
+/// The directory of the corrupt files, until the new one is in place.
 pub(super) const UNFINISHED: &str = "set-aside-damaged.unfinished";
-/// Beside a node that writes, a read of its log may fail as if that were damaged.
+/// Beside a node that writes, a read of its log may fail as if that were corrupt.
 const READ_ATTEMPTS: usize = 3;
 
 /// Why a state machine cannot be rebuilt.
@@ -100,8 +100,8 @@ impl RepairLog {
         if durable::exists(&dir.memory_snapshot()) && !durable::exists(&state) {
             return unsupported("its state machine is in memory");
         }
-        let stored = if damage::has_legacy_data(dir) {
-            let Some(log) = damage::legacy_log_for_salvage(dir, &state) else {
+        let stored = if corruption::has_legacy_data(dir) {
+            let Some(log) = corruption::legacy_log_for_salvage(dir, &state) else {
                 return unsupported(
                     "it is a legacy node's; aspenctl upgrade or aspen-node --dry-run says what to do",
                 );
@@ -142,7 +142,7 @@ impl RepairLog {
     }
 
     pub(crate) fn is_of_member(&self) -> bool {
-        damage::is_of_member(&self.stored)
+        corruption::is_of_member(&self.stored)
     }
 
     pub(crate) fn identity(&self) -> Option<NodeIdentity> {

@@ -1,12 +1,12 @@
-//! Makes a stand-in for a backup from the readable rows of a damaged state machine, so that `rebuild` can go on
+//! Makes a stand-in for a backup from the readable rows of a corrupt state machine, so that `rebuild` can go on
 //! as usual. The Raft log continues that file, and supplies the writes that were not applied yet.
 //!
 //! Keys vanish without an entry, so the node founds a new cluster, as after a restore: watchers must read
 //! everything again, and no new backup replaces an old one, which may have the lost keys. That purges the
-//! log, so a copy of the log is set aside with the damaged file.
+//! log, so a copy of the log is set aside with the corrupt file.
 //!
 //! The file of the rows gets its name last. While the log continues it, another run uses it and does not
-//! read the damaged file, which may have been moved already.
+//! read the corrupt file, which may have been moved already.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ impl Loss {
         serde_json::from_reader(std::io::BufReader::new(file)).ok()
     }
 
-    /// Where it is recorded, in the directory of the damaged files.
+    /// Where it is recorded, in the directory of the corrupt files.
     pub(crate) fn file_in(aside: &Path) -> PathBuf {
         aside.join(LOSS)
     }
@@ -242,7 +242,7 @@ impl Salvage {
         publish(&temporary, &rows)
     }
 
-    /// No record of the damaged file is copied. The entries that found the cluster supply what is left out.
+    /// No record of the corrupt file is copied. The entries that found the cluster supply what is left out.
     fn metadata(&self, survey: &Survey, log: &RepairLog) -> Result<Metadata, RecordError> {
         let position = survey.position;
         let committed = log
@@ -295,7 +295,7 @@ impl Salvage {
         Ok(())
     }
 
-    /// Removes the rows from the directory of the damaged files, once the node has them.
+    /// Removes the rows from the directory of the corrupt files, once the node has them.
     pub(super) fn remove_work_files(aside: &Path) -> Result<(), DurableError> {
         for file in names::with_companions(&aside.join(ROWS)) {
             if durable::exists(&file) {

@@ -26,7 +26,7 @@ use crate::format::wire::peer::{
 };
 use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::damage::actions::{forwarded_read, sound_copy};
+use crate::raft::corruption::actions::{forwarded_read, sound_copy};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::core_state;
@@ -119,11 +119,12 @@ impl StreamingService<Bytes> for Rpc {
                 }
                 COPY => {
                     let context = &service.leader.context;
-                    let (machine, damage) = (
+                    let (machine, corruption) = (
                         Arc::clone(&context.state_machine),
-                        &context.condition.damage,
+                        &context.condition.corruption,
                     );
-                    sound_copy::answer(machine, damage, &service.snapshot_files, messages).await?
+                    sound_copy::answer(machine, corruption, &service.snapshot_files, messages)
+                        .await?
                 }
                 _ => return Err(Status::unimplemented("no such request")),
             };

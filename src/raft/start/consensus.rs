@@ -57,8 +57,8 @@ pub(crate) struct OpenedLog {
     pub(crate) cluster: Option<String>,
     /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
     pub(crate) recovery: Option<RecoveryRecord>,
-    /// The damage of the state machine that the checks have met.
-    pub(crate) damage: Option<String>,
+    /// The corruption of the state machine that the checks have met.
+    pub(crate) corruption: Option<String>,
 }
 
 /// Opens the log and checks it against configuration and state machine.
@@ -102,7 +102,7 @@ pub(crate) fn open_log(
         path,
     )?;
     let has_keys = has_keys(machine);
-    let damage = OnceCell::new();
+    let corruption = OnceCell::new();
     let entry = |index| Ok::<_, StartError>(log.read(index..index + 1, u64::MAX)?.pop());
     let at_applied = applied.last_applied.map(|id| entry(id.index)).transpose()?;
     let mut compared = LogAndState {
@@ -122,7 +122,7 @@ pub(crate) fn open_log(
     let accepted = accepted.max(machine.accepted_at().ok().flatten());
     compared.differing_entry =
         last_writes::first_differing(&compared, accepted, &entry, &|key, value| {
-            Ok(differs(machine, key, value, &damage)?)
+            Ok(differs(machine, key, value, &corruption)?)
         })?;
     checks::check_together(&compared, &files, options)?;
     // A node that voted for another node is not alone, even if no entry names that node.
@@ -136,19 +136,19 @@ pub(crate) fn open_log(
         recorded,
         alone,
         cluster: applied.cluster,
-        damage: damage.get().cloned(),
+        corruption: corruption.get().cloned(),
     })
 }
 
 /// Whether `key` has another value than `expected` in a sound state machine. If it has, all rows are
-/// read: a damaged node must start, to be repaired. The first cause goes into `damage`.
+/// read: a corrupt node must start, to be repaired. The first cause goes into `corruption`.
 fn differs(
     machine: &dyn StateMachine,
     key: &str,
     expected: Option<&str>,
-    damage: &OnceCell<String>,
+    corruption: &OnceCell<String>,
 ) -> Result<bool, StorageError> {
-    if damage.get().is_some() {
+    if corruption.get().is_some() {
         return Ok(false);
     }
     let compared = machine.get(&[key.to_owned()]).and_then(|mut values| {
@@ -159,8 +159,8 @@ fn differs(
         Ok(differs)
     });
     compared.or_else(|error| {
-        let cause = error.damage().ok_or(error)?;
-        damage.get_or_init(|| cause);
+        let cause = error.corruption().ok_or(error)?;
+        corruption.get_or_init(|| cause);
         Ok(false)
     })
 }
@@ -304,8 +304,8 @@ impl Startup {
         tokio::select! {
             started = &mut starting => {
                 // openraft passes an error of the log on as text.
-                let or_damage = |error| log.damage().map_or(error, StartError::from);
-                started.map_err(StartError::raft)?.map_err(or_damage)
+                let or_corruption = |error| log.corruption().map_or(error, StartError::from);
+                started.map_err(StartError::raft)?.map_err(or_corruption)
             }
             // No client is served yet, so the node has no reason to wait for space.
             why = gate.until_exhausted() => {
@@ -330,7 +330,7 @@ impl Startup {
         replay_and_jump(&mut adapter, founded)
             .await
             .map_err(|error| match error.downcast() {
-                Ok(damaged @ StorageError::Source(_)) => damaged.into(),
+                Ok(corrupt @ StorageError::Source(_)) => corrupt.into(),
                 Ok(error) => StartError::raft(error),
                 Err(error) => StartError::raft(error),
             })?;

@@ -74,7 +74,7 @@ pub enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The node's identity in the log's metadata is damaged, or cannot be read or written.
+    /// The node's identity in the log's metadata is corrupt, or cannot be read or written.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The [`RecoveryRecord`] cannot be encoded.

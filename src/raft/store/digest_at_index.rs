@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::format::raft_metadata::LogId;
 use crate::os::blocking_pool::OPERATORS;
-use crate::raft::damage::scrubber::Scrubber;
+use crate::raft::corruption::scrubber::Scrubber;
 use crate::storage::{StateDigests, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
@@ -189,7 +189,7 @@ impl Digests {
                     accept,
                 } => scrubber.run(&stop, on_view_taken, accept),
             };
-            let digests = digests.inspect_err(|error| _ = scrubber.damage.note(error));
+            let digests = digests.inspect_err(|error| _ = scrubber.corruption.note(error));
             Ok((digests?, began.elapsed()))
         });
         computing.await.unwrap_or(Err(StorageError::Closed))

@@ -118,14 +118,14 @@ impl SnapshotFiles {
         if self.state_machine.is_migrating() {
             return Err(StorageError::Migrating);
         }
-        let damage = &self.condition.damage;
-        damage.require_sound()?;
+        let corruption = &self.condition.corruption;
+        corruption.require_sound()?;
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);
         // The thread keeps the path locked, even if the caller no longer waits for the result.
         let making = OPERATORS.run(move || copy(machine.as_ref(), &path, mark));
         let made = making.await.unwrap_or(Err(StorageError::Closed));
-        made.inspect_err(|error| _ = damage.note(error))
+        made.inspect_err(|error| _ = corruption.note(error))
     }
 }
 

@@ -162,7 +162,7 @@ impl Speculator {
                 .vote()
                 .is_some_and(|vote| vote.term == id.term && vote.node_id == id.node_id)
             && read_ahead::bytes_in_memory(request) <= MAX_WRITE_BYTES
-            && self.condition.damage.now().is_none()
+            && self.condition.corruption.now().is_none()
             && self.state_machine.pause().is_zero()
     }
 

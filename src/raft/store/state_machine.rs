@@ -14,7 +14,7 @@
 //! lock; see `apply_blocked`. Reads go on meanwhile. On a single node, that thread may begin before
 //! openraft asks; see `speculative_apply`.
 //!
-//! If damage keeps an entry from being applied, it and all later ones are skipped, so that the node
+//! If corruption keeps an entry from being applied, it and all later ones are skipped, so that the node
 //! still votes and stores entries. A repair then applies them from the log.
 
 use std::io;
@@ -167,7 +167,7 @@ impl RaftAdapter {
         self.history.restart(applied.map_or(0, |last| last.index));
         let timers = Arc::clone(&self.timers);
         self.blocking(move |machine, condition| {
-            let expiries = condition.unless_damaged(|| machine.expiries())?;
+            let expiries = condition.unless_corrupt(|| machine.expiries())?;
             timers.restart(expiries.unwrap_or_default());
             Ok(())
         })
@@ -183,7 +183,7 @@ impl RaftAdapter {
         loop {
             let applied = self.state_machine.applied();
             let next = applied.last_applied.map_or(0, |last| last.index + 1);
-            if next >= end || self.condition.damage.is_behind() {
+            if next >= end || self.condition.corruption.is_behind() {
                 return Ok(());
             }
             let batch_end = end.min(next + MAX_BATCH_ENTRIES as u64);
@@ -296,7 +296,7 @@ impl RaftAdapter {
         }
         let mut offered = self.offered.lock().await;
         *offered = entries.last().map(|last| last.log_id).or(*offered);
-        if self.condition.damage.is_behind() {
+        if self.condition.corruption.is_behind() {
             return Ok(None);
         }
         let pause = self.state_machine.pause();
@@ -315,7 +315,7 @@ impl RaftAdapter {
         let _under_way = condition.applying.begin();
         let applying = self.worker.run(
             move || {
-                let effects = condition.unless_damaged(|| match first_error.take() {
+                let effects = condition.unless_corrupt(|| match first_error.take() {
                     Some(error) => Err(error),
                     None => machine.apply_entries(&entries),
                 });
@@ -328,7 +328,7 @@ impl RaftAdapter {
             Ok(effects) => effects,
             Err(cause) => {
                 let applied = self.state_machine.applied().last_applied;
-                self.condition.damage.stop_applying(applied, cause);
+                self.condition.corruption.stop_applying(applied, cause);
                 return Ok(None);
             }
         };
@@ -438,9 +438,9 @@ impl RaftStateMachine<Types> for RaftAdapter {
             let install = || machine.install_verified_snapshot(&file);
             let installed = condition.retry_while_blocked(install)?;
             floor.raise(installed.last_applied);
-            condition.damage.set_behind(false);
+            condition.corruption.set_behind(false);
             condition
-                .damage
+                .corruption
                 .clear("the leader's snapshot has replaced it");
             Ok(())
         })

@@ -6,7 +6,7 @@
 //! nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by another
 //! process.
 //!
-//! - A leader that has stalled, is damaged, or whose disk is nearly full, starts a hand-over if two
+//! - A leader that has stalled, is corrupt, or whose disk is nearly full, starts a hand-over if two
 //!   conditions hold: another voter could lead, and a majority of the voters can store writes
 //!   without the leader. The leader first asks the voters about their disks. So leadership does not
 //!   move back and forth when all disks are slow or full.
@@ -196,7 +196,7 @@ impl Monitor {
                 continue;
             }
             let is_full = context.gate.health().full().is_some();
-            let has_begun = if is_full || condition.damage.now().is_some() {
+            let has_begun = if is_full || condition.corruption.now().is_some() {
                 try_transfer(context, |_| true).await
             } else if hangs {
                 try_transfer(context, |id| !context.peers.append_latency().was_slow(id)).await

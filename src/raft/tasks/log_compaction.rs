@@ -89,7 +89,7 @@ pub(crate) fn start(context: &Context, keep: u64, snapshots: &Arc<SnapshotFiles>
             // No snapshot would reach these entries, and the repair needs `purging`.
             tokio::select! {
                 biased;
-                () = context.condition.damage.until_behind() => {}
+                () = context.condition.corruption.until_behind() => {}
                 () = purge_if_large(&context.raft, &context.log, &context.floor, keep) => {}
             }
         }

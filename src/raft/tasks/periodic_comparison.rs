@@ -312,7 +312,9 @@ impl ComparisonState {
                 Ok(None) | Err(StorageError::Closed | StorageError::Migrating) => {
                     (DigestReply::NotThere, Duration::ZERO)
                 }
-                Err(error) if error.damage().is_some() => (DigestReply::NotThere, Duration::ZERO),
+                Err(error) if error.corruption().is_some() => {
+                    (DigestReply::NotThere, Duration::ZERO)
+                }
                 Err(error) => {
                     tracing::error!(
                         target: "aspen::raft::periodic_comparison",

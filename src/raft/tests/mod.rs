@@ -5,7 +5,7 @@
 mod catch_up;
 mod comparison;
 mod consensus_suite;
-mod damaged_snapshot;
+mod corrupt_snapshot;
 mod identity;
 mod leadership;
 mod members;

@@ -6,7 +6,7 @@ use crate::config::settings::{Backend, MigrationMode};
 use crate::format::sqlite::OpenError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;
@@ -41,11 +41,11 @@ pub(in crate::service) fn for_ended_node(
     settings: &Sections,
 ) -> String {
     let text = match error {
-        NodeError::Migration(error) => damage::explain(error),
+        NodeError::Migration(error) => corruption::explain(error),
         NodeError::Raft(StartError::Log(_) | StartError::Identity { .. })
             if error.exit() == Exit::Data =>
         {
-            damage::with_next_step(&Chain(error).to_string(), &dir.raft_log())
+            corruption::with_next_step(&Chain(error).to_string(), &dir.raft_log())
         }
         NodeError::Storage(error) | NodeError::Raft(StartError::Storage(error)) => {
             explain_storage_error(error, dir, settings)
@@ -79,19 +79,19 @@ fn explain_storage_error(error: &StorageError, dir: &DataDir, settings: &Section
     let finding = Chain(error).to_string();
     let named = match error {
         _ if error.exit() != Exit::Data => None,
-        StorageError::Source(error) => damage::damaged_source(error),
-        StorageError::Open(error) => damage::damaged_database(error),
+        StorageError::Source(error) => corruption::corrupt_source(error),
+        StorageError::Open(error) => corruption::corrupt_database(error),
         _ => None,
     };
     if let Some(path) = named.filter(|path| durable::exists(path)) {
-        return damage::with_next_step(&finding, path);
+        return corruption::with_next_step(&finding, path);
     }
-    if error.damage().is_none() {
+    if error.corruption().is_none() {
         return finding;
     }
     let state = match settings.cluster.storage_backend {
         Backend::Redb => dir.redb(),
         _ => dir.sqlite(),
     };
-    damage::with_next_step(&finding, &state)
+    corruption::with_next_step(&finding, &state)
 }

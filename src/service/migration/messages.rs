@@ -39,7 +39,7 @@ pub(super) fn warn(warning: &StartWarning, dir: &DataDir) {
         StartWarning::CompanionsLeft(paths) => (events::COMPANIONS_LEFT, None, Some(paths.len())),
         StartWarning::WritesLost(_)
         | StartWarning::LogMissing
-        | StartWarning::DamagedRows
+        | StartWarning::CorruptRows
         | StartWarning::LowSpace(_)
         | StartWarning::WouldServe(_) => {
             return;
@@ -246,9 +246,9 @@ mod tests {
     use super::*;
     use crate::telemetry::tests::text_of;
 
-    /// Regression test: a damaged file for sorting was logged like a lack of space, at `info`.
+    /// Regression test: a corrupt file for sorting was logged like a lack of space, at `info`.
     #[test]
-    fn damage_to_sorted_rows_is_a_warning_and_a_lack_of_space_is_not() {
+    fn corruption_of_sorted_rows_is_a_warning_and_a_lack_of_space_is_not() {
         for (why, level) in [
             (Unsortable::Io(io::Error::other("different bytes")), " WARN"),
             (Unsortable::Different, " WARN"),

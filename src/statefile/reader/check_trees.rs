@@ -105,11 +105,11 @@ impl Trees<'_> {
     fn verify_in_key_order(&self) -> Result<(), SourceError> {
         let (header, commit) = self.current_commit()?;
         self.overlay.read_ahead(&AtomicBool::new(false));
-        let Some(page) = self.first_damaged_page(&header, &commit)? else {
+        let Some(page) = self.first_corrupt_page(&header, &commit)? else {
             return Ok(());
         };
         match self.fallback(&header) {
-            Some(earlier) if self.first_damaged_page(&header, &earlier)?.is_none() => {
+            Some(earlier) if self.first_corrupt_page(&header, &earlier)?.is_none() => {
                 match earlier.user_root() == commit.user_root() {
                     // Only redb's own trees are torn.
                     true => Ok(()),
@@ -150,7 +150,7 @@ impl Trees<'_> {
         }
     }
 
-    /// Whether the last commit changed rows, and is torn. Damage in the commit before it is found when
+    /// Whether the last commit changed rows, and is torn. Corruption in the commit before it is found when
     /// that one is read.
     pub(super) fn is_torn(&self) -> Result<bool, SourceError> {
         let (header, commit) = self.current_commit()?;
@@ -163,12 +163,12 @@ impl Trees<'_> {
             Ok(LastCommit::Whole) => Ok(false),
             Ok(LastCommit::Torn) => Ok(true),
             Ok(LastCommit::TooLarge) | Err(_) => {
-                Ok(self.first_damaged_page(&header, &commit)?.is_some())
+                Ok(self.first_corrupt_page(&header, &commit)?.is_some())
             }
         }
     }
 
-    /// Tells a torn commit from other damage, if `error` is a failed checksum: the advice differs.
+    /// Tells a torn commit from other corruption, if `error` is a failed checksum: the advice differs.
     pub(super) fn explain(&self, error: SourceError) -> SourceError {
         match error {
             SourceError::Damaged {
@@ -187,7 +187,7 @@ impl Trees<'_> {
         let Some(newer) = newer.filter(|newer| newer.user_root() != commit.user_root()) else {
             return Ok(());
         };
-        match self.first_damaged_page(&header, &newer) {
+        match self.first_corrupt_page(&header, &newer) {
             Ok(Some(_)) | Err(SourceError::Damaged { .. }) => Ok(()),
             Ok(None) => Err(SourceError::header(self.path)(HeaderError::StalePrimary {
                 primary: commit.transaction_id,
@@ -258,7 +258,7 @@ impl Trees<'_> {
         self.commit.read(self.path, self.file)
     }
 
-    fn first_damaged_page(
+    fn first_corrupt_page(
         &self,
         header: &Header,
         commit: &Commit,

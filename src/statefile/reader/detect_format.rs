@@ -44,7 +44,7 @@ impl Identity {
 ///
 /// # Errors
 /// When the file is missing, inaccessible or not a database, has an unknown file format, or has a
-/// damaged header.
+/// corrupt header.
 pub fn identify(path: &Path) -> Result<(File, Identity), SourceError> {
     let file = open_file(path)?;
     let identity = identity_of(path, &file)?;

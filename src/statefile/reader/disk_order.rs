@@ -6,7 +6,7 @@
 //! they are read. SQLite's rows are read in table order, after SQLite's own check. Once sorted,
 //! they must have the same order as in the index.
 //!
-//! Sorting is only an optimization. If it fails (damage, no space, or rows that the engine reads
+//! Sorting is only an optimization. If it fails (corruption, no space, or rows that the engine reads
 //! differently), the engine reads the source in key order. That takes longer, but the engine can
 //! report what is wrong.
 

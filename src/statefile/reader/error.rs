@@ -60,7 +60,7 @@ pub enum SourceError {
         /// What it is instead.
         found: &'static str,
     },
-    /// Its redb header is damaged, or does not fit the size of the file.
+    /// Its redb header is corrupt, or does not fit the size of the file.
     #[error("{} is corrupt", path.display())]
     Header {
         /// The source.
@@ -80,7 +80,7 @@ pub enum SourceError {
         /// Its file format.
         version: u8,
     },
-    /// Its content is damaged.
+    /// Its content is corrupt.
     #[error("{} is corrupt and was left as it is", path.display())]
     Damaged {
         /// The source.
@@ -88,7 +88,7 @@ pub enum SourceError {
         /// What redb, or the check of its trees, found.
         source: EngineError,
     },
-    /// Its newest commit is damaged and redb would fall back to the one before.
+    /// Its newest commit is corrupt and redb would fall back to the one before.
     #[error(
         "{} is corrupt: its last commit (transaction {transaction}) fails its checksum, and continuing \
          would silently lose that commit; the file was left as it is",
@@ -126,7 +126,7 @@ pub enum SourceError {
         /// What is missing or unexpected.
         why: String,
     },
-    /// A record of the metadata or of an idempotent write is damaged, or is of a later release.
+    /// A record of the metadata or of an idempotent write is corrupt, or is of a later release.
     #[error("{} {}", path.display(), match source {
         RecordError::Damaged { .. } => "is corrupt",
         RecordError::Encode { .. } => "cannot be used",
@@ -182,10 +182,10 @@ pub enum Unsortable {
     /// The file that sorting needs cannot be made.
     #[error("its rows cannot be sorted")]
     NoFile(#[from] DurableError),
-    /// A redb page cannot be read, or is damaged. The leaves that hold the pairs are checked later.
+    /// A redb page cannot be read, or is corrupt. The leaves that hold the pairs are checked later.
     #[error("its B-trees cannot be read")]
     Tree(#[from] TreeError),
-    /// The redb leaves that hold the pairs are damaged.
+    /// The redb leaves that hold the pairs are corrupt.
     #[error("its leaves do not match their checksums")]
     Leaves,
     /// The source's own tree or index does not list the rows in key order.
@@ -238,7 +238,7 @@ const SUPPORTED: &str = "file of a supported version";
 const REDB_FILE: &str = "redb file";
 
 impl SourceError {
-    /// Damage of a state machine of either engine, which `complaint` describes.
+    /// Corruption of a state machine of either engine, which `complaint` describes.
     pub(crate) fn wrong_rows(path: &Path, complaint: impl ToString) -> Self {
         Self::SqliteDamaged {
             path: path.to_owned(),
@@ -338,13 +338,13 @@ pub enum EngineError {
     /// A table or a row has the wrong type, or redb returned an error.
     #[error("redb: {0}")]
     Redb(Box<dyn std::error::Error + Send + Sync>),
-    /// Damage in the file's trees, found by Aspen's own walk, not by redb.
+    /// Corruption in the file's trees, found by Aspen's own walk, not by redb.
     #[error(transparent)]
     Tree(TreeError),
     /// The metadata table exceeds its size limit.
     #[error(transparent)]
     Metadata(#[from] TooMuchMetadata),
-    /// A panic inside redb, which damaged files can cause.
+    /// A panic inside redb, which corrupt files can cause.
     #[error("redb failed internally: {0}")]
     Panic(String),
     /// The sink ended the scan.

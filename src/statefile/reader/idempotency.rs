@@ -8,14 +8,14 @@ use crate::format::redb::tables;
 impl Source {
     /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns
     /// [`StopScan`]. Checks that each record decodes: a node would stop with an error if it later
-    /// read a damaged record.
+    /// read a corrupt record.
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
-        let mut damaged = None;
+        let mut corrupt = None;
         let mut checked = |index, key: &str, record: &[u8]| match IdempotencyRecord::decode(record)
         {
             Ok(_) => sink(index, key, record),
             Err(error) => {
-                damaged = Some(error);
+                corrupt = Some(error);
                 Err(StopScan)
             }
         };
@@ -27,11 +27,11 @@ impl Source {
                 }
                 match engine.scan_idempotency(tables::IDEMPOTENCY, &mut checked) {
                     Ok(()) | Err(EngineError::Stopped) => {}
-                    Err(error) => return Err(self.damaged(error)),
+                    Err(error) => return Err(self.corrupt(error)),
                 }
             }
         }
-        damaged.map_or(Ok(()), |source| {
+        corrupt.map_or(Ok(()), |source| {
             Err(SourceError::Record {
                 path: self.path.clone(),
                 source,

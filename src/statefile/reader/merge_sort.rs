@@ -308,8 +308,8 @@ fn emit_group(
 ) -> Result<Result<(), StopScan>, Unsortable> {
     let mut previous_key = last.as_deref();
     while !rows.is_empty() {
-        let (key, rest) = split_field(rows).ok_or_else(damaged)?;
-        let (value, rest) = split_field(rest).ok_or_else(damaged)?;
+        let (key, rest) = split_field(rows).ok_or_else(corrupt)?;
+        let (value, rest) = split_field(rest).ok_or_else(corrupt)?;
         if previous_key.is_some_and(|previous| previous >= key) {
             return Err(Unsortable::OutOfOrder);
         }
@@ -324,7 +324,7 @@ fn emit_group(
     Ok(Ok(()))
 }
 
-fn damaged() -> io::Error {
+fn corrupt() -> io::Error {
     io::Error::other(
         "the temporary file for sorting returned different bytes than were written; check memory and disk",
     )
@@ -356,8 +356,8 @@ impl Run<'_> {
         let length = self.bytes[self.used + HEADER_BYTES..].first_chunk::<LENGTH_BYTES>();
         let length = length.map(|length| u32::from_le_bytes(*length));
         let length = length.and_then(|length| usize::try_from(length).ok());
-        self.fill_buffer(HEADER_BYTES + LENGTH_BYTES + length.ok_or_else(damaged)?)?;
-        let (key, _) = split_field(&self.bytes[self.used + HEADER_BYTES..]).ok_or_else(damaged)?;
+        self.fill_buffer(HEADER_BYTES + LENGTH_BYTES + length.ok_or_else(corrupt)?)?;
+        let (key, _) = split_field(&self.bytes[self.used + HEADER_BYTES..]).ok_or_else(corrupt)?;
         Ok(Some(key))
     }
 
@@ -367,10 +367,10 @@ impl Run<'_> {
         let start = self.used;
         self.used += HEADER_BYTES + length;
         let (head, covered) = self.bytes[start..self.used].split_at(POSITION_OFFSET);
-        let (position, rows) = covered.split_first_chunk::<8>().ok_or_else(damaged)?;
+        let (position, rows) = covered.split_first_chunk::<8>().ok_or_else(corrupt)?;
         match head[8..] == xxh3_64(covered).to_le_bytes() {
             true => Ok((u64::from_le_bytes(*position), rows)),
-            false => Err(damaged()),
+            false => Err(corrupt()),
         }
     }
 
@@ -381,7 +381,7 @@ impl Run<'_> {
         let length = length.map(|length| u64::from_le_bytes(*length));
         let length = length.and_then(|length| usize::try_from(length).ok());
         let end = length.and_then(|length| length.checked_add(HEADER_BYTES));
-        let end = end.ok_or_else(damaged)?;
+        let end = end.ok_or_else(corrupt)?;
         self.fill_buffer(end)?;
         Ok(&self.bytes[self.used + HEADER_BYTES..self.used + end])
     }
@@ -396,7 +396,7 @@ impl Run<'_> {
         let more = more.min(self.end - self.at);
         let length = usize::try_from(more).map_err(io::Error::other)?;
         if have + length < wanted {
-            return Err(damaged());
+            return Err(corrupt());
         }
         self.bytes.drain(..self.used);
         self.used = 0;

@@ -37,7 +37,7 @@ impl Metadata {
     /// Decodes the known records.
     ///
     /// # Errors
-    /// When one of them is damaged, or is of a later release.
+    /// When one of them is corrupt, or is of a later release.
     pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
         let backup = backup::take_contents(&mut records);
         let applied = records.get(raft_metadata::LAST_APPLIED);

@@ -166,7 +166,7 @@ impl LockedSource {
     /// Opens the engine. Of a sound redb file, closed or not, it reads only the list of tables.
     ///
     /// # Errors
-    /// When it cannot be read, is damaged, is no file of Aspen, or a stop was requested.
+    /// When it cannot be read, is corrupt, is no file of Aspen, or a stop was requested.
     pub fn open(self) -> Result<Source, SourceError> {
         let engine = match self.trees() {
             None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
@@ -213,7 +213,7 @@ impl Source {
     /// [`check_integrity`](Self::check_integrity).
     ///
     /// # Errors
-    /// When the file is missing, inaccessible, in use, damaged, or not a database.
+    /// When the file is missing, inaccessible, in use, corrupt, or not a database.
     pub fn open(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         LockedSource::lock(path, stop)?.open()
     }
@@ -273,7 +273,7 @@ impl Source {
         self.commit
     }
 
-    fn damaged(&self, source: EngineError) -> SourceError {
+    fn corrupt(&self, source: EngineError) -> SourceError {
         let mut error = source.in_file(&self.path);
         if let Some(trees) = self.trees() {
             error = trees.explain(error);
@@ -287,7 +287,7 @@ impl Source {
     /// for that.
     ///
     /// # Errors
-    /// When the file cannot be read, is damaged or does not fit `role`, or a stop was requested.
+    /// When the file cannot be read, is corrupt or does not fit `role`, or a stop was requested.
     pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
         self.check(role, LeafCheck::Always)
     }
@@ -383,7 +383,7 @@ impl Source {
     /// The metadata, byte for byte; the known records must decode.
     ///
     /// # Errors
-    /// When it cannot be read or a record is damaged.
+    /// When it cannot be read or a record is corrupt.
     pub fn metadata(&self) -> Result<Metadata, SourceError> {
         let mut metadata = self.metadata_without_ttls()?;
         metadata.expiries = self.expiries()?;
@@ -396,7 +396,7 @@ impl Source {
             Engine::Sqlite(reader) => reader.meta()?,
             Engine::Redb(engine) => engine
                 .read_meta(tables::META)
-                .map_err(|error| self.damaged(error))?,
+                .map_err(|error| self.corrupt(error))?,
         };
         let membership = records.get(raft_metadata::LAST_MEMBERSHIP);
         if membership.is_some_and(|bytes| later_legacy::is_membership(bytes)) {
@@ -414,7 +414,7 @@ impl Source {
             Engine::Redb(_) if self.rows_of(tables::EXPIRY)? == 0 => Ok(Expiries::new()),
             Engine::Redb(engine) => engine
                 .read_expiries(tables::EXPIRY)
-                .map_err(|error| self.damaged(error)),
+                .map_err(|error| self.corrupt(error)),
         }
     }
 
@@ -425,7 +425,7 @@ impl Source {
             (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
             (_, Engine::Redb(engine)) => match engine.scan_from(tables::KV, "", sink) {
                 Ok(()) | Err(EngineError::Stopped) => Ok(()),
-                Err(error) => Err(self.damaged(error)),
+                Err(error) => Err(self.corrupt(error)),
             },
         }
     }
@@ -439,7 +439,7 @@ impl Source {
             Engine::Sqlite(reader) => Ok(reader.get(key)?),
             Engine::Redb(engine) => engine
                 .get(tables::KV, key)
-                .map_err(|error| self.damaged(error)),
+                .map_err(|error| self.corrupt(error)),
         }
     }
 

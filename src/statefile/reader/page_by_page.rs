@@ -53,7 +53,7 @@ impl CheckedPairs {
             fingerprint: source.identity.fingerprint.clone(),
             tables: RedbReader::direct(&source.path, &source.file, source.commit)?,
         };
-        // Fails now if the table has other types, or if its root is damaged.
+        // Fails now if the table has other types, or if its root is corrupt.
         pairs.get("")?;
         Ok(pairs)
     }

@@ -13,7 +13,7 @@ const NODE_METADATA: &str = "node_metadata";
 
 impl Source {
     /// Opens `path`, which must fit `role`. Each redb page is checked as it is read. If another
-    /// process writes to the file meanwhile, a read may fail as if the file were damaged.
+    /// process writes to the file meanwhile, a read may fail as if the file were corrupt.
     ///
     /// If the last commit is torn, this reads the one before, as redb would: see [`Self::commit`].
     pub(crate) fn peek(path: &Path, role: FileRole) -> Result<Self, SourceError> {

@@ -21,7 +21,7 @@ impl Source {
     ) -> Result<(), SourceError> {
         match self.redb()?.scan_entries(tables::RAFT_LOG, which, sink) {
             Ok(()) | Err(EngineError::Stopped) => Ok(()),
-            Err(error) => Err(self.damaged(error)),
+            Err(error) => Err(self.corrupt(error)),
         }
     }
 
@@ -29,7 +29,7 @@ impl Source {
     pub(crate) fn log_records(&self) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
         self.redb()?
             .read_meta(tables::RAFT_META)
-            .map_err(|error| self.damaged(error))
+            .map_err(|error| self.corrupt(error))
     }
 
     fn redb(&self) -> Result<&RedbReader, SourceError> {

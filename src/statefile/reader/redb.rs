@@ -109,7 +109,7 @@ impl RedbReader {
         self.0.get(table)?.first_gap(first.as_bytes())
     }
 
-    /// Reads around damaged pages.
+    /// Reads around corrupt pages.
     pub(super) fn salvage(&self, table: &str, sink: RowSink<'_>) -> Result<Loss, EngineError> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut take = |key: &[u8], value: &[u8]| match sink(&text(key), &text(value)) {

@@ -1,4 +1,4 @@
-//! Reads what is left of a damaged state machine. Each key is saved, or lies in a range that is named.
+//! Reads what is left of a corrupt state machine. Each key is saved, or lies in a range that is named.
 
 mod sqlite;
 
@@ -102,7 +102,7 @@ impl fmt::Display for LostKeys {
 }
 
 /// Hands every readable pair of the state machine `path` to `sink`, in any order. `opened` is the result
-/// of opening it, which damage may have prevented.
+/// of opening it, which corruption may have prevented.
 pub(crate) fn salvage(
     path: &Path,
     opened: Result<Source, SourceError>,
@@ -210,7 +210,7 @@ impl Source {
             let expiry = expiries.as_ref().and_then(|it| it.get(key));
             sink(key, value, expiry.map(|(_, ttl)| *ttl))
         });
-        let mut loss = loss.map_err(|error| self.damaged(error))?;
+        let mut loss = loss.map_err(|error| self.corrupt(error))?;
         // Rows that cannot be read are missing in the sum, which the comparison then shows.
         let _ = self.scan_idempotency(&mut |index, key, record| {
             sum += RowSum::idempotent(index, key, record);

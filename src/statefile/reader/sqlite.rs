@@ -112,7 +112,7 @@ impl SqliteReader {
             sqlite::harden(&connection)?;
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
             connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
-            // Detect a damaged page when it is read, not by its later effects.
+            // Detect a corrupt page when it is read, not by its later effects.
             connection.pragma_update(None, "cell_size_check", true)?;
             // All reads from here on see the same commit.
             connection.execute_batch("BEGIN")?;
@@ -268,7 +268,7 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
         wal_matches_database::count_seen_by(connection),
     );
     // If the number of applied entries cannot be read, skip the comparison. An intact database may
-    // look truncated without its WAL, and real damage is found later.
+    // look truncated without its WAL, and real corruption is found later.
     if let (Ok(in_database), Ok(with_wal)) = counts
         && !wal_matches_database::belong_together(at_wal_start, in_database, with_wal)
     {
@@ -360,7 +360,7 @@ mod tests {
     /// If the message advised a restore, the operator would lose writes although the file is
     /// intact.
     #[test]
-    fn a_lack_of_memory_is_not_reported_as_damage() {
+    fn a_lack_of_memory_is_not_reported_as_corruption() {
         let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM);
         let failure = || {
             (

@@ -214,7 +214,7 @@ fn passes_in_sequence(path: &Path) -> bool {
 /// The length of an entry's header is written with two bytes. A scan reads that, and a search does
 /// not.
 #[test]
-fn an_unreachable_index_entry_is_reported_as_damage() {
+fn an_unreachable_index_entry_is_reported_as_corruption() {
     for (cell, is_sound) in [
         (&b"\x04\x03\x0f\x09a"[..], true),
         (b"\x05\x80\x04\x0f\x09a", false),
@@ -333,7 +333,7 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
     assert!(matches!(error, SourceError::Damaged { .. }), "{error}");
 }
 
-/// It was called damaged, with the advice to put a backup in its place.
+/// It was called corrupt, with the advice to put a backup in its place.
 #[test]
 fn a_sound_file_of_an_unknown_format_is_left_to_the_release_that_wrote_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -421,7 +421,7 @@ fn a_database_with_a_huge_row_before_others_is_left_to_engine() {
 }
 
 #[test]
-fn a_header_that_cannot_be_read_is_not_reported_as_damage() {
+fn a_header_that_cannot_be_read_is_not_reported_as_corruption() {
     let cause = crate::format::redb::header::HeaderError::Read(std::io::Error::other("bad cable"));
     let error = SourceError::header(Path::new("file"))(cause);
     assert_eq!(error.to_string(), "cannot read file");

@@ -20,7 +20,7 @@ impl FileRole {
         }
     }
 
-    /// The tables that the file must have. redb's repair can turn a damaged file into an empty
+    /// The tables that the file must have. redb's repair can turn a corrupt file into an empty
     /// database, which must not be accepted.
     fn required_tables(self) -> [&'static str; 2] {
         match self {
@@ -53,7 +53,7 @@ impl Source {
         let Engine::Redb(engine) = &self.engine else {
             return Ok(());
         };
-        let found = engine.tables().map_err(|error| self.damaged(error))?;
+        let found = engine.tables().map_err(|error| self.corrupt(error))?;
         let wrong_content = |why| {
             Err(SourceError::WrongContent {
                 path: self.path.clone(),
@@ -87,7 +87,7 @@ impl Source {
     /// How many rows a redb file's table has; 0 if there is no such table, and for a SQLite file.
     pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
         let tables = match &self.engine {
-            Engine::Redb(engine) => engine.tables().map_err(|error| self.damaged(error))?,
+            Engine::Redb(engine) => engine.tables().map_err(|error| self.corrupt(error))?,
             Engine::Sqlite(_) => Vec::new(),
         };
         let table = tables.iter().find(|table| table.name == name);

@@ -112,7 +112,7 @@ impl TargetError {
         }
     }
 
-    pub(super) fn damaged(path: &Path, complaint: impl Into<String>) -> Self {
+    pub(super) fn corrupt(path: &Path, complaint: impl Into<String>) -> Self {
         Self::Damaged {
             path: path.to_owned(),
             complaint: complaint.into(),

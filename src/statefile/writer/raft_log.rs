@@ -98,7 +98,7 @@ pub(crate) fn verify(
     expected: &LogContents,
     on_progress: &dyn Fn(u64) -> Result<(), TargetError>,
 ) -> Result<(), TargetError> {
-    let damaged = |complaint| Err(TargetError::damaged(path, complaint));
+    let corrupt = |complaint| Err(TargetError::corrupt(path, complaint));
     let database = open_checked(path, file)?;
     let read = with_context("open", path, || Ok(database.begin_read()?))?;
     let entries = with_context("open", path, || Ok(read.open_table(RAFT_LOG)?))?;
@@ -114,13 +114,13 @@ pub(crate) fn verify(
     }
     let count = with_context("count", path, || Ok(entries.len()?))?;
     if count != expected.entries.rows || digester.finish() != expected.entries {
-        return damaged("its entries differ from those of the source");
+        return corrupt("its entries differ from those of the source");
     }
     let records = with_context("read the metadata of", path, || {
         read_records(&read, RAFT_META)
     })?;
     if records != expected.records {
-        return damaged("its metadata differs from that of the source");
+        return corrupt("its metadata differs from that of the source");
     }
     Ok(())
 }

@@ -177,7 +177,7 @@ fn verify_idempotency(
     expected.compare_idempotency(found)?;
     if !tables_agree {
         let complaint = "idempotent writes and their index disagree";
-        return Err(TargetError::damaged(path, complaint));
+        return Err(TargetError::corrupt(path, complaint));
     }
     Ok(())
 }

@@ -132,7 +132,7 @@ macro_rules! functions {
         pub(super) fn open_checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
             let mut database = with_context("open", path, || open(file))?;
             if !with_context("check", path, || Ok(database.check_integrity()?))? {
-                return Err(TargetError::damaged(path, "redb had to repair it"));
+                return Err(TargetError::corrupt(path, "redb had to repair it"));
             }
             Ok(database)
         }

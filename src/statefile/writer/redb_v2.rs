@@ -90,7 +90,7 @@ pub(crate) fn verify(
         Ok(snapshot.and_then(|snapshot| legacy_snapshot::digest(snapshot.value(), &records)))
     })?;
     if in_snapshot != Some(wanted) {
-        return Err(TargetError::damaged(path, "rows and snapshot disagree"));
+        return Err(TargetError::corrupt(path, "rows and snapshot disagree"));
     }
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(wanted));

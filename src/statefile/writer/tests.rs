@@ -196,7 +196,7 @@ enum Found {
     Digest,
     Metadata,
     Idempotency,
-    Damage,
+    Corruption,
     /// An error of the engine's.
     Engine,
 }
@@ -209,7 +209,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
         Err(TargetError::Digest { .. }) => Found::Digest,
         Err(TargetError::Metadata { .. }) => Found::Metadata,
         Err(TargetError::Idempotency { .. }) => Found::Idempotency,
-        Err(TargetError::Damaged { .. }) => Found::Damage,
+        Err(TargetError::Damaged { .. }) => Found::Corruption,
         Err(TargetError::Sqlite { .. } | TargetError::Redb { .. }) => Found::Engine,
         Err(other) => panic!("{other}"),
     }
@@ -217,7 +217,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
 
 #[test]
 fn any_change_in_a_sqlite_copy_is_detected() {
-    use Found::{Count, Damage, Digest, Engine, Metadata, Nothing, Value};
+    use Found::{Corruption, Count, Digest, Engine, Metadata, Nothing, Value};
     // The change, then what a complete verification and one with a sample find.
     let changes = [
         ("UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-050'", [Digest, Value]),
@@ -229,10 +229,10 @@ fn any_change_in_a_sqlite_copy_is_detected() {
              WHERE key IN ('key-050', 'key-051')", [Digest, Value]),
         ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 50;
           UPDATE state_machine_kv SET rowid = 50 WHERE rowid = 51;
-          UPDATE state_machine_kv SET rowid = 51 WHERE rowid = 1000", [Damage, Nothing]),
-        ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 300", [Damage, Nothing]),
+          UPDATE state_machine_kv SET rowid = 51 WHERE rowid = 1000", [Corruption, Nothing]),
+        ("UPDATE state_machine_kv SET rowid = 1000 WHERE rowid = 300", [Corruption, Nothing]),
         ("DELETE FROM state_machine_kv WHERE key = 'key-300'", [Count, Count]),
-        ("DELETE FROM state_machine_kv WHERE key = 'key-051'", [Damage, Count]),
+        ("DELETE FROM state_machine_kv WHERE key = 'key-051'", [Corruption, Count]),
         ("DELETE FROM state_machine_kv", [Count, Count]),
         ("INSERT INTO state_machine_kv VALUES ('key-301', 'value')", [Count, Count]),
         ("UPDATE state_machine_meta SET value = x'00' WHERE key = 'last_applied_log'", [Metadata; 2]),
@@ -276,7 +276,7 @@ fn an_index_that_disagrees_with_its_table_is_found() {
         copy.execute(both);
         copy.execute_on_the_table_alone("state_machine_kv", table);
         let [all, _] = copy.verify_sqlite();
-        assert_eq!(found(all), Found::Damage, "{both}");
+        assert_eq!(found(all), Found::Corruption, "{both}");
     }
     // The same of idempotent writes, which both verifications read completely.
     let change = "DELETE FROM aspen_idempotency WHERE log_index = 20";
@@ -285,7 +285,7 @@ fn an_index_that_disagrees_with_its_table_is_found() {
     let copy = WrittenCopy::sqlite();
     copy.execute(change);
     copy.execute_on_the_table_alone("aspen_idempotency", back);
-    assert_eq!(copy.verify_sqlite().map(found), [Found::Damage; 2]);
+    assert_eq!(copy.verify_sqlite().map(found), [Found::Corruption; 2]);
     // It is not the way of changing it that is found.
     let copy = WrittenCopy::sqlite();
     for table in ["state_machine_kv", "aspen_idempotency"] {
@@ -368,7 +368,7 @@ fn a_flipped_bit_in_a_redb_copy_is_found_though_nothing_reads_it() {
     let at = at.unwrap() as u64;
     copy.file.write_all_at(b"w", at).unwrap();
     for verified in copy.verify_redb() {
-        assert!(matches!(found(verified), Found::Damage | Found::Engine));
+        assert!(matches!(found(verified), Found::Corruption | Found::Engine));
     }
 }
 

@@ -80,7 +80,7 @@ impl LiveEngine {
     /// Serves `source`. The copy will have at most `pool_size` read connections.
     ///
     /// # Errors
-    /// When the source is damaged, or the scratch file cannot be made.
+    /// When the source is corrupt, or the scratch file cannot be made.
     pub fn open(source: LiveSource, dir: &DataDir, pool_size: u32) -> Result<Self, StorageError> {
         Ok(Self {
             served: Mutex::new(Tally::new(Applied::from(&source.source.metadata()?))),

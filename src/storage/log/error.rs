@@ -196,7 +196,7 @@ impl From<LogError> for io::Error {
     }
 }
 
-pub(super) fn damaged(path: &Path, what: String) -> LogError {
+pub(super) fn corrupt(path: &Path, what: String) -> LogError {
     LogError::Damaged {
         path: path.to_owned(),
         what,
@@ -205,7 +205,7 @@ pub(super) fn damaged(path: &Path, what: String) -> LogError {
 
 /// The error for a gap in the log.
 pub(super) fn missing(path: &Path, index: u64) -> LogError {
-    damaged(path, format!("entry {index} is missing"))
+    corrupt(path, format!("entry {index} is missing"))
 }
 
 pub(super) fn cannot_open(path: &Path, error: redb::Error) -> LogError {

@@ -19,7 +19,7 @@ use redb::{Builder, Database, ReadableDatabase as _, StorageBackend, Table};
 
 use super::LogError;
 use super::disk_interface::{Disk, DiskFile};
-use super::error::{cannot_open, damaged};
+use super::error::{cannot_open, corrupt};
 use super::inspect::{LogSummary, summarize};
 use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
@@ -50,8 +50,8 @@ pub(super) struct LogFile {
     writing: Mutex<()>,
     /// The commit before that transaction. Reads use it, so that they never wait for a write.
     before_write: Mutex<Option<Arc<PinnedCommit>>>,
-    /// The first damage that a read has met.
-    pub(super) damage: OnceLock<LogError>,
+    /// The first corruption that a read has met.
+    pub(super) corruption: OnceLock<LogError>,
     /// How often the file and its WAL were synced.
     pub(super) syncs: Arc<AtomicU64>,
 }
@@ -90,7 +90,7 @@ impl LogFile {
         };
         // redb would make a new database in an empty file.
         if file.metadata().is_ok_and(|metadata| metadata.len() == 0) {
-            return Err(damaged(path, "it is empty".into()));
+            return Err(corrupt(path, "it is empty".into()));
         }
         let (enospc_retry, syncs) = (
             Arc::new(EnospcRetry::for_log()),
@@ -110,7 +110,7 @@ impl LogFile {
                 path: path.to_owned(),
                 version,
             },
-            // Opening writes to the file. A full disk is no sign of damage.
+            // Opening writes to the file. A full disk is no sign of corruption.
             redb::Error::Io(why) if durable::is_full(&why) => {
                 LogError::of("write", path, why.into())
             }
@@ -136,7 +136,7 @@ impl LogFile {
             pages,
             writing: Mutex::default(),
             before_write: Mutex::default(),
-            damage: OnceLock::new(),
+            corruption: OnceLock::new(),
             syncs,
         };
         Ok((file, summary))
@@ -212,8 +212,8 @@ impl LogFile {
         match scanned {
             Ok(()) => Ok(read),
             Err(redb::Error::Corrupted(what)) => Err(self
-                .damage
-                .get_or_init(|| damaged(&self.path, what))
+                .corruption
+                .get_or_init(|| corrupt(&self.path, what))
                 .clone()),
             Err(error) => Err(LogError::of("read", &self.path, error)),
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
 use super::disk_interface::FileSystem;
-use super::error::{cannot_open, damaged, missing};
+use super::error::{cannot_open, corrupt, missing};
 use super::recent_entries::size_in_file;
 use super::tables::{ENTRIES, META, decode};
 use super::wal::{self, FLUSHED, MARK};
@@ -119,7 +119,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
             _ => None,
         };
         if let Some(what) = what {
-            return Err(damaged(path, what));
+            return Err(corrupt(path, what));
         }
     }
     Ok(summary)
@@ -129,7 +129,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
 struct Sample {
     /// The number of entries in the table.
     count: u64,
-    /// For each sampled index: the entry's id, or the error if it is missing or damaged.
+    /// For each sampled index: the entry's id, or the error if it is missing or corrupt.
     ids: BTreeMap<u64, Result<LogId, LogError>>,
     /// The size of all entries, extrapolated from the sample.
     bytes: u64,

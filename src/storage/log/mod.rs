@@ -29,7 +29,7 @@
 //!   says why. New writes are refused long before that ([`disk_reserve`](super::disk_reserve)).
 //! - Any other error is final: all waiting and all later operations fail with it, because the state
 //!   of the disk after a failed fsync is unknown. Reads continue where possible.
-//! - The file is damaged, is not a Raft log, or has an older format: opening fails with an error
+//! - The file is corrupt, is not a Raft log, or has an older format: opening fails with an error
 //!   that names the file. The file is never treated as an empty log.
 
 mod disk_interface;
@@ -114,8 +114,8 @@ impl Log {
     /// log that was not closed is repaired first, which reads all of it.
     ///
     /// # Errors
-    /// When the file cannot be made or opened, is in an older format, is no log, or shows damage at
-    /// its ends or in a sample; or when a WAL that it needs is missing or damaged.
+    /// When the file cannot be made or opened, is in an older format, is no log, or shows corruption at
+    /// its ends or in a sample; or when a WAL that it needs is missing or corrupt.
     pub fn open(path: &Path, begins_after: Option<LogId>) -> Result<Self, LogError> {
         Self::open_with(path, begins_after, RECENT_BYTES, Arc::new(FileSystem))
     }
@@ -274,7 +274,7 @@ impl Log {
     /// disk only for entries that are no longer in memory.
     ///
     /// # Errors
-    /// When the file cannot be read or an entry is damaged.
+    /// When the file cannot be read or an entry is corrupt.
     pub fn read(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let (from, encoded) = self.read_encoded(range, max_bytes)?;
         self.decode(from, &encoded)
@@ -342,9 +342,9 @@ impl Log {
         }
     }
 
-    /// The damage that a read of entries has met, if any.
-    pub(crate) fn damage(&self) -> Option<LogError> {
-        self.queue().file.damage.get().cloned()
+    /// The corruption that a read of entries has met, if any.
+    pub(crate) fn corruption(&self) -> Option<LogError> {
+        self.queue().file.corruption.get().cloned()
     }
 
     /// Reads a metadata record other than Raft's own, such as the node's identity. It reads the

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use redb::{Table, TableDefinition};
 
 use super::LogError;
-use super::error::damaged;
+use super::error::corrupt;
 use crate::format::entry::Entry;
 use crate::format::redb::tables;
 
@@ -25,7 +25,7 @@ pub(super) fn decode(path: &Path, index: u64, bytes: &[u8]) -> Result<Entry, Log
     })?;
     match entry.log_id.index {
         found if found == index => Ok(entry),
-        found => Err(damaged(
+        found => Err(corrupt(
             path,
             format!("entry {index} says that it is entry {found}"),
         )),

@@ -323,7 +323,7 @@ pub(super) fn require_flushed(
             && last.is_none_or(|last| record.first > last.index)
     };
     match records.any(is_newer) {
-        true => Err(error::damaged(
+        true => Err(error::corrupt(
             path,
             format!(
                 "it is an older copy, and acknowledged entries are in {}: put back the log file \
@@ -338,7 +338,7 @@ pub(super) fn require_flushed(
 /// Reads the entries after `last` from the WAL of the log at `path`.
 ///
 /// # Errors
-/// When the WAL is missing, is damaged, cannot be read, or does not continue this log.
+/// When the WAL is missing, is corrupt, cannot be read, or does not continue this log.
 pub(super) fn unflushed(
     path: &Path,
     disk: &dyn Disk,
@@ -346,13 +346,13 @@ pub(super) fn unflushed(
     last: Option<LogId>,
 ) -> Result<Unflushed, LogError> {
     let wal = names::raft_log_wal(path);
-    let damaged = |what: &str| error::damaged(path, format!("{what} ({})", wal.display()));
+    let corrupt = |what: &str| error::corrupt(path, format!("{what} ({})", wal.display()));
     let mark = Mark::decode(mark)
-        .ok_or_else(|| damaged("the mark that names its write-ahead log is invalid"))?;
+        .ok_or_else(|| corrupt("the mark that names its write-ahead log is invalid"))?;
     let open_error = |error: io::Error| error::cannot_open(path, error.into());
     let opened = match durable::open_to_write(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(damaged(
+            return Err(corrupt(
                 "acknowledged entries are missing: its write-ahead log does not exist",
             ));
         }
@@ -362,7 +362,7 @@ pub(super) fn unflushed(
     let opened = disk.attach(DiskFile::Wal, opened);
     let length = opened.len().map_err(open_error)?;
     if length > MAX_WAL_BYTES || mark.segment_bytes.checked_mul(2) != Some(length) {
-        return Err(damaged(
+        return Err(corrupt(
             "acknowledged entries are missing: its write-ahead log has the wrong length",
         ));
     }
@@ -373,12 +373,12 @@ pub(super) fn unflushed(
 
     for record in [even, odd].into_iter().filter_map(WalRecord::parse) {
         if record.id != mark.id {
-            return Err(damaged(
+            return Err(corrupt(
                 "acknowledged entries are missing: the write-ahead log is that of another log",
             ));
         }
         if record.epoch.saturating_sub(mark.epoch) > 1 {
-            return Err(damaged(
+            return Err(corrupt(
                 "acknowledged entries are missing: it is older than its write-ahead log",
             ));
         }
@@ -394,7 +394,7 @@ pub(super) fn unflushed(
                 let (first, next) = (record.first, next.unwrap_or(0));
                 let what =
                     format!("entry {next} is missing before entry {first} of its write-ahead log");
-                return Err(damaged(&what));
+                return Err(corrupt(&what));
             }
             for (index, entry) in (record.first..).zip(record.entries) {
                 decode(path, index, entry)?;
@@ -405,10 +405,10 @@ pub(super) fn unflushed(
             rest = &rest[record.padded_bytes..];
         }
         // A record is written only once the earlier records are durable. So a complete record after
-        // a broken one proves damage.
+        // a broken one proves corruption.
         let mut offsets = (0..rest.len()).step_by(PAGE);
         if offsets.any(|at| complete(&rest[at..]).is_some()) {
-            return Err(damaged(
+            return Err(corrupt(
                 "acknowledged entries are corrupt in its write-ahead log",
             ));
         }

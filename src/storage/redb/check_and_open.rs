@@ -1,4 +1,4 @@
-//! Opens a redb file in place. The file may be damaged, or come from an untrusted source.
+//! Opens a redb file in place. The file may be corrupt, or come from an untrusted source.
 //!
 //! A migration verifies all of its source before redb may read it. A node cannot do that for its
 //! own files: it opens them at each start, and the time for a start must not grow with their size.
@@ -33,7 +33,7 @@ const SHORT_PAGE_BYTES: u64 = 1 << 20;
 
 /// What is wrong with a file, apart from redb's own errors.
 #[derive(Debug, thiserror::Error)]
-enum FileDamage {
+enum FileCorruption {
     #[error(transparent)]
     Header(#[from] HeaderError),
     #[error(transparent)]
@@ -42,17 +42,17 @@ enum FileDamage {
     HugePage(u64),
 }
 
-impl From<FileDamage> for io::Error {
-    fn from(damage: FileDamage) -> Self {
-        match damage {
-            FileDamage::Tree(TreeError::Read(error)) => error,
-            damage => Self::new(io::ErrorKind::InvalidData, damage),
+impl From<FileCorruption> for io::Error {
+    fn from(corruption: FileCorruption) -> Self {
+        match corruption {
+            FileCorruption::Tree(TreeError::Read(error)) => error,
+            corruption => Self::new(io::ErrorKind::InvalidData, corruption),
         }
     }
 }
 
 /// An open database that catches a panic of redb while it is closed or dropped. Closing writes to
-/// the file, so redb may panic then if the file is damaged.
+/// the file, so redb may panic then if the file is corrupt.
 pub(in crate::storage) struct Opened(ManuallyDrop<Database>);
 
 impl Deref for Opened {
@@ -110,9 +110,13 @@ pub(super) fn open_for_reading(
         Ok(Opened(ManuallyDrop::new(database)))
     });
     opened.map_err(|error| match error {
-        // `CheckedFile` can report damage only as an I/O error. Report it as corruption, because
+        // `CheckedFile` can report corruption only as an I/O error. Report it as corruption, because
         // the disk has not failed.
-        redb::Error::Io(error) if error.get_ref().is_some_and(|why| why.is::<FileDamage>()) => {
+        redb::Error::Io(error)
+            if error
+                .get_ref()
+                .is_some_and(|why| why.is::<FileCorruption>()) =>
+        {
             redb::Error::Corrupted(error.to_string())
         }
         error => error,
@@ -129,7 +133,7 @@ pub(super) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
 }
 
 /// Runs `work`, and turns a panic into an error. redb does not verify a file that was closed
-/// cleanly, so it may panic on damage in such a file.
+/// cleanly, so it may panic on corruption in such a file.
 pub(in crate::storage) fn contained<T>(
     work: impl FnOnce() -> Result<T, redb::Error>,
 ) -> Result<T, redb::Error> {
@@ -159,7 +163,7 @@ pub(in crate::storage) fn io_error(error: &redb::Error) -> Option<&io::Error> {
 /// The exit code that fits an error of redb.
 pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
     match error {
-        // These errors come from a foreign, damaged or truncated file.
+        // These errors come from a foreign, corrupt or truncated file.
         redb::Error::Io(error)
             if matches!(
                 error.kind(),
@@ -187,7 +191,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
     let Ok(header) = Header::parse(bytes, length) else {
         return Ok(());
     };
-    let check = || -> Result<(), FileDamage> {
+    let check = || -> Result<(), FileCorruption> {
         let commit = header.commit()?;
         if commit.version != 3 {
             // redb itself reports that the file needs an upgrade.
@@ -247,7 +251,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         let child_bytes = tree::longest_child(out);
         if child_bytes > SHORT_PAGE_BYTES && child_bytes > self.file.len()?.min(LONGEST_PAGE_BYTES)
         {
-            return Err(FileDamage::HugePage(child_bytes).into());
+            return Err(FileCorruption::HugePage(child_bytes).into());
         }
         Ok(())
     }

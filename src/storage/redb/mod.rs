@@ -31,7 +31,7 @@ use redb::{Database, ReadableDatabase as _, TableDefinition, WriteTransaction};
 use self::check_and_open::{Opened, commit_empty, contained, missing_table};
 use self::replace::PageCount;
 use self::scan::metadata_records;
-use self::write::{apply_rows, correct_checksum, damaged};
+use self::write::{apply_rows, correct_checksum, corrupt};
 use super::apply::MetadataChange;
 use super::compaction::ReadLog;
 use super::disk_reserve::{self, Demand, PageGauge, Pages};
@@ -256,7 +256,7 @@ fn open(
     open_database: fn(FileBackend, usize) -> Result<Opened, redb::Error>,
 ) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| match &source {
-        // Opening writes to the file. A full disk is no sign of damage.
+        // Opening writes to the file. A full disk is no sign of corruption.
         redb::Error::Io(why) if durable::is_full(why) => StorageError::redb("write", path, source),
         _ => StorageError::OpenRedb {
             path: path.to_owned(),
@@ -278,7 +278,7 @@ fn open(
     if !is_same {
         return Err(StorageError::Replaced(path.to_owned()));
     }
-    // A repair can lose all tables of a damaged file. That must not count as an empty state
+    // A repair can lose all tables of a corrupt file. That must not count as an empty state
     // machine.
     let missing = contained(|| missing_table(&database.begin_read()?, [tables::KV, tables::META]));
     match missing.map_err(failed)? {
@@ -303,7 +303,7 @@ impl engine::StorageEngine for RedbEngine {
         self.with("read", |database| {
             let read = database.begin_read()?;
             let last = match read.open_table(META)?.get(raft_metadata::LAST_APPLIED)? {
-                Some(record) => raft_metadata::last_applied(record.value()).map_err(damaged)?,
+                Some(record) => raft_metadata::last_applied(record.value()).map_err(corrupt)?,
                 None => None,
             };
             let (table, expiries) = (read.open_table(KV)?, redb_expiry::open(&read)?);

@@ -20,7 +20,7 @@ pub(super) fn metadata_records(
     Ok(records)
 }
 
-/// Fails unless `key` is greater than the `previous` key. In a damaged file, several branches may
+/// Fails unless `key` is greater than the `previous` key. In a corrupt file, several branches may
 /// refer to the same child page, and a scan could then be endless. Such a scan repeats keys, so
 /// this check ends it.
 fn require_order<K: Ord + Copy>(previous: Option<K>, key: K) -> Result<(), redb::Error> {

@@ -135,7 +135,7 @@ impl apply::Rows for RedbRows<'_> {
         key: &str,
         record: IdempotencyRecord,
     ) -> Result<(), redb::Error> {
-        let record = record.encode().map_err(damaged)?;
+        let record = record.encode().map_err(corrupt)?;
         let tables = self.open_idempotency_tables()?;
         tables.records.insert(index, (key, record.as_slice()))?;
         tables.index_by_key.insert(key, index)?;
@@ -167,8 +167,8 @@ impl StoredRows for RedbRows<'_> {
         Ok(sum.unwrap_or_default())
     }
 
-    fn damaged(error: RecordError) -> redb::Error {
-        damaged(error)
+    fn corrupt(error: RecordError) -> redb::Error {
+        corrupt(error)
     }
 }
 
@@ -182,9 +182,9 @@ fn index_and_record(
 }
 
 fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {
-    IdempotencyRecord::decode(record).map_err(damaged)
+    IdempotencyRecord::decode(record).map_err(corrupt)
 }
 
-pub(super) fn damaged(error: RecordError) -> redb::Error {
+pub(super) fn corrupt(error: RecordError) -> redb::Error {
     redb::Error::Corrupted(error.to_string())
 }

@@ -60,12 +60,12 @@ impl SharedDatabase {
             copy.close().map_err(|(_, error)| error)
         })();
         let copied = copied.map_err(|source| self.failed("copy", source));
-        // SQLite copies rows and index without decoding them, so the copy has the source's damage.
+        // SQLite copies rows and index without decoding them, so the copy has the source's corruption.
         let checked = copied.and_then(|()| snapshot_file::check(to, &self.stop));
         match checked {
             Ok(applied) => Ok(applied),
             Err(_) if self.stop.load(Ordering::Relaxed) => Err(StorageError::Closed),
-            Err(error) => Err(match error.damage() {
+            Err(error) => Err(match error.corruption() {
                 Some(complaint) => SourceError::wrong_rows(&self.path, complaint).into(),
                 None => error,
             }),

@@ -79,7 +79,7 @@ impl ExpectedContents {
         Err(StorageError::Overwritten(self.path.clone()))
     }
 
-    /// Fails if the file was overwritten in either way, or if damage hides its position. `applied` is
+    /// Fails if the file was overwritten in either way, or if corruption hides its position. `applied` is
     /// the last entry that this node has applied to the database.
     pub(super) fn check(
         &self,
@@ -89,7 +89,7 @@ impl ExpectedContents {
         self.check_file()?;
         match wal_matches_database::last_applied(connection) {
             Ok(found) if found != applied => Err(self.other_position(connection, applied)),
-            // Errors, such as a lock or a damaged page, are ignored here. The next read or write
+            // Errors, such as a lock or a corrupt page, are ignored here. The next read or write
             // that meets them reports them.
             _ => Ok(()),
         }

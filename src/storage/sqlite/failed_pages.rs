@@ -120,7 +120,7 @@ impl SharedDatabase {
             self.path.display()
         );
         if let Err(error) = self.with_plain_view(|view| view.check_rows_and_renew()) {
-            let complaint = error.damage().ok_or(error)?;
+            let complaint = error.corruption().ok_or(error)?;
             let complaint = format!("{complaint}, as after a lost write or a lost write-ahead log");
             self.distrust_rows(&complaint, self.row_check.passes());
         }
@@ -154,7 +154,7 @@ impl SharedDatabase {
             };
             let Some(page) = checked_pages::take_failed_page() else {
                 return Err(match error.fault() {
-                    Some(Fault::Damage(complaint)) => self.distrust_rows(&complaint, passes),
+                    Some(Fault::Corruption(complaint)) => self.distrust_rows(&complaint, passes),
                     _ => error,
                 });
             };
@@ -187,7 +187,7 @@ impl SharedDatabase {
         let Err(error) = self.with_view(|view| view.check_rows_and_renew()) else {
             return Ok(None);
         };
-        let Some(Fault::Damage(complaint)) = error.fault() else {
+        let Some(Fault::Corruption(complaint)) = error.fault() else {
             return Err(error);
         };
         check.blame_failed_pages(complaint.clone());

@@ -462,7 +462,7 @@ impl engine::EngineWal for SqliteEngine {
                 self.database.require_no_restore(applied)
             }
             Ok(()) => self.database.require_same_page_layout(&writer.connection),
-            // Damage does not end the node. The next write reports it.
+            // Corruption does not end the node. The next write reports it.
             Err(error) if error.has_wrong_content() => Ok(()),
             checked => checked,
         }

@@ -13,7 +13,7 @@
 //! A crash is safe at any point: the write-ahead log is empty before it is removed, and the new
 //! database is complete without one. A process that has the old database open continues with the
 //! old file only: SQLite notices that its file has moved, and deletes no write-ahead log. Only a
-//! damaged database can lose its write-ahead log in step 3; the Raft log has those entries.
+//! corrupt database can lose its write-ahead log in step 3; the Raft log has those entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -117,8 +117,8 @@ impl SharedDatabase {
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = match self.read(migration_records) {
-            // The snapshot may be the cure for this damage, which need not be in these records.
-            Err(error) if error.damage().is_some() => {
+            // The snapshot may be the cure for this corruption, which need not be in these records.
+            Err(error) if error.corruption().is_some() => {
                 self.pool.read(migration_records).unwrap_or_default()
             }
             records => records?,
@@ -168,7 +168,7 @@ impl SharedDatabase {
             Ok(false) => {}
             Ok(true) => return Err(self.pinned_error()),
             // A file that has lost its end takes no checkpoint, and the new one is its cure.
-            Err(error) if error.damage().is_some() => {}
+            Err(error) if error.corruption().is_some() => {}
             Err(error) => return Err(error),
         }
         *checkpointer = None;

@@ -38,11 +38,11 @@ impl SharedDatabase {
             work(view).map_err(|error| match error.fault() {
                 // An interrupted read proves nothing.
                 _ if self.stop.load(Ordering::Relaxed) => StorageError::Closed,
-                Some(Fault::Damage(complaint)) if view.has_met_failed_page() => {
+                Some(Fault::Corruption(complaint)) if view.has_met_failed_page() => {
                     self.row_check.blame_failed_pages(complaint);
                     error
                 }
-                Some(Fault::Damage(complaint)) => self.distrust_rows(&complaint, passes),
+                Some(Fault::Corruption(complaint)) => self.distrust_rows(&complaint, passes),
                 _ => error,
             })
         })
@@ -84,10 +84,10 @@ impl SharedDatabase {
         })
     }
 
-    /// The node's other connections have read the schema long ago, and do not notice its damage.
+    /// The node's other connections have read the schema long ago, and do not notice its corruption.
     pub(super) fn connect_and_check_schema(&self) -> Result<Connection, StorageError> {
         let connection = sqlite::open(&self.path, Access::Read)?;
-        match schema::damaged_object(&connection) {
+        match schema::corrupt_object(&connection) {
             Ok(None) => Ok(connection),
             Ok(Some(complaint)) => Err(SourceError::wrong_rows(&self.path, complaint).into()),
             Err(source) => Err(self.failed("read", source)),

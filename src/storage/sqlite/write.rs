@@ -113,7 +113,7 @@ impl SqliteWriter {
 
     /// Does `work` in one transaction. `last_applied` is the last
     /// entry that was applied so far. The inner error means that another program has overwritten
-    /// the file, that damage hides that entry, or that `may_commit` has refused. After any error, the
+    /// the file, that corruption hides that entry, or that `may_commit` has refused. After any error, the
     /// transaction has changed nothing, and the connection can be used again.
     pub(super) fn transaction<T>(
         &self,
@@ -366,13 +366,13 @@ impl StoredRows for Statements<'_> {
         Ok(sum.optional()?.unwrap_or_default())
     }
 
-    fn damaged(error: RecordError) -> rusqlite::Error {
+    fn corrupt(error: RecordError) -> rusqlite::Error {
         rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
     }
 }
 
 fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
     let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
-    let record = record.map_err(Statements::damaged)?;
+    let record = record.map_err(Statements::corrupt)?;
     Ok((row.get::<_, i64>(0)?.cast_unsigned(), record))
 }

@@ -102,9 +102,9 @@ fn assert_no_full_read_succeeds(fixture: &Fixture) {
             .map(drop),
     ];
     for (n, result) in results.into_iter().enumerate() {
-        let damage = result.as_ref().err().and_then(StorageError::damage);
+        let corruption = result.as_ref().err().and_then(StorageError::corruption);
         assert!(
-            damage.is_some(),
+            corruption.is_some(),
             "{:?}, read {n}: {result:?}",
             fixture.engine
         );
@@ -129,7 +129,12 @@ fn every_kind_of_change_keeps_the_checksum_right_and_a_snapshot_carries_it() {
         let snapshot = fixture.empty_file("snapshot");
         fixture.store.write_snapshot(&snapshot).unwrap();
         flip_balance(&snapshot);
-        assert!(verify_snapshot(&snapshot).unwrap_err().damage().is_some());
+        assert!(
+            verify_snapshot(&snapshot)
+                .unwrap_err()
+                .corruption()
+                .is_some()
+        );
     }
 }
 

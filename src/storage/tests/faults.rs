@@ -23,7 +23,7 @@ pub(super) fn entries() -> Vec<Entry> {
     (0..1200).map(entry).collect()
 }
 
-/// Calls `check` with each faulty copy of `path` in its place. It returns whether it found damage.
+/// Calls `check` with each faulty copy of `path` in its place. It returns whether it found corruption.
 fn with_each_fault(path: &Path, check: impl Fn(&str) -> bool) {
     let count = std::env::var_os("ASPEN_TEST_EXHAUSTIVE").map_or(20, |_| 334);
     let seed = std::env::var("ASPEN_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
@@ -76,7 +76,7 @@ fn a_fault_in_a_state_machine_is_found_by_a_scrub_or_is_harmless() {
                     };
                     assert!(sound.1.iter().all(is_right), "{fault}");
                 }
-                Err(error) => assert!(error.damage().is_some(), "{fault}: {error:?}"),
+                Err(error) => assert!(error.corruption().is_some(), "{fault}: {error:?}"),
             }
             let _ = store.close();
             scrubbed.is_err()

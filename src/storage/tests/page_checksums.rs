@@ -76,7 +76,7 @@ fn find(bytes: &[u8], text: &str) -> usize {
 fn assert_fails(fixture: &Fixture, key: &str) {
     let error = fixture.store.get(&[key.to_owned()]).unwrap_err();
     assert!(
-        error.damage().unwrap().contains("wrong checksum"),
+        error.corruption().unwrap().contains("wrong checksum"),
         "{error}"
     );
 }
@@ -145,7 +145,7 @@ fn a_corrupt_page_fails_reads_and_writes_of_its_keys_alone() {
         change(&path_of(&fixture), |bytes| bytes[find(bytes, text)] ^= 1);
         assert_fails(&fixture, &key);
         let write = fixture.store.apply(&[set(KEYS + 1, &key, "")]);
-        assert!(write.unwrap_err().damage().is_some());
+        assert!(write.unwrap_err().corruption().is_some());
         let other = format!("key {:020}", 1);
         fixture
             .store
@@ -186,7 +186,7 @@ fn a_changed_or_missing_page_in_the_log_fails_reads_and_copies() {
         fault(&mut bytes, at);
         std::fs::write(&wal, bytes).unwrap();
         let copied = fixture.store.write_snapshot(&fixture.empty_file("copy"));
-        assert!(copied.unwrap_err().damage().is_some());
+        assert!(copied.unwrap_err().corruption().is_some());
         assert_fails(&fixture, &key);
         assert!(fixture.get("long").is_some());
     }
@@ -267,9 +267,9 @@ fn no_key_is_read_or_written_once_a_dropped_write_is_known() {
         assert!(finds(&fixture));
         for _ in 0..2 {
             let read = fixture.store.get(&["a/lock".to_owned()]);
-            assert!(read.unwrap_err().damage().is_some());
+            assert!(read.unwrap_err().corruption().is_some());
             let write = fixture.store.apply(&[set(KEYS + 4, "a/lock", "")]);
-            assert!(write.unwrap_err().damage().is_some());
+            assert!(write.unwrap_err().corruption().is_some());
             fixture.reopen();
         }
         fixture.store.install_snapshot(&intact).unwrap();
@@ -359,7 +359,7 @@ fn no_copy_succeeds_after_two_leaves_of_the_index_were_exchanged() {
                 .swap_with_slice(leaves.next().unwrap());
         });
         let copied = fixture.store.write_snapshot(&fixture.empty_file("copy"));
-        assert!(copied.unwrap_err().damage().is_some());
+        assert!(copied.unwrap_err().corruption().is_some());
     }
 }
 

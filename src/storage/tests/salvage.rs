@@ -1,4 +1,4 @@
-//! A salvage saves or names every key, whichever page is damaged, and admits a wrong value.
+//! A salvage saves or names every key, whichever page is corrupt, and admits a wrong value.
 
 mod verified;
 

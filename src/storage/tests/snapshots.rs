@@ -149,7 +149,7 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
         assert_eq!(new.store.applied(), covered);
         assert_eq!(contents(&*new.store), contents(&*old.store));
     }
-    // A damaged one is an error, and never an empty state machine.
+    // A corrupt one is an error, and never an empty state machine.
     let kept = super::file(Engine::Memory, new.dir.path());
     std::fs::write(kept, [7; 8192]).unwrap();
     assert!(
@@ -261,15 +261,15 @@ fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
         let sound = fixture.empty_file("sound");
         fixture.store.write_snapshot(&sound).unwrap();
         let bytes = std::fs::read(&sound).unwrap();
-        let mut damaged = bytes.clone();
-        let middle = damaged.len() / 2;
-        damaged[middle..].fill(0x55);
+        let mut corrupt = bytes.clone();
+        let middle = corrupt.len() / 2;
+        corrupt[middle..].fill(0x55);
         let other = fixture.dir.path().join("other");
         let connection = rusqlite::Connection::open(&other).unwrap();
         connection.execute_batch("CREATE TABLE t(a)").unwrap();
         drop(connection);
         let other = std::fs::read(other).unwrap();
-        for (n, content) in [&b""[..], b"text", &damaged, &bytes[..middle], &other]
+        for (n, content) in [&b""[..], b"text", &corrupt, &bytes[..middle], &other]
             .into_iter()
             .enumerate()
         {
@@ -316,7 +316,7 @@ fn a_snapshot_with_extra_schema_objects_or_invalid_text_is_refused() {
 
 /// A record that cannot be read would stop the node at the next idempotent write.
 #[test]
-fn a_snapshot_whose_idempotent_writes_are_damaged_is_refused() {
+fn a_snapshot_whose_idempotent_writes_are_corrupt_is_refused() {
     for fixture in Fixture::all() {
         fixture.store.apply(&[remembered(1, "k")]).unwrap();
         let snapshot = fixture.empty_file("snapshot");

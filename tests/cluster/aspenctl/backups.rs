@@ -131,7 +131,7 @@ fn a_backup_is_fetched_from_the_next_node_if_the_first_download_is_interrupted()
     printed(&offline(&["verify", file.to_str().unwrap()]), 0);
 }
 
-/// Regression: SQLite replayed the stray file into the backup, or reported the backup as damaged.
+/// Regression: SQLite replayed the stray file into the backup, or reported the backup as corrupt.
 #[test(slow)]
 fn a_stray_companion_of_a_backup_is_named_with_the_command_that_removes_it() {
     let cluster = single_node();

@@ -1,7 +1,7 @@
 //! Data directories: those that tests begin with, and readers of the results that use no code of
 //! Aspen.
 
-pub mod damage;
+pub mod corruption;
 pub mod fixture;
 pub mod killed;
 pub mod outcome;

@@ -39,7 +39,7 @@ fn assert_retry_succeeds(dir: &Path, node: Node, address: SocketAddr) {
 }
 
 /// Flips a bit wherever `file` has `text`.
-fn damage(file: &Path, text: &[u8]) {
+fn corrupt(file: &Path, text: &[u8]) {
     let bytes = std::fs::read(file).unwrap();
     let file = std::fs::File::options().write(true).open(file).unwrap();
     for at in (0..bytes.len()).filter(|at| bytes[*at] == text[0] && bytes[*at..].starts_with(text))
@@ -53,7 +53,7 @@ fn a_copy_that_fails_its_verification_is_made_again_on_request() {
     let dir = legacy().unpack();
     let (hold, node, address) = changed(&dir);
     hold.run_to(VERIFY);
-    damage(&dir.join("state-machine.db.aspen-tmp"), OLD_KEY.as_bytes());
+    corrupt(&dir.join("state-machine.db.aspen-tmp"), OLD_KEY.as_bytes());
     hold.release();
     assert_fails(address, "mismatch");
     assert_retry_succeeds(&dir, node, address);
@@ -91,7 +91,7 @@ fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
 }
 
 #[test(slow)]
-fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_nothing() {
+fn a_corrupt_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_nothing() {
     let (dir, good) = (legacy().unpack(), legacy().unpack());
     let rows = read::legacy_tables(&legacy().unpack().join(R)).0;
     let (key, old) = rows.iter().filter(|row| row.1.len() > 20).nth(500).unwrap();
@@ -102,7 +102,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     );
     let mut node = launch(&dir, &hold).start();
     let address = node.ready();
-    damage(&dir.join(R), old.as_bytes());
+    corrupt(&dir.join(R), old.as_bytes());
     hold.release();
     change(address);
     assert_fails(address, "is corrupt");
@@ -130,7 +130,7 @@ fn a_damaged_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     });
     node.stop().with(0);
     // The delete in the log cannot be decided without this page.
-    damage(&dir.join(R), OLD_KEY.as_bytes());
+    corrupt(&dir.join(R), OLD_KEY.as_bytes());
     let log = launch(&dir, &hold).start().end().with(65).log;
     assert!(
         log.contains("If the source is corrupt") && !log.contains("restore it from a backup"),
@@ -161,7 +161,7 @@ fn an_export_names_the_corrupt_range_and_its_advice_keeps_all_other_keys() {
     let address = node.ready();
     change(address);
     let before = ctl_at(address, "export -").out;
-    common::damage::flip_bit(&dir.join(R));
+    common::corruption::flip_bit(&dir.join(R));
     hold.release();
     assert_fails(address, "aspenctl repair --salvage");
     let export = ctl_at(address, "export -");
@@ -194,7 +194,7 @@ fn an_export_names_the_corrupt_range_and_its_advice_keeps_all_other_keys() {
     let after = ctl_at(address, "export -").out;
     // The Raft log has the new writes, even those within the range.
     assert!(after.lines().filter(|line| !is_lost(line)).eq(kept));
-    assert_eq!(value(address, common::damage::KEY), None);
+    assert_eq!(value(address, common::corruption::KEY), None);
     assert!(!dir.join(MARKER).exists());
 }
 
@@ -204,7 +204,7 @@ fn scratch_with_purged_log() -> Scratch {
     let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb");
     let mut node = launch.env("ASPEN_RAFT__LOG_KEEP", "1MiB").start();
     let address = node.ready();
-    common::damage::fill(address);
+    common::corruption::fill(address);
     eventually("a purge", || {
         put(address, "zz", &"v".repeat(200_000));
         status(address)["last_purged"].is_u64()
@@ -218,7 +218,7 @@ fn a_repair_from_a_copy_of_the_source_or_from_the_whole_log_loses_nothing() {
     let good = legacy().unpack();
     for from in [format!(" --from {}", good.join(R).display()), String::new()] {
         let dir = stopped_midway();
-        damage(&dir.join(R), OLD_KEY.as_bytes());
+        corrupt(&dir.join(R), OLD_KEY.as_bytes());
         let repaired = ctl(&format!("repair --yes --data-dir {}{from}", dir.display()));
         assert_eq!(repaired.code, 0, "{repaired:?}");
         let mut node = node_on(&dir).start();
@@ -231,8 +231,8 @@ fn a_repair_from_a_copy_of_the_source_or_from_the_whole_log_loses_nothing() {
 
 /// Regression: after the switch, the node served the flipped value and was healthy.
 #[test(slow)]
-fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {
-    use common::damage::{KEY, RIGHT};
+fn a_corrupt_entry_of_the_log_does_not_reach_the_copy() {
+    use common::corruption::{KEY, RIGHT};
     let dir = legacy().unpack();
     let (hold, _node, address) = changed(&dir);
     put(address, KEY, RIGHT);
@@ -240,7 +240,7 @@ fn a_damaged_entry_of_the_log_does_not_reach_the_copy() {
     for _ in 0..40 {
         put(address, "large", &"x".repeat(1_000_000));
     }
-    damage(&dir.join("raft-log.redb"), RIGHT.as_bytes());
+    corrupt(&dir.join("raft-log.redb"), RIGHT.as_bytes());
     hold.release();
     assert_fails(address, "raft-log.redb");
     assert_eq!(value(address, KEY).as_deref(), Some(RIGHT));

@@ -109,8 +109,8 @@ fn a_dry_run_fails_with_the_same_exit_code_and_error_as_the_conversion() {
         bytes[at] ^= 1;
     }
     std::fs::write(work.join("damaged.redb"), bytes).unwrap();
-    let damaged = dry("damaged.redb");
-    assert_eq!(damaged.code, 65, "{}", damaged.err);
+    let corrupt = dry("damaged.redb");
+    assert_eq!(corrupt.code, 65, "{}", corrupt.err);
     std::fs::write(node.join("state-machine.db-wal"), "somebody's log").unwrap();
     let orphan = dry(REDB);
     assert_eq!(orphan.code, 65);

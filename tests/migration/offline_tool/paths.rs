@@ -382,9 +382,9 @@ fn missing_permissions_have_their_own_exit_code() {
     set_mode(&node, 0o755);
 }
 
-/// Regression test: the tool called the source damaged and advised to restore a backup.
+/// Regression test: the tool called the source corrupt and advised to restore a backup.
 #[test]
-fn an_unreadable_write_ahead_log_is_not_reported_as_damage() {
+fn an_unreadable_write_ahead_log_is_not_reported_as_corruption() {
     let (data, work) = (
         fixture::one("golden", "ordinary-sqlite-unclean").unpack(),
         scratch(),

@@ -294,7 +294,7 @@ fn flip_value(path: &Path) {
 }
 
 #[test(slow)]
-fn a_damaged_commit_that_the_other_file_has_relied_on_is_refused_and_no_dd_is_advised() {
+fn a_corrupt_commit_that_the_other_file_has_relied_on_is_refused_and_no_dd_is_advised() {
     let [append, commit, apply] = commits_of_a_write();
     let mishaps: [&(dyn Fn(&Path) + Sync); 3] = [
         // The entry is in the log's last commit, and the state machine has applied it.

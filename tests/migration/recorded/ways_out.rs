@@ -1,4 +1,4 @@
-//! A file is damaged, edited or unwritable. The dry run, the start and `aspenctl verify` agree, and the
+//! A file is corrupt, edited or unwritable. The dry run, the start and `aspenctl verify` agree, and the
 //! command that they print loses nothing.
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::node::start::permissions::{as_user, give_to_user};
 
 const ZERO_HEADER: &str = "dd if=/dev/zero bs=100 count=1 conv=notrunc of";
 
-/// The message of `aspenctl verify` for a damaged file.
+/// The message of `aspenctl verify` for a corrupt file.
 fn verify(file: &Path) -> String {
     let ran = finished(
         &Command::new(ctl_program())
@@ -79,15 +79,22 @@ fn a_single_node_gets_every_write_back_by_the_printed_command() {
 fn a_flipped_bit_in_the_log_of_a_single_node_has_the_same_way_out_everywhere() {
     let installation = Installation::unpack("young");
     let mut node = installation.node(1).start();
-    put(node.ready(), common::damage::KEY, common::damage::RIGHT);
+    put(
+        node.ready(),
+        common::corruption::KEY,
+        common::corruption::RIGHT,
+    );
     node.stop().with(0);
     let log = installation.data(1).join("raft-log.redb");
-    common::damage::flip_bit(&log);
+    common::corruption::flip_bit(&log);
     let message = refusal(&installation, 1, || installation.node(1), 65);
     assert_eq!(way_out(&message), way_out(&verify(&log)));
     installation.shell(&command(&message));
     let mut expected = installation.expected();
-    expected.insert(common::damage::KEY.into(), common::damage::RIGHT.into());
+    expected.insert(
+        common::corruption::KEY.into(),
+        common::corruption::RIGHT.into(),
+    );
     assert_serves(|| installation.node(1), expected);
 }
 
@@ -122,7 +129,7 @@ fn a_member_is_pointed_to_its_log_or_to_the_others() {
 }
 
 #[test(slow)]
-fn an_edit_of_the_last_written_row_is_damage_for_the_dry_run_as_for_the_start() {
+fn an_edit_of_the_last_written_row_is_corruption_for_the_dry_run_as_for_the_start() {
     let installation = Installation::unpack("young");
     run_once(&installation);
     let database = installation.data(1).join("state-machine.db");

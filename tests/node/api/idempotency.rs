@@ -206,14 +206,14 @@ fn idempotency_keys_survive_a_conversion_to_redb_and_a_migration_back() {
 }
 
 #[test]
-fn a_source_with_a_damaged_idempotency_record_is_refused_and_unchanged() {
+fn a_source_with_a_corrupt_idempotency_record_is_refused_and_unchanged() {
     let dir = scratch();
     let mut node = launch_on(&dir, "sqlite").start();
     send_all(node.ready(), false);
     node.stop().with(0);
     let (sqlite, redb) = (dir.join("state-machine.db"), dir.join("state-machine.redb"));
-    let damage = "UPDATE aspen_idempotency SET record = x'0102' WHERE key = 'lost'";
-    read::query(&sqlite, damage);
+    let corruption = "UPDATE aspen_idempotency SET record = x'0102' WHERE key = 'lost'";
+    read::query(&sqlite, corruption);
     let before = read::sha256(&sqlite);
     for options in [["--full-verify"].as_slice(), &["--verify"], &[]] {
         let run = convert(&sqlite, &redb, options);

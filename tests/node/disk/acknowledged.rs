@@ -74,7 +74,7 @@ fn kill_repeatedly(backend: &str, kills: u32) {
     let mut node = start(&dir, backend);
     let address = node.ready();
     check(&mut writers, address, &mut highest_applied);
-    common::damage::assert_no_alarm(address);
+    common::corruption::assert_no_alarm(address);
     assert!(!node.stop().with(0).log.contains("Renewed the checksums"));
 
     let sum = |count: fn(&Writer) -> u64| writers.iter().map(count).sum::<u64>();

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use common::client::{Client, ask, put, value};
-use common::damage::{KEY, assert_no_alarm, fill, flip_bit};
+use common::corruption::{KEY, assert_no_alarm, fill, flip_bit};
 use common::disk::inject_fault;
 use common::fixture::scratch;
 use common::has;

@@ -305,9 +305,9 @@ fn a_corrupt_single_node_shows_only_the_advice_for_that() {
     };
     let dir = scratch();
     let mut node = node_on(&dir).start();
-    common::damage::fill(node.ready());
+    common::corruption::fill(node.ready());
     node.stop().with(0);
-    common::damage::flip_bit(&dir.join("state-machine.db"));
+    common::corruption::flip_bit(&dir.join("state-machine.db"));
     let mut node = node_on(&dir).start();
     let address = node.ready();
     ask(address, "POST", "/admin/scrub", None);

@@ -314,13 +314,13 @@ fn a_redb_file_that_is_no_log_is_refused() {
     copy(other.join("state-machine.redb"), dir.join(LOG)).unwrap();
     let named = dir.join(LOG).display().to_string();
     assert_refused(&dir, launch_on(&dir, "sqlite"), 65, &[&named]);
-    // The node may have opened the file, but has not damaged it.
+    // The node may have opened the file, but has not corrupt it.
     rename(dir.join(LOG), other.join("state-machine.redb")).unwrap();
     launch_on(&other, "redb").start().ready_then_stop();
 }
 
 #[test(slow)]
-fn a_damaged_log_is_refused_and_left_as_it_is() {
+fn a_corrupt_log_is_refused_and_left_as_it_is() {
     // Cut off, and its pages overwritten.
     assert_log_refused(|log| {
         let file = std::fs::File::options().write(true).open(log).unwrap();

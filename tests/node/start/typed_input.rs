@@ -109,7 +109,7 @@ fn a_client_is_let_in_however_the_token_and_the_endpoints_are_written() {
 }
 
 #[test]
-fn certificates_are_read_as_they_are_saved_and_a_damaged_one_is_named() {
+fn certificates_are_read_as_they_are_saved_and_a_corrupt_one_is_named() {
     let dir = scratch();
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let as_windows = |pem: String| format!("\u{feff}{}", pem.replace('\n', "\r\n"));

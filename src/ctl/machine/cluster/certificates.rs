@@ -203,7 +203,7 @@ fn valid_for(lifetime: Duration, name: &str) -> CertificateParams {
     params
 }
 
-/// The key of the CA. Fails if it is damaged, or belongs to another certificate.
+/// The key of the CA. Fails if it is corrupt, or belongs to another certificate.
 pub(in crate::ctl::machine) fn key_of(ca: &ApiAuthority) -> Result<KeyPair, rcgen::Error> {
     let der = PrivatePkcs8KeyDer::from(ca.key.as_slice());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)?;

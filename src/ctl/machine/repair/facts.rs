@@ -1,4 +1,4 @@
-//! Reads what a repair depends on: the damage, the Raft log, and a backup that the log continues.
+//! Reads what a repair depends on: the corruption, the Raft log, and a backup that the log continues.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
@@ -12,25 +12,25 @@ use crate::ctl::machine::steps::data;
 use crate::ctl::machine::time_stamp;
 use crate::format::advice::{NodeState, next_step};
 use crate::format::checksum::WRONG_ROWS;
-use crate::format::wire::api::damage::Scrubbed;
+use crate::format::wire::api::corruption::Scrubbed;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
 use crate::migration::backup::allocated_bytes;
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::migration::history::RunInfo;
-use crate::migration::planner::signs_of_data::{NIGHTLY_BACKUPS, SET_ASIDE_DAMAGED};
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::signs_of_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
+use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;
 use crate::raft::{Loss, RebuildError, RepairLog, Salvage};
 use crate::telemetry::Chain;
 
-/// A damaged state machine, and what it can be rebuilt from.
-pub(super) struct DamageFacts {
+/// A corrupt state machine, and what it can be rebuilt from.
+pub(super) struct CorruptionFacts {
     pub(super) state: PathBuf,
     pub(super) cause: Cause,
     pub(super) last_log_index: Option<u64>,
     pub(super) base: Base,
-    /// An unused name for the damaged files.
+    /// An unused name for the corrupt files.
     pub(super) aside: PathBuf,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum Base {
     /// The log has every entry.
     Nothing,
     Backup(ChosenBackup),
-    /// The readable keys of the damaged file.
+    /// The readable keys of the corrupt file.
     Salvage(Box<Salvage>, Space),
 }
 
@@ -65,8 +65,8 @@ pub(super) struct ChosenBackup {
     pub(super) space: Space,
 }
 
-impl DamageFacts {
-    /// `None` without damage. Fails if a backup is needed or named, and none fits, unless it
+impl CorruptionFacts {
+    /// `None` without corruption. Fails if a backup is needed or named, and none fits, unless it
     /// `may_salvage`.
     pub(super) fn read(
         dir: &DataDir,
@@ -74,7 +74,7 @@ impl DamageFacts {
         from: Option<&Path>,
         may_salvage: bool,
     ) -> Result<Option<Self>, CtlError> {
-        let cause = match find_damage(dir, own)? {
+        let cause = match find_corruption(dir, own)? {
             Some(cause) => cause,
             None if may_salvage && Loss::of_unfinished(dir, &read_log(dir)?).is_some() => {
                 "a salvage was interrupted".to_owned()
@@ -89,7 +89,7 @@ impl DamageFacts {
                 chosen => Base::Backup(chosen?),
             };
         }
-        let aside = format!("{SET_ASIDE_DAMAGED}-{}", time_stamp());
+        let aside = format!("{SET_ASIDE_CORRUPT}-{}", time_stamp());
         Ok(Some(Self {
             state: log.state.clone(),
             cause: Cause::parse(cause),
@@ -135,7 +135,7 @@ fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
             CtlError::Data(format!(
                 "no key can be salvaged: {}. Nothing was changed. {}",
                 finding_in(&error),
-                next_step(&damage::after_total_loss(dir, log.stored()))
+                next_step(&corruption::after_total_loss(dir, log.stored()))
             ))
         }
         error => error.into(),
@@ -174,19 +174,19 @@ fn read_log(dir: &DataDir) -> Result<RepairLog, CtlError> {
             return error.into();
         }
         let finding = Chain(&error).to_string();
-        CtlError::Data(damage::with_next_step(&finding, &dir.raft_log()))
+        CtlError::Data(corruption::with_next_step(&finding, &dir.raft_log()))
     })
 }
 
 /// What is wrong with the state machine, if anything. Reads all of it, unless its node knows already.
-fn find_damage(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>, CtlError> {
+fn find_corruption(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<String>, CtlError> {
     if let Some((own, status)) = own.and_then(|own| Some((own, own.status()?)))
         && let Some(loaded) = &own.loaded
         // A node cannot scrub the source of its live migration.
         && !durable::exists(&dir.live_migration_unfinished())
     {
-        if let Some(damage) = status.integrity.damage {
-            return Ok(Some(damage.cause));
+        if let Some(corruption) = status.integrity.damage {
+            return Ok(Some(corruption.cause));
         }
         let client = Client::of_node(&loaded.settings)?;
         let request = HttpRequest::post("/admin/scrub", None);
@@ -303,7 +303,7 @@ fn no_backup_fits(dir: &DataDir, log: &RepairLog, searched: &str, rejected: &[St
         lines.push("The log has every entry, so no backup is needed: leave out --from".to_owned());
     } else {
         lines.push("If you have a newer backup elsewhere, name it with --from.".to_owned());
-        lines.push(next_step(&damage::recovery(
+        lines.push(next_step(&corruption::recovery(
             dir,
             &log.state,
             log.stored(),

@@ -1,4 +1,4 @@
-//! `aspenctl repair`: rebuilds a damaged state machine from the node's own Raft log, on top of a backup
+//! `aspenctl repair`: rebuilds a corrupt state machine from the node's own Raft log, on top of a backup
 //! if the log does not have every entry. Without such a backup, `--salvage` keeps the readable keys.
 
 mod facts;
@@ -12,7 +12,7 @@ use clap::Args;
 use clap::builder::TypedValueParser as _;
 use serde_json::json;
 
-use self::facts::{Base, DamageFacts};
+use self::facts::{Base, CorruptionFacts};
 use super::facts::nodes::MachineFacts;
 use super::lock::take_machine;
 use super::own_service::OwnService;
@@ -25,7 +25,7 @@ use crate::ctl::error::CtlError;
 use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::wording::damage::has_legacy_data;
+use crate::migration::planner::wording::corruption::has_legacy_data;
 use crate::migration::summary::DataSummary;
 use crate::raft::Loss;
 use crate::typed::standard_stream;
@@ -100,22 +100,24 @@ fn repair(
     json: bool,
 ) -> Result<bool, CtlError> {
     let unit = own.map(|own| own.service.unit());
-    let damage = DamageFacts::read(dir, own, options.from.as_deref(), options.salvage)?;
+    let corruption = CorruptionFacts::read(dir, own, options.from.as_deref(), options.salvage)?;
     let mut is_salvaged = false;
     let mut lost_keys = None;
-    if let Some(DamageFacts {
+    if let Some(CorruptionFacts {
         base: Base::Salvage(salvage, _),
         aside,
         ..
-    }) = &damage
+    }) = &corruption
     {
         is_salvaged = true;
         if !salvage.loss.lost.is_empty() || !salvage.loss.unverified.is_empty() {
             lost_keys = Some(Loss::file_in(aside).display().to_string());
         }
     }
-    let aside = damage.as_ref().map(|damage| damage.aside.clone());
-    let plan = plan::plan(dir, own, damage)?;
+    let aside = corruption
+        .as_ref()
+        .map(|corruption| corruption.aside.clone());
+    let plan = plan::plan(dir, own, corruption)?;
     plan.carry_out(&options.consent, json, || {
         let mut sheet = FactSheet::new(match &unit {
             Some(unit) if is_salvaged => format!("Done. {unit} serves the kept keys."),

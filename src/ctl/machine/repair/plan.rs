@@ -3,7 +3,7 @@
 use indicatif::HumanCount;
 use serde_json::json;
 
-use super::facts::{Base, DamageFacts};
+use super::facts::{Base, CorruptionFacts};
 use crate::ctl::machine::figures;
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::plan::{FactSheet, Plan};
@@ -27,10 +27,10 @@ const EDIT_UNDONE: &str = "If you have edited the database on purpose, this does
 pub(super) fn plan(
     dir: &DataDir,
     own: Option<&OwnService>,
-    damage: Option<DamageFacts>,
+    corruption: Option<CorruptionFacts>,
 ) -> Result<Plan, Refusal> {
-    let found = match &damage {
-        Some(damage) => describe(dir, damage)?,
+    let found = match &corruption {
+        Some(corruption) => describe(dir, corruption)?,
         None if own.is_some_and(|own| !own.is_up) => {
             FactSheet::new("Found no corruption, but the node does not run.".to_owned())
         }
@@ -44,12 +44,12 @@ pub(super) fn plan(
     if let Some(own) = own {
         plan.add(UnitStep::Stop(own.service.unit()));
     }
-    if let Some(damage) = damage {
-        let keeps_all = matches!(&damage.base, Base::Salvage(it, _) if it.loss.lost.is_empty());
-        if damage.cause.may_be_edit && !keeps_all {
+    if let Some(corruption) = corruption {
+        let keeps_all = matches!(&corruption.base, Base::Salvage(it, _) if it.loss.lost.is_empty());
+        if corruption.cause.may_be_edit && !keeps_all {
             plan.warnings.push(EDIT_UNDONE.to_owned());
         }
-        let (backup, salvage) = match damage.base {
+        let (backup, salvage) = match corruption.base {
             Base::Nothing => (None, None),
             Base::Backup(backup) => (Some(backup.path), None),
             Base::Salvage(salvage, _) => {
@@ -65,8 +65,8 @@ pub(super) fn plan(
             dir: dir.clone(),
             backup,
             salvage,
-            cause: damage.cause.text,
-            aside: damage.aside,
+            cause: corruption.cause.text,
+            aside: corruption.aside,
         }));
     }
     if let Some(own) = own {
@@ -86,18 +86,21 @@ pub(super) fn plan(
 }
 
 /// Fails if the space is short.
-fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
-    let mut found = FactSheet::new(format!("Found corruption in {}.", damage.state.display()));
-    let fields = json!({"damage": damage.cause.text, "data_dir": dir.path()});
-    found.add("cause", &damage.cause.text, fields);
-    if let Base::Salvage(salvage, space) = &damage.base {
+fn describe(dir: &DataDir, corruption: &CorruptionFacts) -> Result<FactSheet, Refusal> {
+    let mut found = FactSheet::new(format!(
+        "Found corruption in {}.",
+        corruption.state.display()
+    ));
+    let fields = json!({"damage": corruption.cause.text, "data_dir": dir.path()});
+    found.add("cause", &corruption.cause.text, fields);
+    if let Base::Salvage(salvage, space) = &corruption.base {
         figures::add_space(&mut found, space)?;
         add_loss(&mut found, &salvage.loss);
         return Ok(found);
     }
     let mut first = 0;
     let mut since = "";
-    if let Base::Backup(backup) = &damage.base {
+    if let Base::Backup(backup) = &corruption.base {
         first = backup.applied + 1;
         since = " since";
         let text = format!(
@@ -108,7 +111,7 @@ fn describe(dir: &DataDir, damage: &DamageFacts) -> Result<FactSheet, Refusal> {
         found.add("backup", &text, json!({"backup": backup.path}));
         figures::add_space(&mut found, &backup.space)?;
     }
-    let entries = damage.last_log_index.map_or(0, |last| last + 1 - first);
+    let entries = corruption.last_log_index.map_or(0, |last| last + 1 - first);
     let text = match entries {
         0 => format!("has no entry{since}, so no write is lost"),
         1 => format!("has the one entry{since}, so no write is lost"),

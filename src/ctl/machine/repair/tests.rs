@@ -1,15 +1,15 @@
 //! The plans of `repair`.
 #![allow(clippy::unwrap_used)]
 
-use super::facts::{Base, Cause, ChosenBackup, DamageFacts};
+use super::facts::{Base, Cause, ChosenBackup, CorruptionFacts};
 use super::plan::plan;
 use crate::ctl::machine::samples;
 use crate::ctl::machine::step_names::assert_steps;
 use crate::fs::names::DataDir;
 
 /// `free` is the space for the copy of a backup, if one is needed.
-fn damage(free: Option<u64>) -> Option<DamageFacts> {
-    Some(DamageFacts {
+fn corruption(free: Option<u64>) -> Option<CorruptionFacts> {
+    Some(CorruptionFacts {
         state: "/data/state-machine.db".into(),
         cause: Cause::parse("a flipped bit".to_owned()),
         last_log_index: Some(20),
@@ -26,7 +26,7 @@ fn damage(free: Option<u64>) -> Option<DamageFacts> {
 }
 
 #[test]
-fn a_service_is_stopped_for_the_rebuild_and_started_even_without_damage() {
+fn a_service_is_stopped_for_the_rebuild_and_started_even_without_corruption() {
     let dir = DataDir::new("/data");
     let running = samples::own_service();
     let mut stopped = samples::own_service();
@@ -36,29 +36,29 @@ fn a_service_is_stopped_for_the_rebuild_and_started_even_without_damage() {
         (Some(&stopped), None, &["Stop", "Start", "AwaitNode"]),
         (
             Some(&running),
-            damage(None),
+            corruption(None),
             &["Stop", "Rebuild", "Start", "AwaitNode"],
         ),
         (
             Some(&running),
-            damage(Some(100)),
+            corruption(Some(100)),
             &["Stop", "Rebuild", "Start", "AwaitNode"],
         ),
-        (None, damage(None), &["Rebuild"]),
+        (None, corruption(None), &["Rebuild"]),
     ];
-    for (own, damage, steps) in cases {
-        assert_steps(&plan(&dir, own, damage).unwrap(), steps);
+    for (own, corruption, steps) in cases {
+        assert_steps(&plan(&dir, own, corruption).unwrap(), steps);
     }
-    assert!(plan(&dir, Some(&running), damage(Some(99))).is_err());
+    assert!(plan(&dir, Some(&running), corruption(Some(99))).is_err());
 }
 
 #[test]
 fn accepting_is_offered_only_for_what_an_edit_can_cause() {
     let released = "its rows do not match their checksum";
     for (cause, is_offered) in [(released, true), ("Rowid 7 out of order", false)] {
-        let mut damage = damage(None).unwrap();
-        damage.cause = Cause::parse(format!("page 3 has a wrong checksum, and {cause}"));
-        let plan = plan(&DataDir::new("/data"), None, Some(damage)).unwrap();
+        let mut corruption = corruption(None).unwrap();
+        corruption.cause = Cause::parse(format!("page 3 has a wrong checksum, and {cause}"));
+        let plan = plan(&DataDir::new("/data"), None, Some(corruption)).unwrap();
         assert_eq!(plan.text().contains("--accept"), is_offered, "{cause}");
     }
 }

@@ -61,7 +61,7 @@ pub(in crate::ctl::machine) enum DataStep {
         node_id: u64,
         peer: String,
     },
-    /// Replaces a damaged state machine with one that the Raft log continues.
+    /// Replaces a corrupt state machine with one that the Raft log continues.
     Rebuild(Rebuild),
 }
 

@@ -13,7 +13,7 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 use crate::migration::planner::lone_file;
-use crate::migration::planner::wording::damage;
+use crate::migration::planner::wording::corruption;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 
@@ -82,7 +82,7 @@ pub(super) fn require_intact(unit: &str, data: &DataSummary) -> Result<(), Refus
             "its data is corrupt. The legacy node still runs. When you are ready to recover it, run: \
              systemctl stop {}\n{}",
             shell_quote::word(unit),
-            damage::explain(&error)
+            corruption::explain(&error)
         );
         return Err(Refusal::Start {
             why,

@@ -1,4 +1,4 @@
-//! Reads a table around its damaged pages.
+//! Reads a table around its corrupt pages.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -41,24 +41,24 @@ impl CheckedTable {
         Loss { gaps, orphans }
     }
 
-    /// The first damage that a scan from the key `first` meets, between the keys around it.
+    /// The first corruption that a scan from the key `first` meets, between the keys around it.
     pub(crate) fn first_gap(&self, first: &[u8]) -> Option<Gap> {
         let mut search = GapSearch::default();
         let _ = search.visit(self, self.read_root().ok().flatten(), first);
-        search.has_met_damage.then_some(search.gap)
+        search.has_met_corruption.then_some(search.gap)
     }
 }
 
 #[derive(Default)]
 struct GapSearch {
     gap: Gap,
-    has_met_damage: bool,
+    has_met_corruption: bool,
     /// The offsets of the branches so far. Branches that share their children would make the search endless.
     branches: BTreeSet<u64>,
 }
 
 impl GapSearch {
-    /// `page` is `None` if it is damaged.
+    /// `page` is `None` if it is corrupt.
     fn visit(
         &mut self,
         table: &CheckedTable,
@@ -66,7 +66,7 @@ impl GapSearch {
         first: &[u8],
     ) -> ControlFlow<()> {
         let Some(page) = page else {
-            self.has_met_damage = true;
+            self.has_met_corruption = true;
             return ControlFlow::Continue(());
         };
         let key = |n| page.key(n).ok().map(<[u8]>::to_vec);
@@ -75,12 +75,12 @@ impl GapSearch {
                 return ControlFlow::Break(());
             }
             for n in page.first_from(first).unwrap_or(0)..page.slots() {
-                if n > 0 && !self.has_met_damage {
+                if n > 0 && !self.has_met_corruption {
                     self.gap.after = key(n - 1);
                 }
                 self.visit(table, table.read_child(&page, n).ok(), first)?;
             }
-        } else if self.has_met_damage {
+        } else if self.has_met_corruption {
             self.gap.before = key(0);
             return ControlFlow::Break(());
         }
@@ -103,7 +103,7 @@ struct Walk<'a, 'b> {
 /// Neighbouring pages that the tree does not lead to.
 struct LostPages {
     gap: Gap,
-    /// The depth of the highest damaged page that is to blame.
+    /// The depth of the highest corrupt page that is to blame.
     depth: u8,
 }
 
@@ -127,8 +127,8 @@ impl Walk<'_, '_> {
         }
         // A branch that fails its checksum still leads to each child that matches the checksum
         // which it has for it.
-        let damaged = self.table.read_unchecked(reference.0, self.tree, depth);
-        if let Some(branch) = damaged.ok().filter(CheckedPage::is_branch) {
+        let corrupt = self.table.read_unchecked(reference.0, self.tree, depth);
+        if let Some(branch) = corrupt.ok().filter(CheckedPage::is_branch) {
             return self.visit_children(&branch, false);
         }
         self.note_loss(depth);
@@ -176,7 +176,7 @@ impl Walk<'_, '_> {
         self.lost.push(LostPages { gap, depth });
     }
 
-    /// Returns their keys. Where a leaf itself is damaged, only its former versions could
+    /// Returns their keys. Where a leaf itself is corrupt, only its former versions could
     /// be found.
     fn save_orphans(&mut self) -> Vec<Vec<u8>> {
         let is_of_branch = |lost: &&LostPages| self.leaf_depth.is_none_or(|it| lost.depth < it);

@@ -29,7 +29,7 @@ fn the_flags_choose_the_current_commit() {
 }
 
 #[test]
-fn a_clean_file_that_points_at_its_older_commit_is_damaged() {
+fn a_clean_file_that_points_at_its_older_commit_is_corrupt() {
     let error = with_other_data(PRIMARY_BIT, [7, 6]).commit().unwrap_err();
     assert!(
         matches!(
@@ -98,9 +98,9 @@ fn a_crash_in_a_repair_leaves_two_commits_of_the_same_data_or_one_that_it_went_b
 fn any_flipped_bit_of_the_current_slot_is_noticed() {
     let sound = header(0, [7, 6]);
     for bit in 0..SLOT_BYTES * 8 {
-        let mut damaged = sound.clone();
-        damaged.bytes[SLOT_OFFSETS[0] + bit / 8] ^= 1 << (bit % 8);
-        let error = damaged.commit().unwrap_err();
+        let mut corrupt = sound.clone();
+        corrupt.bytes[SLOT_OFFSETS[0] + bit / 8] ^= 1 << (bit % 8);
+        let error = corrupt.commit().unwrap_err();
         assert!(
             matches!(error, HeaderError::SlotDamaged(0)),
             "bit {bit}: {error}"

@@ -210,7 +210,7 @@ pub(crate) struct Status {
     pub(crate) members_differ: Option<String>,
     #[serde(default)]
     #[schema(required)]
-    pub(crate) integrity: super::damage::Integrity,
+    pub(crate) integrity: super::corruption::Integrity,
     /// Null if this node takes another watcher; else a message that says what to do.
     #[schema(required)]
     pub(crate) watchers_exhausted: Option<String>,

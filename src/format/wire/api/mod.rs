@@ -5,7 +5,7 @@
 //! 0.1.0 is an `Option` or has a default.
 
 pub(crate) mod answers;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 mod live_migration;
 mod members;
 pub(crate) mod requests;

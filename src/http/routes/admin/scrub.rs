@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 
-use crate::format::wire::api::damage::Scrubbed;
+use crate::format::wire::api::corruption::Scrubbed;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::{build_answer, input};

@@ -10,7 +10,7 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::format::wire::api::damage::Integrity;
+use crate::format::wire::api::corruption::Integrity;
 use crate::http::routes::watcher_slots;
 use crate::http::{AppState, NodePhase};
 use crate::migration::history::Record;
@@ -278,11 +278,11 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
 }
 
 fn integrity(aspen: &mut Registry, integrity: &Integrity) {
-    let damaged = ConstGauge::new(u64::from(integrity.damage.is_some()));
+    let corrupt = ConstGauge::new(u64::from(integrity.damage.is_some()));
     aspen.register(
         "storage_damaged",
         "Whether the state machine is known to be corrupt",
-        damaged,
+        corrupt,
     );
     let history = &integrity.history;
     let help = "How often corruption was found; kept across restarts";

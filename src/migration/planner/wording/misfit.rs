@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::commands::{restore, set_node_aside};
-use super::{damage, ids, members_of, missing_state};
+use super::{corruption, ids, members_of, missing_state};
 use crate::config::settings::Backend;
 use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFile, next_step};
 use crate::format::raft_metadata::LogId;
@@ -38,7 +38,7 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
                 "the Raft log {log} is corrupt: it begins with entry {first}, but should begin with \
                  entry {expected}"
             );
-            damage::with_next_step(&finding, &files.log)
+            corruption::with_next_step(&finding, &files.log)
         }
         Misfit::StateEmpty { purged } => {
             let dir = DataDir::new(durable::parent(&files.log));
@@ -63,7 +63,7 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
             let has_file = applied.is_some() || files.backend != Backend::Memory;
             // An older redb file is usually a rollback, whose newer data is still there.
             let repair = match files.backend {
-                Backend::Sqlite => damage::repair_of(&files.state),
+                Backend::Sqlite => corruption::repair_of(&files.state),
                 _ => None,
             };
             let data = "this state machine, without what was written after it";

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::commands::{peer_of, restore_in};
-use super::{CORRUPTION, between_clusters, damage, listed, members_of, own_log, restored};
+use super::{CORRUPTION, between_clusters, corruption, listed, members_of, own_log, restored};
 use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::format::advice::{MissingData, NewCluster, NodeState, WrongFile, next_step};
@@ -217,7 +217,7 @@ pub(super) fn purged_log(
     node: &ConfiguredNode,
 ) -> String {
     let dir = &dir.absolute();
-    if let Some(repair) = damage::repair_of(&dir.sqlite()) {
+    if let Some(repair) = corruption::repair_of(&dir.sqlite()) {
         return format!("{problem}. {repair}");
     }
     let mut files = Signs::around(dir, node.id, &[]).state_files();
@@ -238,7 +238,9 @@ pub(super) fn purged_log(
                 put_back(file, dir)
             },
         }),
-        (None, Some(log)) if !damage::is_of_member(&log) => damage::after_total_loss(dir, &log),
+        (None, Some(log)) if !corruption::is_of_member(&log) => {
+            corruption::after_total_loss(dir, &log)
+        }
         (None, _) => NodeState::Missing(MissingData::FilesDoNotFit {
             wrong_file: WrongFile::MissingState,
             members: members_of(dir.path()),
@@ -260,7 +262,10 @@ pub(super) fn removed_database(dir: &DataDir, node: &ConfiguredNode) -> Option<S
     let problem = format!("{CORRUPTION}: {} is missing", dir.sqlite().display());
     match own_log(dir.path())?.purged {
         Some(purged) => Some(purged_log(dir, &problem, purged, node)),
-        None => Some(format!("{problem}. {}", damage::repair_of(&dir.sqlite())?)),
+        None => Some(format!(
+            "{problem}. {}",
+            corruption::repair_of(&dir.sqlite())?
+        )),
     }
 }
 

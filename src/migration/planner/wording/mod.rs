@@ -3,13 +3,13 @@
 //! [`advice`](crate::format::advice).
 //!
 //! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of obstacles.
-//! - `damage`: the state in which a corrupt file leaves its node.
+//! - `corruption`: the state in which a corrupt file leaves its node.
 //! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
 
 mod between_clusters;
 pub(crate) mod commands;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 mod files;
 pub(crate) mod misfit;
 pub(crate) mod missing_state;
@@ -60,10 +60,10 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
     let text = match obstacle {
         StartObstacle::Failed(error) => return explain_failure(&error),
         StartObstacle::LastCommitNeeded(path) => {
-            return explain_failure(&last_commit_damaged(path));
+            return explain_failure(&last_commit_corrupt(path));
         }
         StartObstacle::LogFailed { text, .. } if exit == Exit::Data => {
-            damage::with_next_step(&text, &dir.raft_log())
+            corruption::with_next_step(&text, &dir.raft_log())
         }
         StartObstacle::LogFailed { text, .. } => text,
         StartObstacle::Unwritable { paths, database } => {
@@ -136,7 +136,7 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
 /// Explains a step that has failed, or a file that cannot be read.
 pub(crate) fn explain_failure(error: &MigrationError) -> Explained {
     Explained {
-        text: damage::explain(error),
+        text: corruption::explain(error),
         exit: error.exit(),
         event: event_of_failure(error),
         path: error.source_path().map(Path::to_owned),
@@ -147,7 +147,7 @@ pub(crate) fn explain_failure(error: &MigrationError) -> Explained {
 pub(crate) fn as_migration_error(obstacle: StartObstacle, dir: &DataDir) -> MigrationError {
     match obstacle {
         StartObstacle::Failed(error) => error,
-        StartObstacle::LastCommitNeeded(path) => last_commit_damaged(path),
+        StartObstacle::LastCommitNeeded(path) => last_commit_corrupt(path),
         StartObstacle::Files(why, inventory) => files::explain(why, dir, &inventory).into(),
         StartObstacle::MisnamedDatabase(why, in_the_way) => {
             files::explain_misnamed(why, dir, in_the_way).into()
@@ -172,13 +172,13 @@ fn own_log(dir: &Path) -> Option<StoredLog> {
 
 fn members_of(dir: &Path) -> Members {
     match own_log(dir) {
-        Some(log) if damage::is_of_member(&log) => Members::Aspen,
+        Some(log) if corruption::is_of_member(&log) => Members::Aspen,
         Some(_) => Members::Alone,
         None => Members::Legacy,
     }
 }
 
-fn last_commit_damaged(path: PathBuf) -> MigrationError {
+fn last_commit_corrupt(path: PathBuf) -> MigrationError {
     let header = durable::open(&path)
         .ok()
         .and_then(|file| Header::read(&file).ok());

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{WAYS_TO_A_CLUSTER, damage, ids, listed, missing_state};
+use super::{WAYS_TO_A_CLUSTER, corruption, ids, listed, missing_state};
 use crate::config::LoadedConfig;
 use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
@@ -112,7 +112,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
             "There is no Raft log {}, so a new one begins after the last applied entry",
             dir.raft_log().display()
         ),
-        StartWarning::DamagedRows => {
+        StartWarning::CorruptRows => {
             "The state machine is corrupt, or somebody has edited it. The \
             node starts degraded: a member repairs itself, and `aspenctl status` says what \
             a single node needs"
@@ -146,7 +146,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
         ),
         StartWarning::LowSpace(text) => text.clone(),
         StartWarning::WouldServe(error) => {
-            format!("the node would serve, but {}", damage::explain(error))
+            format!("the node would serve, but {}", corruption::explain(error))
         }
     }
 }

@@ -433,7 +433,7 @@ fn a_follower_does_not_speculate_on_its_own_old_entries() {
 #[test]
 fn a_corrupt_node_does_not_speculate() {
     let mut node = Fixture::new(LONG_WAIT);
-    node.adapter.condition.damage.found("a test".into());
+    node.adapter.condition.corruption.found("a test".into());
     assert!(!node.write(put("new")));
 }
 

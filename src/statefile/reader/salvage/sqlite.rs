@@ -1,11 +1,11 @@
-//! Reads around the damage of a SQLite file, and decides which rows are verified.
+//! Reads around the corruption of a SQLite file, and decides which rows are verified.
 //!
 //! A row is *suspect* if one of its pages fails its checksum, or if nothing intact shows that its page is in
 //! use. Other programs leave wrong checksums on good pages, so no row is suspect if all rows together match
 //! their checksum.
 //!
-//! An outdated page passes its checksum. So the pages verify the other rows only if the damage explains why
-//! the sum does not match, and nothing suggests that they belong to different moments.
+//! An outdated page passes its checksum. So the pages verify the other rows only if the corruption
+//! explains why the sum does not match, and nothing suggests that they belong to different moments.
 
 mod layout;
 mod pairs;

@@ -107,7 +107,7 @@ impl SqliteReader {
     }
 
     /// Compares the table of the pairs with its index, as the module's comment describes. Also
-    /// returns the number of rows. Each scan ends at the first entry that is out of order: a damaged
+    /// returns the number of rows. Each scan ends at the first entry that is out of order: a corrupt
     /// tree could otherwise repeat its pages nearly without end.
     fn index_matches_table(
         &self,

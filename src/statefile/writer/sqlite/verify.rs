@@ -76,11 +76,11 @@ pub(crate) fn verify(
         let found = digest_of(path, "table", TABLE, control)?;
         expected.compare_count(found.rows, control)?;
         expected.compare_rows(found)?;
-        return Err(TargetError::damaged(path, "two scans of the table differ"));
+        return Err(TargetError::corrupt(path, "two scans of the table differ"));
     }
     expected.compare_count(wanted.rows, control)?;
     if index != expected.read.keys_digest {
-        return Err(TargetError::damaged(path, "table and index disagree"));
+        return Err(TargetError::corrupt(path, "table and index disagree"));
     }
     expected.report_rows(None, control);
     verify_metadata_and_idempotency(&connection, path, expected)?;
@@ -148,7 +148,7 @@ impl PageChecksums {
             return Ok(());
         };
         let defect = format!("the page at byte {at} does not match its checksum");
-        Err(TargetError::damaged(path, defect))
+        Err(TargetError::corrupt(path, defect))
     }
 }
 
@@ -168,7 +168,7 @@ pub(super) fn check_pages(
     };
     let tree_check = TreeCheck::install(connection, handler).map_err(failed)?;
     if !checked_pages::verify_reads(connection, c"main", OnMismatch::Record).map_err(failed)? {
-        return Err(TargetError::damaged(path, "it has no page checksums"));
+        return Err(TargetError::corrupt(path, "it has no page checksums"));
     }
     require_none(tree_check.run(connection).map_err(failed)?, path)?;
     let first_mismatch = checked_pages::take_mismatches(connection)
@@ -214,7 +214,7 @@ fn check_pages_with_progress(
 }
 
 fn require_none(defect: Option<String>, path: &Path) -> Result<(), TargetError> {
-    defect.map_or(Ok(()), |defect| Err(TargetError::damaged(path, defect)))
+    defect.map_or(Ok(()), |defect| Err(TargetError::corrupt(path, defect)))
 }
 
 /// Reads the table from its last row to its first. The sum shows that it has the source's pairs. If their
@@ -276,7 +276,7 @@ fn digest_of(
         done += 1;
         if row.get_ref(0).map_err(failed)? != ValueRef::Integer(done) {
             let complaint = format!("position {done} of the {name} does not have row id {done}");
-            return Err(TargetError::damaged(path, complaint));
+            return Err(TargetError::corrupt(path, complaint));
         }
         batch.push(text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
         digester.drain_if_full(&mut batch);

@@ -63,6 +63,6 @@ fn any_change_in_the_copy_of_a_raft_log_is_detected() {
         |_, records| drop(records.insert("committed", &[2; 17][..]).unwrap()),
     ];
     for (n, change) in changes.into_iter().enumerate() {
-        assert_eq!(verified(change), super::Found::Damage, "change {n}");
+        assert_eq!(verified(change), super::Found::Corruption, "change {n}");
     }
 }

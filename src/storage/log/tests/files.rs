@@ -1,4 +1,4 @@
-//! Files that are missing, damaged, foreign, old, or were left by a crash.
+//! Files that are missing, corrupt, foreign, old, or were left by a crash.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -139,7 +139,7 @@ fn a_gap_that_no_sample_meets_is_found_by_counting() {
 }
 
 #[test]
-fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
+fn corruption_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
     let good: Vec<_> = (0..1000)
         .map(|index| (index, entry(1, index, 10).encode().unwrap()))
         .collect();
@@ -155,7 +155,7 @@ fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
 }
 
 #[test]
-fn a_damaged_entry_between_others_is_named_when_it_is_read() {
+fn a_corrupt_entry_between_others_is_named_when_it_is_read() {
     let (_dir, path) = log_path();
     let good: Vec<_> = (0..1000)
         .map(|index| (index, entry(1, index, 10).encode().unwrap()))
@@ -172,7 +172,7 @@ fn a_damaged_entry_between_others_is_named_when_it_is_read() {
         text.contains("entry 501") && text.contains("raft-log.redb"),
         "{text}"
     );
-    // Purging removes the damaged entry.
+    // Purging removes the corrupt entry.
     wait(|done| log.purge(id(1, 501), done));
     assert_eq!(all(&log).len(), 498);
 }

@@ -142,7 +142,7 @@ fn a_log_that_was_closed_is_all_in_its_file() {
 }
 
 #[test]
-fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
+fn a_log_whose_wal_is_missing_corrupt_or_newer_does_not_open() {
     let (_dir, path) = log_path();
     let (_faults, log) = log_with_wal(&path);
     let old = killed(&path);

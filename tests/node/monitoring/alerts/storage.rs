@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common::damage::{KEY, fill, zero_page};
+use common::corruption::{KEY, fill, zero_page};
 use common::disk::{is_root, slow};
 use rusqlite::Connection;
 
@@ -11,7 +11,7 @@ use super::*;
 const DATABASE: &str = "state-machine.db";
 
 #[test(slow)]
-fn a_damaged_page_fires_on_every_route_that_meets_it() {
+fn a_corrupt_page_fires_on_every_route_that_meets_it() {
     if !has(&["promtool"]) {
         return;
     }
@@ -197,7 +197,7 @@ fn a_repair_between_two_scrapes_fires() {
     fill(cluster.address(id));
     assert!(common::client::value(cluster.address(id), "z299").is_some());
     cluster.stop(id);
-    common::damage::flip_bit(&cluster.data(id).join(DATABASE));
+    common::corruption::flip_bit(&cluster.data(id).join(DATABASE));
     let address = cluster.start(id);
     wait_until_led(address);
     let mut recording = Recording::of(&[address]);

@@ -1,4 +1,4 @@
-//! Finds the pages of each table of a damaged SQLite file.
+//! Finds the pages of each table of a corrupt SQLite file.
 //!
 //! A *stray* page is one that no root leads to, and that is not known to be free. The types of its columns
 //! tell its table. A free page keeps its former rows and their valid checksum, so only an intact free list

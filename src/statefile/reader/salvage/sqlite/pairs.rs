@@ -1,5 +1,6 @@
-//! Saves the keys and values of a damaged SQLite file. The index has the keys once more, each with its row's
-//! id. Damage rarely hits both, so the index names what the table has lost, and *confirms* the table's rows.
+//! Saves the keys and values of a corrupt SQLite file. The index has the keys once more, each with its row's
+//! id. Corruption rarely hits both, so the index names what the table has lost, and *confirms* the
+//! table's rows.
 //!
 //! Each key is saved once. Suspect rows come after all others, and of either kind, confirmed rows come first.
 

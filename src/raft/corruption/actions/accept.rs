@@ -1,0 +1,126 @@
+//! Makes the rows that an operator accepts those of every member, present or later.
+//!
+//! 1. No other member may have other rows that it takes for sound, or be able to get such rows.
+//! 2. A scrub gives the rows a new checksum, and marks the state machine with its position
+//!    ([`ACCEPTED_AT`](crate::format::raft_metadata::ACCEPTED_AT)).
+//! 3. The other members, which are corrupt, repair themselves from this one, and so get the mark.
+//! 4. Each member that has the mark purges its log up to it. A later member then gets a snapshot, and
+//!    not the entries, which lead to the former rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use super::members::{OtherMember, other_members};
+use super::sound_copy::{self, NoCopy};
+use crate::format::log_records::{ACCEPTED, stored_index};
+use crate::format::wire::member_settings::MemberSettings;
+use crate::os::blocking_pool::blocking;
+use crate::raft::context::Context;
+use crate::raft::network::{CONNECT_TIME, PeerError, grpc};
+use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::raft::tasks::log_compaction;
+
+/// openraft delays a purge while it sends those entries, and then does it unasked.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the operator's request waits for steps 3 and 4. They go on afterwards.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
+const SPREAD_POLL: Duration = Duration::from_millis(100);
+
+/// Step 1. A member that has not noticed its corruption yet does so now.
+pub(crate) async fn require_no_sound_member(context: &Context) -> Result<(), String> {
+    let purged = context.log.bounds().last_purged.map(|it| it.index);
+    for member in other_members(context).unwrap_or_default() {
+        let id = member.id;
+        if is_before_0_5(context, &member).await {
+            return Err(format!(
+                "node {id} runs a release before 0.5.0, which would go on handing out the former \
+                 rows. Upgrade it, or remove it"
+            ));
+        }
+        match sound_copy::ask(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
+            Err(NoCopy::Corrupt) => {}
+            // It waits for a snapshot.
+            Err(NoCopy::Behind) if purged.is_some() => {}
+            Err(NoCopy::Behind) => {
+                return Err(format!(
+                    "node {id} is catching up, and may soon have sound rows"
+                ));
+            }
+            Err(NoCopy::Failed(why)) => {
+                return Err(format!(
+                    "node {id} may have sound rows, and cannot be asked: {why}. Start it, or remove it"
+                ));
+            }
+            Ok(_) => {
+                return Err(format!(
+                    "node {id} has sound rows, which this node takes by itself"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The request for a member's settings came with the same release as the mark.
+async fn is_before_0_5(context: &Context, member: &OtherMember) -> bool {
+    let link = context.peers.link(member.id, &member.address, CONNECT_TIME);
+    let Ok(link) = link.await else {
+        return false;
+    };
+    let answer = link.unary::<MemberSettings>(grpc::SETTINGS, Bytes::new(), CONNECT_TIME);
+    matches!(answer.await, Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Unimplemented)
+}
+
+/// Waits for steps 3 and 4.
+pub(crate) async fn wait_for_members(context: &Context) {
+    let waiting = async {
+        let accepted = accepted_at(context).await;
+        while context.log.bounds().last_purged.map(|it| it.index) < accepted {
+            sleep(SPREAD_POLL).await;
+        }
+        for member in other_members(context).unwrap_or_default() {
+            // No member has applied that much, so none makes a copy.
+            let ask = || sound_copy::ask(&context.peers, member.id, &member.address, u64::MAX);
+            while matches!(ask().await, Err(NoCopy::Corrupt)) {
+                sleep(SPREAD_POLL).await;
+            }
+        }
+    };
+    let _ = timeout(SPREAD_TIMEOUT, waiting).await;
+}
+
+/// Step 4. It is due at each start and after each repair.
+pub(super) async fn purge_earlier_entries(context: &Context, files: &SnapshotFiles) {
+    let Some(index) = accepted_at(context).await else {
+        return;
+    };
+    let machine = &context.state_machine;
+    if machine.relies_on_log() || machine.applied().last_applied.map(|it| it.index) < Some(index) {
+        return;
+    }
+    // `aspenctl repair` must know it when the state machine is unreadable.
+    context
+        .log
+        .save_meta(ACCEPTED, &index.to_le_bytes(), Box::new(drop));
+    if context.log.bounds().last_purged.map(|it| it.index) < Some(index) {
+        let _purging = files.purging.lock().await;
+        let purge = log_compaction::purge_up_to(&context.raft, &context.floor, index);
+        // It fails only if the node stops, and the next start tries again.
+        let _ = timeout(PURGE_TIMEOUT, purge).await;
+    }
+}
+
+/// The index of the last accept. Release 0.4.0 has recorded it only in the log.
+async fn accepted_at(context: &Context) -> Option<u64> {
+    let machine = Arc::clone(&context.state_machine);
+    let log = context.log.clone();
+    let read = blocking(move || {
+        let in_log = stored_index(log.meta(ACCEPTED).ok().flatten().as_deref());
+        in_log.max(machine.accepted_at().ok().flatten())
+    });
+    read.await.ok().flatten()
+}

@@ -1,0 +1,221 @@
+//! A member with corrupt data has an intact member answer its reads of keys. So does one that is still
+//! checking its rows, for the reads that would wait for that check.
+//!
+//! That member confirms the read as it does for its own clients, so the read is as fresh as the client has
+//! asked. It never forwards the read again. A member of a release before 0.7.0 answers `UNIMPLEMENTED`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::members::other_members;
+use crate::format::wire::peer::{decode, encode};
+use crate::os::blocking_pool::{READS, ROW_CHECKS, SCANS};
+use crate::raft::client::LeaderClient;
+use crate::raft::context::Context;
+use crate::raft::network::snapshot::{internal_error, next_message};
+use crate::raft::network::{CONNECT_TIME, grpc};
+use crate::raft::requests::Consistency;
+use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
+use crate::storage::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
+
+/// After this time without an answer, the next member is asked too: the first may be down.
+const ASK_NEXT_AFTER: Duration = Duration::from_millis(100);
+
+/// What to read. The number of a variant is on the wire, here and below.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Wanted {
+    Key(String),
+    Page(#[serde(with = "RangeMessage")] Range),
+}
+
+impl Wanted {
+    fn query(&self) -> Query<'_> {
+        match self {
+            Self::Key(key) => Query::Keys(std::slice::from_ref(key)),
+            Self::Page(range) => Query::Page(range),
+        }
+    }
+
+    /// Reads this node's own copy, where [`without_row_check`] had no answer. It holds nothing that other
+    /// reads need. A check that has begun goes on if the caller stops waiting, and reports what it finds.
+    pub(crate) async fn read_after_row_check(
+        self,
+        context: &Context,
+    ) -> Result<QueryResult, StorageError> {
+        let machine = Arc::clone(&context.state_machine);
+        let corruption = Arc::clone(&context.condition.corruption);
+        let reading = ROW_CHECKS.run(move || {
+            let read = machine.read(self.query());
+            read.inspect_err(|error| _ = corruption.note(error))
+        });
+        reading.await.unwrap_or(Err(StorageError::Closed))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Range")]
+struct RangeMessage {
+    prefix: String,
+    after: Option<String>,
+    limit: usize,
+    max_bytes: usize,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Consistency")]
+enum ConsistencyMessage {
+    Linearizable,
+    Lease,
+    Bounded(Duration),
+    Stale,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Question {
+    wanted: Wanted,
+    #[serde(with = "ConsistencyMessage")]
+    consistency: Consistency,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    index: u64,
+    values: Vec<Option<String>>,
+    pairs: Vec<(String, String)>,
+    more: bool,
+    ttls: Vec<Option<u32>>,
+}
+
+/// `None` if no other member answers.
+pub(crate) async fn ask(
+    context: &Context,
+    wanted: Wanted,
+    consistency: Consistency,
+) -> Option<QueryResult> {
+    let question = Bytes::from(
+        encode(&Question {
+            wanted,
+            consistency,
+        })
+        .ok()?,
+    );
+    let mut unasked = other_members(context)?;
+    // Voters are asked first, because a learner may be far behind.
+    unasked.sort_by_key(|member| member.is_voter);
+    let mut pending = FuturesUnordered::new();
+    let answer: Answer = loop {
+        if let Some(member) = unasked.pop() {
+            let question = question.clone();
+            pending.push(async move {
+                let link = context
+                    .peers
+                    .link(member.id, &member.address, CONNECT_TIME)
+                    .await?;
+                link.unary(grpc::READ, question, REQUEST_TIME).await
+            });
+        }
+        match timeout(ASK_NEXT_AFTER, pending.next()).await {
+            Ok(Some(Ok(answer))) => break answer,
+            Ok(None) => return None,
+            Ok(Some(Err(_))) | Err(_) => {}
+        }
+    };
+    Some(QueryResult {
+        index: answer.index,
+        values: answer.values,
+        page: PairPage {
+            pairs: answer.pairs,
+            more: answer.more,
+        },
+        ttls: answer.ttls,
+    })
+}
+
+/// The answering end.
+pub(in crate::raft) async fn answer(
+    leader: &LeaderClient,
+    mut messages: Streaming<Bytes>,
+) -> Result<Bytes, Status> {
+    let question: Question = decode(&next_message(&mut messages).await?)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let corruption = &leader.context.condition.corruption;
+    corruption.require_sound().map_err(internal_error)?;
+    if let Some(confirmation) = leader.confirmation(question.consistency) {
+        let confirmed = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await;
+        confirmed.map_err(internal_error)?;
+    }
+    let machine = Arc::clone(&leader.context.state_machine);
+    let wanted = question.wanted.clone();
+    let lane = match wanted {
+        Wanted::Key(_) => &READS,
+        Wanted::Page(_) => &SCANS,
+    };
+    let reading = lane.run(move || without_row_check(|| machine.read(wanted.query())));
+    let read = match reading.await.map_err(internal_error)?.transpose() {
+        Some(read) => read,
+        None => question.wanted.read_after_row_check(&leader.context).await,
+    };
+    let found = read.map_err(|error| {
+        corruption.note(&error);
+        internal_error(error)
+    })?;
+    // This member may have skipped an entry since the first check.
+    corruption.require_sound().map_err(internal_error)?;
+    let answer = Answer {
+        index: found.index,
+        values: found.values,
+        pairs: found.page.pairs,
+        more: found.page.more,
+        ttls: found.ttls,
+    };
+    Ok(encode(&answer).map_err(internal_error)?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_the_messages_never_change() {
+        let question = |wanted, consistency| {
+            encode(&Question {
+                wanted,
+                consistency,
+            })
+            .unwrap()
+        };
+        assert_eq!(
+            question(Wanted::Key("k".into()), Consistency::Stale),
+            b"\0\0\0\0\x01\0\0\0\0\0\0\0k\x03\0\0\0"
+        );
+        let range = Range {
+            prefix: "p".into(),
+            after: None,
+            limit: 2,
+            max_bytes: 3,
+        };
+        assert_eq!(
+            question(Wanted::Page(range), Consistency::Lease),
+            b"\x01\0\0\0\x01\0\0\0\0\0\0\0p\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0"
+        );
+        let answer = Answer {
+            index: 7,
+            values: vec![None],
+            pairs: Vec::new(),
+            more: true,
+            ttls: vec![Some(9)],
+        };
+        assert_eq!(
+            encode(&answer).unwrap(),
+            b"\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x01\x09\0\0\0"
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides when a node scrubs unasked: once for each interval, and at once if its file has no
+//! checksum or was corrupt when the node stopped. Corruption that no member repairs is looked at again and
+//! again, because a disk that failed may work again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::format::wire::api::corruption::Repair;
+use crate::os::blocking_pool::OPERATORS;
+use crate::raft::error::report_storage_failure;
+use crate::raft::store::digest_at_index::Digests;
+use crate::raft::tasks::periodic_comparison::FIRST_DELAY;
+
+/// How often the node looks whether a scrub is due. A snapshot from an older release, for example,
+/// leaves a file without a checksum.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// After a scrub that could not finish, such as on a full disk, the next one waits at least so long.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// The pause after a scrub is at least this many times as long as it took.
+const PAUSE_FACTOR: u32 = 20;
+/// A member waits `1 / SLACK` of the interval longer, so that the comparison comes first.
+const SLACK: u32 = 8;
+/// The pause before another look at corruption doubles from the first of these to the second.
+const FIRST_RECHECK_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_RECHECK_PAUSE: Duration = Duration::from_secs(60 * 60);
+
+/// An `interval` of zero is never.
+pub(crate) fn start(digests: &Digests, interval: Duration) -> AbortHandle {
+    let digests = digests.clone();
+    let task = tokio::spawn(async move {
+        tokio::join!(run(&digests, interval), recheck(&digests));
+    });
+    task.abort_handle()
+}
+
+async fn recheck(digests: &Digests) {
+    let scrubber = &digests.scrubber;
+    let mut changes = scrubber.corruption.subscribe();
+    let mut pause = FIRST_RECHECK_PAUSE;
+    loop {
+        if changes.borrow_and_update().is_none() {
+            pause = FIRST_RECHECK_PAUSE;
+            // The scrubber holds the sender.
+            let _ = changes.changed().await;
+            continue;
+        }
+        sleep(FIRST_RECHECK_PAUSE).await;
+        let corruption = scrubber.corruption.now();
+        let is_stuck = corruption
+            .is_some_and(|it| it.repair == Repair::NoSoundMember || it.obstacle.is_some());
+        let last = scrubber.age_and_duration();
+        let is_due = last.is_none_or(|(age, took)| age >= pause.max(PAUSE_FACTOR * took));
+        if is_stuck && is_due && !scrubber.machine.is_migrating() {
+            // Whatever fails, the node stays corrupt, and says so.
+            let _ = digests.scrub(false).await;
+            pause = LONGEST_RECHECK_PAUSE.min(2 * pause);
+        }
+    }
+}
+
+async fn run(digests: &Digests, interval: Duration) {
+    let (scrubber, started) = (&digests.scrubber, Instant::now());
+    let corruption = &scrubber.corruption;
+    // An operator may have replaced the file.
+    let mut was_corrupt = corruption.now().is_some();
+    let poll = Some(interval)
+        .filter(|it| !it.is_zero())
+        .unwrap_or(POLL_INTERVAL);
+    loop {
+        let machine = Arc::clone(&scrubber.machine);
+        let lacks_checksum = OPERATORS.run(move || !machine.has_checksum().unwrap_or(false));
+        let lacks_checksum = lacks_checksum.await.unwrap_or(false);
+        let slack = if corruption.is_alone() {
+            Duration::ZERO
+        } else {
+            interval / SLACK
+        };
+        let is_old = scrubber
+            .age_and_duration()
+            .is_none_or(|(age, took)| age >= interval.max(PAUSE_FACTOR * took) + slack);
+        let is_due =
+            !interval.is_zero() && is_old && started.elapsed() >= FIRST_DELAY.min(interval) + slack;
+        let is_wanted = corruption.now().is_none() && (lacks_checksum || is_due);
+        if (std::mem::take(&mut was_corrupt) || is_wanted)
+            && !scrubber.machine.is_migrating()
+            && let Err(error) = digests.scrub(false).await
+        {
+            // A full disk and a lock have their own messages.
+            if !error.is_full() && error.locked().is_none() {
+                report_storage_failure(error);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        sleep(poll.min(POLL_INTERVAL)).await;
+    }
+}

@@ -1,0 +1,183 @@
+//! A corrupt member fetches a copy of another member's state machine.
+//!
+//! The request is one message: the index that the copy must have applied. The answers are the length
+//! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy carries its
+//! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`,
+//! and one of an older release `UNIMPLEMENTED`.
+
+use std::fmt;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use tonic::{Code, Status, Streaming};
+
+use crate::fs::durable;
+use crate::os::blocking_pool::blocking;
+use crate::raft::corruption::state::CorruptionState;
+use crate::raft::network::snapshot::{internal_error, next_message, read_chunk};
+use crate::raft::network::{Link, PeerError, Peers, grpc};
+use crate::raft::store::outgoing_snapshots::SnapshotFiles;
+use crate::storage::StateMachine;
+use crate::storage::{self, StorageError, disk_reserve};
+use crate::telemetry::Chain;
+
+/// How long a member may take to make and check its copy. Pings detect one that is gone.
+const COPY_TIME: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// Members of 0.4.0 answer with these words, too.
+const HAS_APPLIED_LESS: &str = "it has applied less than this node";
+
+/// Why a member has given no copy.
+pub(crate) enum NoCopy {
+    /// It is corrupt, too.
+    Corrupt,
+    /// It has not applied the entry that was asked for.
+    Behind,
+    Failed(String),
+}
+
+impl fmt::Display for NoCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Corrupt => "it is corrupt, too",
+            Self::Behind => HAS_APPLIED_LESS,
+            Self::Failed(why) => why,
+        })
+    }
+}
+
+impl From<String> for NoCopy {
+    fn from(why: String) -> Self {
+        Self::Failed(why)
+    }
+}
+
+impl From<Status> for NoCopy {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::DataLoss => Self::Corrupt,
+            Code::Unavailable if status.message() == HAS_APPLIED_LESS => Self::Behind,
+            // It lacks the entry that has made this node a member.
+            Code::FailedPrecondition => Self::Behind,
+            Code::Unimplemented => Self::Failed("it runs a release before 0.4.0".to_owned()),
+            _ => Self::Failed(status.message().to_owned()),
+        }
+    }
+}
+
+impl From<PeerError> for NoCopy {
+    fn from(error: PeerError) -> Self {
+        match error {
+            PeerError::Interrupted { source, .. } => (*source).into(),
+            error => Self::Failed(Chain(&error).to_string()),
+        }
+    }
+}
+
+fn number(message: &[u8]) -> Result<u64, Status> {
+    let bytes = message.try_into();
+    bytes
+        .map(u64::from_le_bytes)
+        .map_err(|_| Status::invalid_argument("expected a number"))
+}
+
+fn message(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_le_bytes())
+}
+
+/// The sending end.
+pub(crate) async fn answer(
+    machine: Arc<dyn StateMachine>,
+    corruption: &CorruptionState,
+    files: &SnapshotFiles,
+    mut messages: Streaming<Bytes>,
+) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+    let at_least = number(&next_message(&mut messages).await?)?;
+    let refused = |error: StorageError| match corruption.note(&error) {
+        true => Status::data_loss("it is corrupt, too"),
+        false => internal_error(error),
+    };
+    corruption.require_sound().map_err(refused)?;
+    if machine
+        .applied()
+        .last_applied
+        .is_none_or(|last| last.index < at_least)
+    {
+        return Err(Status::unavailable(HAS_APPLIED_LESS));
+    }
+    let has_checksum = blocking(move || machine.has_checksum()).await;
+    if !has_checksum.map_err(internal_error)?.map_err(refused)? {
+        return Err(Status::unavailable("its data has no checksum yet"));
+    }
+    let copy = files.make().await.map_err(refused)?;
+    let file = Arc::new(copy.file);
+    let chunks = stream::try_unfold(0, move |at| {
+        let file = Arc::clone(&file);
+        async move {
+            let chunk = blocking(move || read_chunk(&file, at)).await;
+            let chunk = chunk.map_err(internal_error)?.map_err(internal_error)?;
+            let next = at + chunk.len() as u64;
+            Ok((next > at).then_some((chunk, next)))
+        }
+    });
+    Ok(stream::iter([Ok(message(copy.length))])
+        .chain(chunks)
+        .boxed())
+}
+
+/// A copy that a member has made and checked, and is ready to send.
+pub(super) struct OfferedCopy {
+    pub(super) length: u64,
+    answers: Streaming<Bytes>,
+    _link: Link,
+}
+
+/// Asks node `id` for a copy that has applied the entry `at_least`.
+pub(super) async fn ask(
+    peers: &Peers,
+    id: u64,
+    address: &str,
+    at_least: u64,
+) -> Result<OfferedCopy, NoCopy> {
+    let link = peers.dedicated_link(id, address).await?;
+    let request = stream::iter([message(at_least)]);
+    let mut answers = link.stream(grpc::COPY, request, COPY_TIME).await?;
+    Ok(OfferedCopy {
+        length: number(&next_message(&mut answers).await?)?,
+        answers,
+        _link: link,
+    })
+}
+
+/// Makes the file `to` of `copy`. The caller removes it.
+pub(super) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), NoCopy> {
+    let length = copy.length;
+    let (to, path) = (to.to_owned(), to.to_owned());
+    let created = blocking(move || {
+        storage::discard_snapshot(&to)?;
+        disk_reserve::require_room(&to, length)?;
+        Ok::<_, StorageError>(durable::create_new(&to)?)
+    });
+    let file = Arc::new(
+        created
+            .await
+            .map_err(internal_error)?
+            .map_err(internal_error)?,
+    );
+    let mut at = 0;
+    while at < length {
+        let (chunk, file) = (next_message(&mut copy.answers).await?, Arc::clone(&file));
+        let offset = at;
+        at += chunk.len() as u64;
+        let written = blocking(move || file.write_all_at(&chunk, offset)).await;
+        written.map_err(internal_error)?.map_err(internal_error)?;
+    }
+    // Synced here, where a failed writeback is still reported, and where no entry waits for it.
+    let synced = blocking(move || durable::fsync(&file, &path)).await;
+    Ok(synced.map_err(internal_error)?.map_err(internal_error)?)
+}

@@ -1,0 +1,64 @@
+//! What a corrupt node may answer from its own copy. Gets, listings, watches, backups and the legacy
+//! routes all ask here.
+//!
+//! | state | stale reads | other reads, watches | writes |
+//! |---|---|---|---|
+//! | repairing, or gave up | no | no | left to another leader |
+//! | no sound member | yes | yes | those without a condition |
+//! | and an entry could not be applied | yes | unless it may lack a confirmed write | no |
+
+use super::state::CorruptionState;
+use crate::format::entry::Request;
+use crate::format::wire::api::corruption::{Damage, Repair};
+use crate::format::wire::write_result::WriteResult;
+use crate::raft::requests::Consistency;
+
+impl CorruptionState {
+    /// The corruption, if it forbids such a read.
+    pub(crate) fn refusal_of_read(&self, consistency: Consistency) -> Option<Damage> {
+        let corruption = self.now()?;
+        // Another member may confirm the writes that this one skips.
+        let is_current = !corruption.lacks_writes && (!corruption.blocks_writes || self.is_alone());
+        let suffices = is_current || matches!(consistency, Consistency::Stale);
+        if corruption.repair == Repair::NoSoundMember && suffices {
+            return None;
+        }
+        Some(corruption)
+    }
+
+    /// Resolves once linearizable reads are refused.
+    pub(crate) async fn until_reads_are_refused(&self) -> Damage {
+        let mut changes = self.subscribe();
+        loop {
+            if let Some(corruption) = self.refusal_of_read(Consistency::Linearizable) {
+                return corruption;
+            }
+            // The sender is in `self`, so the channel stays open.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// The result of a write that must not enter the log of node `id`, if it must not.
+    pub(crate) fn refusal_of_write(&self, id: u64) -> Option<WriteResult> {
+        let corruption = self.now()?;
+        if corruption.repair != Repair::NoSoundMember {
+            // It is about to hand over, and must not decide a condition by its rows.
+            return Some(WriteResult::NotLeader);
+        }
+        let stalled = || WriteResult::Stalled(format!("on node {id}, {corruption}"));
+        corruption.blocks_writes.then(stalled)
+    }
+
+    /// How many of the first `requests` may enter the log of node `id`, or why the first must not. A
+    /// repair applies the log to sound rows, where a condition may end otherwise than it was answered.
+    pub(crate) fn decidable(&self, id: u64, requests: &[Request]) -> Result<usize, WriteResult> {
+        let Some(corruption) = self.now() else {
+            return Ok(requests.len());
+        };
+        match requests.iter().position(Request::has_condition) {
+            Some(0) => Err(WriteResult::Stalled(format!("on node {id}, {corruption}"))),
+            Some(count) => Ok(count),
+            None => Ok(requests.len()),
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The trace that corruption leaves, however soon it ends. It is kept in the Raft log.
+
+use super::seconds_since_1970;
+use crate::format::wire::api::corruption::{DamageHistory, Repaired};
+use crate::storage::log::{Log, LogError};
+
+/// Key of the [`DamageHistory`] in the log's metadata table: JSON.
+const HISTORY: &str = "damage_history";
+
+/// It waits for the disk.
+pub(super) fn load(log: &Log) -> Result<DamageHistory, LogError> {
+    let record = log.meta(HISTORY)?.unwrap_or_default();
+    Ok(serde_json::from_slice(&record).unwrap_or_default())
+}
+
+/// Does not wait for the disk.
+pub(super) fn save(log: &Log, history: &DamageHistory) {
+    if let Ok(record) = serde_json::to_vec(history) {
+        log.save_meta(HISTORY, &record, Box::new(drop));
+    }
+}
+
+pub(super) fn add_repair(history: &mut DamageHistory, cause: String, how: &str) {
+    history.repairs += 1;
+    history.last_repair = Some(Repaired {
+        ended_at: seconds_since_1970(),
+        cause,
+        how: how.to_owned(),
+    });
+}

@@ -1,0 +1,145 @@
+//! Runs scrubs, one at a time and paced, and keeps the result of the last one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::seconds_since_1970;
+use super::state::CorruptionState;
+use crate::format::wire::api::corruption::Scrubbed;
+use crate::os::throttle::Throttle;
+use crate::storage::log::{Log, LogError};
+use crate::storage::{Scrub, StateDigests, StateMachine, StorageError};
+use crate::telemetry::{events, milliseconds};
+
+/// Key of the last [`Scrubbed`] in the log's metadata table: JSON.
+const LAST_SCRUB: &str = "last_scrub";
+/// The share of the time in which a scrub works. With less, it would hold its view for longer, and
+/// SQLite's write-ahead log grows meanwhile.
+const PERCENT: u8 = 50;
+
+pub(crate) struct Scrubber {
+    pub(crate) machine: Arc<dyn StateMachine>,
+    pub(crate) corruption: Arc<CorruptionState>,
+    log: Log,
+    /// Held during a scrub.
+    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    steps: [AtomicU64; 2],
+    last: Mutex<Option<Scrubbed>>,
+    started: Instant,
+    age_at_start: Duration,
+    /// When the last scrub of this process ended.
+    ended: Mutex<Option<Instant>>,
+}
+
+impl Scrubber {
+    /// Reads the last result from `log`. It waits for the disk.
+    pub(crate) fn load(
+        machine: &Arc<dyn StateMachine>,
+        corruption: &Arc<CorruptionState>,
+        log: &Log,
+    ) -> Result<Self, LogError> {
+        let last = log.meta(LAST_SCRUB)?;
+        let last: Option<Scrubbed> = last.and_then(|it| serde_json::from_slice(&it).ok());
+        // A clock that was set back must not postpone the next scrub.
+        let age = last
+            .as_ref()
+            .map_or(0, |it| seconds_since_1970().abs_diff(it.ended_at));
+        Ok(Self {
+            started: Instant::now(),
+            age_at_start: Duration::from_secs(age),
+            machine: Arc::clone(machine),
+            corruption: Arc::clone(corruption),
+            log: log.clone(),
+            ended: Mutex::default(),
+            turn: Arc::default(),
+            steps: Default::default(),
+            last: Mutex::new(last),
+        })
+    }
+
+    pub(crate) fn last(&self) -> Option<Scrubbed> {
+        self.last.lock().clone()
+    }
+
+    /// The progress of a running scrub.
+    pub(crate) fn percent(&self) -> Option<u8> {
+        let [done, total] = self.steps.each_ref().map(|it| it.load(Ordering::Relaxed));
+        let percent = done.saturating_mul(100).checked_div(total)?;
+        Some(u8::try_from(percent.min(99)).unwrap_or(99))
+    }
+
+    /// How long ago the last scrub ended, and how long it took.
+    pub(crate) fn age_and_duration(&self) -> Option<(Duration, Duration)> {
+        let last = self.last.lock().clone()?;
+        let age = match *self.ended.lock() {
+            Some(at) => at.elapsed(),
+            None => self.age_at_start + self.started.elapsed(),
+        };
+        Some((age, Duration::from_millis(last.milliseconds)))
+    }
+
+    /// Scrubs on this thread. The caller holds `turn`.
+    pub(crate) fn run(
+        &self,
+        stop: &AtomicBool,
+        on_view_taken: &mut dyn FnMut(),
+        accept: bool,
+    ) -> Result<StateDigests, StorageError> {
+        let began = Instant::now();
+        let corruption = &self.corruption;
+        let steps = &self.steps;
+        let known = corruption.now();
+        let has_checksum = self.machine.has_checksum();
+        let result = has_checksum.and_then(|has_checksum| {
+            // A first checksum would vouch for rows that are known to be doubtful.
+            if !has_checksum && !accept {
+                corruption.require_sound()?;
+            }
+            let scrub = Scrub {
+                stop,
+                on_view_taken,
+                steps,
+                accept,
+            };
+            Throttle::new(PERCENT).during(|| self.machine.scrub(scrub))
+        });
+        steps.iter().for_each(|it| it.store(0, Ordering::Relaxed));
+        let scrubbed = Scrubbed {
+            ended_at: seconds_since_1970(),
+            milliseconds: milliseconds(began.elapsed()),
+            keys: result.as_ref().map_or(0, |digests| digests.pairs.rows),
+            damage: result.as_ref().err().and_then(StorageError::corruption),
+        };
+        match &result {
+            Err(error) if !corruption.note(error) => return result,
+            Err(_) => {}
+            Ok(_) => {
+                tracing::info!(
+                    target: "aspen::raft::damage",
+                    MESSAGE_ID = events::SCRUBBED,
+                    ASPEN_DURATION_MS = scrubbed.milliseconds,
+                    "A scrub has checked {} keys in {} ms",
+                    scrubbed.keys,
+                    scrubbed.milliseconds
+                );
+                // Corruption that was found after the view was taken stays.
+                if known.is_some() {
+                    corruption.clear(match accept {
+                        true => "an operator has accepted its rows",
+                        false => "a scrub finds no corruption",
+                    });
+                }
+            }
+        }
+        if let Ok(record) = serde_json::to_vec(&scrubbed) {
+            self.log.save_meta(LAST_SCRUB, &record, Box::new(drop));
+        }
+        *self.last.lock() = Some(scrubbed);
+        *self.ended.lock() = Some(Instant::now());
+        result
+    }
+}

@@ -1,0 +1,299 @@
+//! The one owner of the state "damaged". Whoever uses the state machine [notes](DamageState::note)
+//! its errors here, and health, status, the gates for reads and writes and the repair derive from it.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | sound | an error that is corruption, or the record of an earlier start | repairing; no sound member if the node is alone |
+//! | corrupt | an attempt at a repair fails | repairing, no sound member, or gave up |
+//! | corrupt | a copy replaces the file, or a scrub passes | sound, once it has applied what it had skipped |
+//!
+//! The cause is recorded in the Raft log, because the corrupt file may take no write.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::backup_reach::BackupReach;
+use super::history;
+use crate::format::log_records::{CORRUPTION, stored_index};
+use crate::format::raft_metadata::LogId;
+use crate::format::wire::api::corruption::{Damage, DamageHistory, Repair};
+use crate::fs::names::DataDir;
+use crate::fs::shell_quote;
+use crate::statefile::reader::SourceError;
+use crate::storage::StorageError;
+use crate::storage::log::{Log, LogError};
+use crate::telemetry::events;
+
+/// Key of the last applied index of a single node that could not apply the next entry, in the log's
+/// metadata table: 8 bytes, little-endian. It has confirmed no later write.
+const STOPPED_AT: &str = "stopped_at";
+
+#[derive(Default)]
+pub(crate) struct CorruptionState {
+    now: watch::Sender<Option<Damage>>,
+    start: OnceLock<AtStart>,
+    /// Whether the cluster has no other member.
+    is_alone: AtomicBool,
+    history: Mutex<DamageHistory>,
+    /// What has made the file sound, while it still lacks the entries that were skipped.
+    cure: Mutex<Option<String>>,
+}
+
+/// What the start has found.
+struct AtStart {
+    log: Log,
+    repair_command: String,
+    backups: Arc<BackupReach>,
+    /// No later entry was confirmed before this start.
+    last_index: Option<u64>,
+    /// See [`STOPPED_AT`].
+    stopped_at: Option<u64>,
+}
+
+impl CorruptionState {
+    /// Continues with what an earlier start has recorded in `log`. It waits for the disk.
+    pub(crate) fn load(
+        &self,
+        log: &Log,
+        dir: &DataDir,
+        backups: &Arc<BackupReach>,
+        is_alone: bool,
+    ) -> Result<(), LogError> {
+        self.set_alone(is_alone);
+        *self.history.lock() = history::load(log)?;
+        let stopped_at = stored_index(log.meta(STOPPED_AT)?.as_deref());
+        self.start.get_or_init(|| AtStart {
+            log: log.clone(),
+            repair_command: shell_quote::repair(dir.path()),
+            backups: Arc::clone(backups),
+            last_index: log.bounds().last.map(|last| last.index),
+            stopped_at,
+        });
+        if let Some(cause) = recorded_cause(log)? {
+            self.now.send_replace(Some(self.begin(cause)));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn now(&self) -> Option<Damage> {
+        let mut corruption = self.now.borrow().clone()?;
+        corruption.log_meets_backup = self.log_meets_backup();
+        Some(corruption)
+    }
+
+    /// A corrupt node may go on taking writes, and purge its log.
+    fn log_meets_backup(&self) -> Option<bool> {
+        let start = self.start.get()?;
+        Some(start.backups.meets(&start.log))
+    }
+
+    pub(crate) fn history(&self) -> DamageHistory {
+        self.history.lock().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Damage>> {
+        self.now.subscribe()
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_alone.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_alone(&self, is_alone: bool) {
+        self.is_alone.store(is_alone, Ordering::Relaxed);
+    }
+
+    /// Returns whether `error` is corruption.
+    pub(crate) fn note(&self, error: &StorageError) -> bool {
+        let Some(cause) = error.corruption() else {
+            return false;
+        };
+        self.found(cause);
+        true
+    }
+
+    /// The disk has failed an access, and the next attempt has succeeded.
+    pub(crate) fn note_passed(&self, cause: &str) {
+        self.change_history(|history| history.disk_errors += 1);
+        tracing::warn!(
+            target: "aspen::raft::damage",
+            MESSAGE_ID = events::STORAGE_FAILED,
+            "The disk has failed an access to the state machine ({cause}), and works again. Check \
+             it (journalctl -k)"
+        );
+    }
+
+    pub(crate) fn found(&self, cause: String) {
+        *self.cure.lock() = None;
+        self.now.send_if_modified(|now| {
+            if now.is_some() {
+                return false;
+            }
+            self.record(CORRUPTION, cause.as_bytes());
+            self.change_history(|history| history.findings += 1);
+            *now = Some(self.begin(cause));
+            true
+        });
+    }
+
+    fn begin(&self, cause: String) -> Damage {
+        let repair = if self.is_alone() {
+            Repair::NoSoundMember
+        } else {
+            Repair::Repairing
+        };
+        let corruption = Damage {
+            cause,
+            repair,
+            obstacle: None,
+            blocks_writes: false,
+            lacks_writes: false,
+            repair_command: self.start.get().map(|it| it.repair_command.clone()),
+            log_meets_backup: self.log_meets_backup(),
+        };
+        report_corruption(&corruption);
+        corruption
+    }
+
+    /// Fails on a corrupt node, whose data must not be copied.
+    pub(crate) fn require_sound(&self) -> Result<(), StorageError> {
+        let error = |it: Damage| SourceError::wrong_rows("the state machine".as_ref(), it.cause);
+        self.now().map_or(Ok(()), |it| Err(error(it).into()))
+    }
+
+    /// Whether the state machine lacks entries that openraft counts as applied.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.now
+            .borrow()
+            .as_ref()
+            .is_some_and(|it| it.blocks_writes)
+    }
+
+    pub(crate) async fn until_behind(&self) {
+        let is_behind = |now: &Option<Damage>| now.as_ref().is_some_and(|it| it.blocks_writes);
+        // The sender is `self.now`, so the channel stays open.
+        let _ = self.subscribe().wait_for(is_behind).await;
+    }
+
+    /// The entries after `applied` are skipped from now on, because of `cause`.
+    pub(crate) fn stop_applying(&self, applied: Option<LogId>, cause: String) {
+        let index = applied.map(|id| id.index);
+        let has_all_confirmed = |start: &AtStart| {
+            index >= start.last_index || index.is_some() && index == start.stopped_at
+        };
+        let lacks_writes = !self.is_alone() || !self.start.get().is_some_and(has_all_confirmed);
+        if let Some(index) = index.filter(|_| !lacks_writes) {
+            self.record(STOPPED_AT, &index.to_le_bytes());
+        }
+        // A scrub may end the corruption between the two calls.
+        while !self.is_behind() {
+            self.found(cause.clone());
+            self.change(|corruption| {
+                corruption.blocks_writes = true;
+                corruption.lacks_writes = lacks_writes;
+            });
+        }
+    }
+
+    /// For whoever replaces the state machine, or lets it catch up.
+    pub(crate) fn set_behind(&self, is_behind: bool) {
+        self.change(|corruption| {
+            corruption.blocks_writes = is_behind;
+            corruption.lacks_writes = is_behind;
+        });
+    }
+
+    pub(crate) fn set_repair(&self, repair: Repair, obstacle: Option<String>) {
+        self.change(|corruption| {
+            corruption.repair = repair;
+            corruption.obstacle = obstacle;
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Damage)) {
+        self.now.send_if_modified(|now| {
+            let Some(corruption) = now else {
+                return false;
+            };
+            let before = corruption.clone();
+            change(corruption);
+            let is_news = |a: &Damage, b: &Damage| {
+                a.repair != b.repair || (a.obstacle.is_none() && b.obstacle.is_some())
+            };
+            if is_news(&before, corruption) {
+                corruption.log_meets_backup = self.log_meets_backup();
+                report_corruption(corruption);
+            }
+            *corruption != before
+        });
+    }
+
+    /// The file is sound. That ends the corruption, unless it is behind: see [`Self::cure`]. `how`
+    /// completes "because".
+    pub(crate) fn clear(&self, how: &str) {
+        self.now.send_if_modified(|now| {
+            let Some(corruption) = now.take_if(|it| !it.blocks_writes) else {
+                *self.cure.lock() = now.as_ref().map(|_| how.to_owned());
+                return false;
+            };
+            *self.cure.lock() = None;
+            self.record(CORRUPTION, b"");
+            self.record(STOPPED_AT, b"");
+            self.change_history(|history| history::add_repair(history, corruption.cause, how));
+            tracing::info!(
+                target: "aspen::raft::damage",
+                MESSAGE_ID = events::DAMAGE_REPAIRED,
+                "The state machine is sound again, because {how}"
+            );
+            true
+        });
+    }
+
+    /// What has made the file sound, if it only has to catch up now.
+    pub(crate) fn cure(&self) -> Option<String> {
+        self.cure.lock().clone()
+    }
+
+    fn change_history(&self, change: impl FnOnce(&mut DamageHistory)) {
+        let mut history = self.history.lock();
+        change(&mut history);
+        if let Some(start) = self.start.get() {
+            history::save(&start.log, &history);
+        }
+    }
+
+    /// Does not wait for the disk. If a crash loses the record, the next scrub finds the corruption.
+    fn record(&self, name: &str, value: &[u8]) {
+        if let Some(start) = self.start.get() {
+            start.log.save_meta(name, value, Box::new(drop));
+        }
+    }
+}
+
+fn recorded_cause(log: &Log) -> Result<Option<String>, LogError> {
+    let cause = log.meta(CORRUPTION)?.filter(|cause| !cause.is_empty());
+    Ok(cause.map(|cause| String::from_utf8_lossy(&cause).into_owned()))
+}
+
+/// Ends the corruption in the `log` of a stopped node, whose state machine was replaced. `cause` counts if
+/// the node has not noticed the corruption itself.
+pub(crate) fn record_repair(log: &Log, cause: &str, how: &str) -> Result<(), LogError> {
+    let mut history = history::load(log)?;
+    let recorded = recorded_cause(log)?;
+    history.findings += u64::from(recorded.is_none());
+    history::add_repair(&mut history, recorded.unwrap_or(cause.to_owned()), how);
+    history::save(log, &history);
+    log.set_meta(STOPPED_AT, b"")?;
+    log.set_meta(CORRUPTION, b"")
+}
+
+fn report_corruption(corruption: &Damage) {
+    tracing::error!(
+        target: "aspen::raft::damage",
+        MESSAGE_ID = events::DATA_DAMAGED,
+        "On this node, {corruption}"
+    );
+}
