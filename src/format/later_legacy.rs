@@ -42,7 +42,7 @@ pub(crate) fn is_membership(bytes: &[u8]) -> bool {
     bincode::deserialize_from::<_, Option<LogId>>(&mut rest).is_ok() && has_iroh_members(rest)
 }
 
-/// Whether `rest` has sound sets of voters, and then a key where the first member's address belongs.
+/// Whether `rest` has valid sets of voters, and then a key where the first member's address belongs.
 fn has_iroh_members(mut rest: &[u8]) -> bool {
     let start = bincode::deserialize_from::<_, (Vec<BTreeSet<u64>>, u64)>(&mut rest);
     start.is_ok_and(|(voters, members)| {

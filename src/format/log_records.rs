@@ -18,7 +18,7 @@ pub(crate) const PEER_INCARNATIONS: &str = "met";
 /// entry, so that a start can check the state machine's record. It may be missing or out of date.
 pub(crate) const COMMITTED_MEMBERSHIP: &str = "committed_membership";
 
-/// Key of the cause of corruption in the state machine: text, empty while the node is sound.
+/// Key of the cause of corruption in the state machine: text, empty while the node is intact.
 pub(crate) const CORRUPTION: &str = "damage";
 /// Key of the last applied index at which an operator has accepted the rows: 8 bytes, little-endian.
 pub(crate) const ACCEPTED: &str = "accepted";

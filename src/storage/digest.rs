@@ -15,7 +15,7 @@ pub struct Scrub<'a> {
     pub(crate) on_view_taken: &'a mut dyn FnMut(),
     /// Receive the steps that are done, and the number of all.
     pub(crate) steps: &'a [AtomicU64; 2],
-    /// Whether rows that do not match the checksum get a new one. The structure must still be sound.
+    /// Whether rows that do not match the checksum get a new one. The structure must still be intact.
     pub(crate) accept: bool,
 }
 

@@ -26,7 +26,7 @@ impl From<&Metadata> for Applied {
     }
 }
 
-/// Verifies that a snapshot is a sound state machine: structure, tables, metadata, the checksum, and
+/// Verifies that a snapshot is an intact state machine: structure, tables, metadata, the checksum, and
 /// that every row is text. Returns what it has applied.
 pub(super) fn check(from: &Path, stop: &Arc<AtomicBool>) -> Result<Applied, StorageError> {
     let mut source = open(from, stop)?;

@@ -116,7 +116,7 @@ fn members_that_have_taken_a_recently_written_key_start_again() {
 }
 
 #[test(slow)]
-fn a_node_whose_first_member_is_empty_has_no_sound_member() {
+fn a_node_whose_first_member_is_empty_has_no_intact_member() {
     let mut cluster = with_short_logs(&["sqlite"; 2]);
     start_first(&mut cluster, 1);
     outgrow_log(cluster.address(1));

@@ -81,7 +81,7 @@ fn with_purged_log(members: usize) -> Cluster {
     cluster
 }
 
-/// The start and the dry run of the stopped first node name a repair, which makes it sound.
+/// The start and the dry run of the stopped first node name a repair, which makes it intact.
 fn assert_ends_well(cluster: &mut Cluster, last: &str) {
     let dry_run = launch(cluster).dry_run();
     assert_eq!(dry_run.code, 65, "{dry_run:?}");

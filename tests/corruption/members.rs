@@ -1,4 +1,4 @@
-//! A corrupt member repairs itself from a sound one, and the corruption reaches no other.
+//! A corrupt member repairs itself from an intact one, and the corruption reaches no other.
 
 use std::path::Path;
 
@@ -47,7 +47,7 @@ fn wait_for(cluster: &Cluster, id: u64, repair: &str) {
     });
 }
 
-fn assert_all_sound(cluster: &Cluster) {
+fn assert_all_intact(cluster: &Cluster) {
     let mut digests = Vec::new();
     for id in cluster.ids() {
         let address = cluster.address(id);
@@ -82,7 +82,7 @@ fn two_corrupt_members_with_the_leader_among_them_repair_themselves_under_writes
             .iter_mut()
             .for_each(|it| it.check(cluster.address(id)));
     }
-    assert_all_sound(&cluster);
+    assert_all_intact(&cluster);
 }
 
 #[test(slow)]
@@ -97,11 +97,11 @@ fn a_member_that_cannot_apply_an_entry_stays_up_and_catches_up_after_its_repair(
         let address = cluster.start(3);
         eventually("a repair", || cluster.logged(3, REPAIRED) > 0);
         assert_eq!(value(address, "later").as_deref(), Some("kept"));
-        assert_all_sound(&cluster);
+        assert_all_intact(&cluster);
     }
 }
 
-/// Regression: the wrong value travelled in the snapshot, until the sound node was outvoted.
+/// Regression: the wrong value travelled in the snapshot, until the intact node was outvoted.
 #[test(slow)]
 fn a_corrupt_leader_sends_no_snapshot() {
     let mut cluster = Cluster::new(&["sqlite"; 4]);
@@ -122,7 +122,7 @@ fn a_corrupt_leader_sends_no_snapshot() {
     assert_eq!(value(cluster.start(4), KEY).as_deref(), Some(RIGHT));
     // Another member may have been elected meanwhile, and have sent the snapshot.
     scrub(&cluster, 1);
-    assert_all_sound(&cluster);
+    assert_all_intact(&cluster);
 }
 
 /// The durable operations of a repair, in their order.
@@ -169,7 +169,7 @@ fn a_disk_that_fills_at_any_step_of_a_repair_loses_neither_a_write_nor_the_vote(
             get(address, "/health").body.contains("full")
         });
         cluster.disk(3).free_up();
-        assert_all_sound(&cluster);
+        assert_all_intact(&cluster);
         assert_eq!(value(address, "meanwhile"), Some(step));
         cluster.stop(3);
         assert!(vote(&cluster, 3) >= voted);
@@ -205,7 +205,7 @@ fn a_kill_at_any_step_of_a_repair_loses_neither_the_corruption_nor_the_vote() {
             .env("ASPEN_TEST_CRASH_AT", &step);
         killed.start().end().killed();
         assert_eq!(value(cluster.start(id), "meanwhile"), Some(step));
-        assert_all_sound(&cluster);
+        assert_all_intact(&cluster);
     }
 }
 
@@ -224,11 +224,11 @@ fn a_repair_waits_for_disk_space() {
         cluster.status(3)["integrity"]["damage"]["obstacle"].is_string()
     });
     cluster.disk(3).free_up();
-    assert_all_sound(&cluster);
+    assert_all_intact(&cluster);
 }
 
 #[test(slow)]
-fn without_a_sound_member_all_serve_and_take_the_rows_that_are_accepted_on_one() {
+fn without_an_intact_member_all_serve_and_take_the_rows_that_are_accepted_on_one() {
     let mut cluster = filled(Cluster::new(&["sqlite"; 2]));
     let accept = |cluster: &Cluster| ask(cluster.address(1), "POST", "/admin/scrub?accept", None);
     assert_eq!(accept(&cluster).error_code(), "refused");
@@ -326,7 +326,7 @@ fn a_member_whose_file_loses_its_end_under_a_long_write_ahead_log_is_repaired() 
     file.unwrap().set_len(40_960).unwrap();
     drop(reader);
     assert!(scrub(&cluster, 2).is_string());
-    assert_all_sound(&cluster);
+    assert_all_intact(&cluster);
 }
 
 #[test(slow)]

@@ -65,7 +65,7 @@ fn assert_no_outdated_read(address: SocketAddr) {
     }
 }
 
-/// Starts node 1, and does what it says until it is sound.
+/// Starts node 1, and does what it says until it is intact.
 fn recover(cluster: &Cluster, is_alone: bool) -> Node {
     let launch = || cluster.launch(1, &cluster.members()).start();
     let address = cluster

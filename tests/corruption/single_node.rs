@@ -263,7 +263,7 @@ fn a_zeroed_page_fails_its_keys_and_the_rest_is_served_and_salvaged() {
 }
 
 #[test(slow)]
-fn a_file_that_the_previous_release_has_written_to_is_sound_and_keeps_a_checksum() {
+fn a_file_that_the_previous_release_has_written_to_is_intact_and_keeps_a_checksum() {
     let Some(previous) = common::previous_release::previous_release() else {
         return;
     };
@@ -318,7 +318,7 @@ fn a_node_that_cannot_replay_confirmed_writes_serves_only_stale_reads() {
 fn a_flipped_bit_in_the_schema_is_corruption_and_an_added_index_is_not() {
     let dir = filled("sqlite");
     let file = dir.join("data/state-machine.db");
-    let sound = std::fs::read(&file).unwrap();
+    let intact = std::fs::read(&file).unwrap();
     for text in [
         "value TEXT NOT NULL",
         "ue TEXT NOT NULL",
@@ -327,12 +327,12 @@ fn a_flipped_bit_in_the_schema_is_corruption_and_an_added_index_is_not() {
         let mut node = launch(&dir, "sqlite").start();
         let address = node.ready();
         assert_eq!(ctl(&dir, address, &["checkpoint"]).code, 0);
-        let at = sound
+        let at = intact
             .windows(text.len())
             .position(|it| it == text.as_bytes());
         let at = at.unwrap();
         let opened = std::fs::File::options().write(true).open(&file).unwrap();
-        opened.write_all_at(&[sound[at] ^ 1], at as u64).unwrap();
+        opened.write_all_at(&[intact[at] ^ 1], at as u64).unwrap();
         assert_eq!(ctl(&dir, address, &["scrub"]).code, 65, "{text}");
         assert_degraded(&dir, address);
         node.stop().with(0);
@@ -416,14 +416,14 @@ fn a_restore_from_a_directory_warns_of_each_backup_without_a_time() {
 fn the_advice_for_a_corrupt_backup_is_another_backup() {
     let dir = filled("sqlite");
     let backup = dir.join("backups").join(&listing(&dir.join("backups"))[0]);
-    let sound = std::fs::read(&backup).unwrap();
+    let intact = std::fs::read(&backup).unwrap();
     let lose_header = |path: &Path| {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         file.write_all_at(&[0; 100], 0).unwrap();
     };
     let faults: [&dyn Fn(&Path); 3] = [&flip_bit, &zero_page, &lose_header];
     for fault in faults {
-        std::fs::write(&backup, &sound).unwrap();
+        std::fs::write(&backup, &intact).unwrap();
         fault(&backup);
         let backup = backup.to_str().unwrap();
         let restore = ["restore", "--data-dir=new", "--node-id=1", "--from", backup];

@@ -168,7 +168,7 @@ pub(in crate::ctl) enum Refusal {
         "the members {0:?} have lost writes under the legacy release, and the others are no majority. \
          See /usr/share/doc/aspen/docs/migrate/legacy-reference.md, \"If no majority is intact\""
     )]
-    NoSoundMajority(Vec<u64>),
+    NoIntactMajority(Vec<u64>),
     #[error(
         "some members still run the legacy release, and others do not. Finish aspenctl upgrade first"
     )]
@@ -376,7 +376,7 @@ impl Refusal {
     pub(in crate::ctl) fn exit(&self) -> u8 {
         let exit = match self {
             Self::OfMember { exit, .. } => return *exit,
-            Self::NoSoundMajority(_)
+            Self::NoIntactMajority(_)
             | Self::OtherData
             | Self::SeveralClusters(_)
             | Self::UnreadableNote { .. }

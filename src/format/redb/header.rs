@@ -81,7 +81,7 @@ const MAX_TRACKER_ORDER: u64 = 8;
 /// checked, because redb allocates 270 KB of memory for each 4 GiB of a file, even for holes.
 const MAX_SPARSE_BYTES: u64 = 1 << 30;
 /// For a longer file, the maximum ratio of its length to its size on the disk. The ratio is
-/// generous, because a sound file can be sparse, too: redb doubles the length of a full file, and a
+/// generous, because an intact file can be sparse, too: redb doubles the length of a full file, and a
 /// file system may compress the data.
 const MAX_SPARSE_RATIO: u64 = 1024;
 

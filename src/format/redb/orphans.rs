@@ -56,7 +56,7 @@ impl Row {
     }
 }
 
-/// A redb file, of which not even the header need be sound.
+/// A redb file, of which not even the header need be intact.
 pub(crate) struct Pages<'a> {
     /// Reads at a byte offset.
     pub(crate) read: &'a dyn Fn(u64, &mut [u8]) -> io::Result<()>,

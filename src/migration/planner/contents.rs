@@ -254,14 +254,14 @@ impl ContentsReader {
         if corrupt_records::is_contradicted(&contents.state, log, fit)
             && let Some(state) = &mut self.state
         {
-            corrupt_records::require_sound_rows(state)?;
+            corrupt_records::ensure_intact_rows(state)?;
         }
         Ok(())
     }
 }
 
 fn is_corrupt(state: &mut Source) -> Result<bool, SourceError> {
-    match corrupt_records::require_sound_rows(state) {
+    match corrupt_records::ensure_intact_rows(state) {
         Ok(()) => Ok(false),
         Err(error) if error.exit() == Exit::Data => Ok(true),
         Err(error) => Err(error),

@@ -120,7 +120,7 @@ pub(super) fn require_rows_changed_since(
 }
 
 /// Reads all rows, and compares them with their checksum.
-pub(super) fn require_sound_rows(state: &mut Source) -> Result<(), SourceError> {
+pub(super) fn ensure_intact_rows(state: &mut Source) -> Result<(), SourceError> {
     if state.identity().kind == Kind::Sqlite {
         return state.check_integrity(FileRole::StateMachine);
     }

@@ -4,7 +4,7 @@
 //! | state | stale reads | other reads, watches | writes |
 //! |---|---|---|---|
 //! | repairing, or gave up | no | no | left to another leader |
-//! | no sound member | yes | yes | those without a condition |
+//! | no intact member | yes | yes | those without a condition |
 //! | and an entry could not be applied | yes | unless it may lack a confirmed write | no |
 
 use super::state::CorruptionState;
@@ -50,7 +50,7 @@ impl CorruptionState {
     }
 
     /// How many of the first `requests` may enter the log of node `id`, or why the first must not. A
-    /// repair applies the log to sound rows, where a condition may end otherwise than it was answered.
+    /// repair applies the log to intact rows, where a condition may end otherwise than it was answered.
     pub(crate) fn decidable(&self, id: u64, requests: &[Request]) -> Result<usize, WriteResult> {
         let Some(corruption) = self.now() else {
             return Ok(requests.len());

@@ -97,7 +97,7 @@ impl Scrubber {
         let result = has_checksum.and_then(|has_checksum| {
             // A first checksum would vouch for rows that are known to be doubtful.
             if !has_checksum && !accept {
-                corruption.require_sound()?;
+                corruption.ensure_intact()?;
             }
             let scrub = Scrub {
                 stop,

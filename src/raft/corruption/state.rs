@@ -3,9 +3,9 @@
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | sound | an error that is corruption, or the record of an earlier start | repairing; no sound member if the node is alone |
-//! | corrupt | an attempt at a repair fails | repairing, no sound member, or gave up |
-//! | corrupt | a copy replaces the file, or a scrub passes | sound, once it has applied what it had skipped |
+//! | intact | an error that is corruption, or the record of an earlier start | repairing; no intact member if the node is alone |
+//! | corrupt | an attempt at a repair fails | repairing, no intact member, or gave up |
+//! | corrupt | a copy replaces the file, or a scrub passes | intact, once it has applied what it had skipped |
 //!
 //! The cause is recorded in the Raft log, because the corrupt file may take no write.
 
@@ -38,7 +38,7 @@ pub(crate) struct CorruptionState {
     /// Whether the cluster has no other member.
     is_alone: AtomicBool,
     history: Mutex<DamageHistory>,
-    /// What has made the file sound, while it still lacks the entries that were skipped.
+    /// What has made the file intact, while it still lacks the entries that were skipped.
     cure: Mutex<Option<String>>,
 }
 
@@ -159,7 +159,7 @@ impl CorruptionState {
     }
 
     /// Fails on a corrupt node, whose data must not be copied.
-    pub(crate) fn require_sound(&self) -> Result<(), StorageError> {
+    pub(crate) fn ensure_intact(&self) -> Result<(), StorageError> {
         let error = |it: Damage| SourceError::wrong_rows("the state machine".as_ref(), it.cause);
         self.now().map_or(Ok(()), |it| Err(error(it).into()))
     }
@@ -231,7 +231,7 @@ impl CorruptionState {
         });
     }
 
-    /// The file is sound. That ends the corruption, unless it is behind: see [`Self::cure`]. `how`
+    /// The file is intact. That ends the corruption, unless it is behind: see [`Self::cure`]. `how`
     /// completes "because".
     pub(crate) fn clear(&self, how: &str) {
         self.now.send_if_modified(|now| {
@@ -252,7 +252,7 @@ impl CorruptionState {
         });
     }
 
-    /// What has made the file sound, if it only has to catch up now.
+    /// What has made the file intact, if it only has to catch up now.
     pub(crate) fn cure(&self) -> Option<String> {
         self.cure.lock().clone()
     }

@@ -177,8 +177,8 @@ impl WriteGate {
     pub(crate) fn can_lead(&self) -> bool {
         let health = self.health();
         let is_responsive = !health.delayed && health.stall.is_none() && health.lock.is_none();
-        let is_sound = self.condition.corruption.now().is_none();
-        is_sound && is_responsive && health.exhausted.is_none() && self.space.is_ample()
+        let is_intact = self.condition.corruption.now().is_none();
+        is_intact && is_responsive && health.exhausted.is_none() && self.space.is_ample()
     }
 
     /// Whether this node's disk can store the entries that a leader sends.

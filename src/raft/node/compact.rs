@@ -40,7 +40,7 @@ impl Node {
 }
 
 fn compact(node: &Node, to: &Path) -> Result<Compacted, StorageError> {
-    node.0.context.condition.corruption.require_sound()?;
+    node.0.context.condition.corruption.ensure_intact()?;
     let machine = &node.0.context.state_machine;
     // Until a checkpoint, the newest pages are not in the file. The checkpoint also frees the space
     // of the write-ahead log, and fails before any work is done if another program reads.

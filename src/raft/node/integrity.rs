@@ -165,7 +165,7 @@ impl Node {
                 return Err(refused("this node's data is not corrupt"));
             }
         }
-        let checked = accept::require_no_sound_member(context).await;
+        let checked = accept::require_no_intact_member(context).await;
         checked.map_err(|why| refused(&why))?;
         let scrubbed = self.scrub_once(true).await?;
         if scrubbed.damage.is_none() {

@@ -1,4 +1,4 @@
-//! Gives a stopped node a sound state machine that its own Raft log continues: a copy of a backup, or
+//! Gives a stopped node an intact state machine that its own Raft log continues: a copy of a backup, or
 //! none at all if the log has every entry. The next start applies the rest, as after any crash. The log
 //! keeps the node's identity, its vote and its indexes.
 //!

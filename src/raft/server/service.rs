@@ -26,7 +26,7 @@ use crate::format::wire::peer::{
 };
 use crate::raft::RequestError;
 use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::corruption::actions::{forwarded_read, sound_copy};
+use crate::raft::corruption::actions::{forwarded_read, repair_snapshot};
 use crate::raft::disk::usage::DiskUsageReader;
 use crate::raft::disk::vote_durability::Votes;
 use crate::raft::leader::core_state;
@@ -123,7 +123,7 @@ impl StreamingService<Bytes> for Rpc {
                         Arc::clone(&context.state_machine),
                         &context.condition.corruption,
                     );
-                    sound_copy::answer(machine, corruption, &service.snapshot_files, messages)
+                    repair_snapshot::answer(machine, corruption, &service.snapshot_files, messages)
                         .await?
                 }
                 _ => return Err(Status::unimplemented("no such request")),

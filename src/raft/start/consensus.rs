@@ -140,7 +140,7 @@ pub(crate) fn open_log(
     })
 }
 
-/// Whether `key` has another value than `expected` in a sound state machine. If it has, all rows are
+/// Whether `key` has another value than `expected` in an intact state machine. If it has, all rows are
 /// read: a corrupt node must start, to be repaired. The first cause goes into `corruption`.
 fn differs(
     machine: &dyn StateMachine,

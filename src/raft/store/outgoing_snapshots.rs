@@ -119,7 +119,7 @@ impl SnapshotFiles {
             return Err(StorageError::Migrating);
         }
         let corruption = &self.condition.corruption;
-        corruption.require_sound()?;
+        corruption.ensure_intact()?;
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);
         // The thread keeps the path locked, even if the caller no longer waits for the result.

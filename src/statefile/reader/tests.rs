@@ -179,7 +179,7 @@ fn with_other_index(path: &Path, direction: &str, rows: &str) {
 
 #[test]
 fn the_check_finds_in_an_index_what_sqlites_complete_check_finds() {
-    for (direction, rows, is_sound) in [
+    for (direction, rows, is_intact) in [
         ("ASC", "(1, 'a'), (2, 'b')", true),
         ("DESC", "(1, 'a'), (2, 'b')", false),
         ("ASC", "(2, 'a'), (1, 'b')", false),
@@ -195,14 +195,14 @@ fn the_check_finds_in_an_index_what_sqlites_complete_check_finds() {
         let database = rusqlite::Connection::open(&path).unwrap();
         let verdict =
             database.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
-        assert_eq!(verdict.unwrap() == "ok", is_sound, "{direction} {rows}");
+        assert_eq!(verdict.unwrap() == "ok", is_intact, "{direction} {rows}");
         let mut source = Source::open(&path, Arc::default()).unwrap();
         let exit = source
             .check_integrity(FileRole::StateMachine)
             .map_err(|error| error.exit());
-        let expected = if is_sound { Ok(()) } else { Err(Exit::Data) };
+        let expected = if is_intact { Ok(()) } else { Err(Exit::Data) };
         assert_eq!(exit, expected, "{direction} {rows}");
-        assert_eq!(passes_in_sequence(&path), is_sound, "{direction} {rows}");
+        assert_eq!(passes_in_sequence(&path), is_intact, "{direction} {rows}");
     }
 }
 
@@ -215,7 +215,7 @@ fn passes_in_sequence(path: &Path) -> bool {
 /// not.
 #[test]
 fn an_unreachable_index_entry_is_reported_as_corruption() {
-    for (cell, is_sound) in [
+    for (cell, is_intact) in [
         (&b"\x04\x03\x0f\x09a"[..], true),
         (b"\x05\x80\x04\x0f\x09a", false),
     ] {
@@ -233,7 +233,7 @@ fn an_unreachable_index_entry_is_reported_as_corruption() {
         file.write_all_at(&[10, 0, 0, 0, 1, high, low, 0, high, low], page)
             .unwrap();
         file.write_all_at(cell, page + u64::from(start)).unwrap();
-        assert_eq!(passes_in_sequence(&path), is_sound);
+        assert_eq!(passes_in_sequence(&path), is_intact);
     }
 }
 
@@ -313,18 +313,18 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
     let path = dir.path().join("state-machine.redb");
     let places = some_leaves(&path);
     assert!(places.len() > 100 && leaves(&path, &mut |_, _| {}));
-    let sound = std::fs::read(&path).unwrap();
+    let intact = std::fs::read(&path).unwrap();
     // The first one is read with the branches, and proven there.
     let pages: Vec<_> = places[1..].iter().filter(|leaf| leaf.1 == 4096).collect();
     let (one, other) = (pages[10].0 as usize, pages[60].0 as usize);
 
-    let mut exchanged = sound.clone();
+    let mut exchanged = intact.clone();
     exchanged.copy_within(other..other + 4096, one);
-    exchanged[other..other + 4096].copy_from_slice(&sound[one..one + 4096]);
+    exchanged[other..other + 4096].copy_from_slice(&intact[one..one + 4096]);
     std::fs::write(&path, exchanged).unwrap();
     assert!(!leaves(&path, &mut |_, _| {}));
 
-    let mut flipped = sound;
+    let mut flipped = intact;
     flipped[one + 200] ^= 1;
     std::fs::write(&path, flipped).unwrap();
     assert!(!leaves(&path, &mut |_, _| {}));
@@ -335,7 +335,7 @@ fn a_flipped_bit_in_a_leaf_or_two_leaves_in_each_others_place_are_found() {
 
 /// It was called corrupt, with the advice to put a backup in its place.
 #[test]
-fn a_sound_file_of_an_unknown_format_is_left_to_the_release_that_wrote_it() {
+fn an_intact_file_of_an_unknown_format_is_left_to_the_release_that_wrote_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     some_leaves(&path);

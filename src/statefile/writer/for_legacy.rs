@@ -5,7 +5,7 @@
 //! would then remove a key that was written since.
 //!
 //! A snapshot in the source is never copied: it is older than the log that goes with the copy. On
-//! SQLite, a legacy node makes a sound one at its first start. On redb, the copy gets
+//! SQLite, a legacy node makes an intact one at its first start. On redb, the copy gets
 //! [a new one](super::legacy_snapshot).
 
 use std::fs::File;

@@ -27,15 +27,15 @@ pub(super) fn entries() -> Vec<Entry> {
 fn with_each_fault(path: &Path, check: impl Fn(&str) -> bool) {
     let count = std::env::var_os("ASPEN_TEST_EXHAUSTIVE").map_or(20, |_| 334);
     let seed = std::env::var("ASPEN_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (sound, mut rng) = (std::fs::read(path).unwrap(), StdRng::seed_from_u64(seed));
-    let is_used = |page: &usize| sound[*page..][..PAGE_BYTES].iter().any(|byte| *byte != 0);
-    let pages: Vec<_> = (0..sound.len())
+    let (intact, mut rng) = (std::fs::read(path).unwrap(), StdRng::seed_from_u64(seed));
+    let is_used = |page: &usize| intact[*page..][..PAGE_BYTES].iter().any(|byte| *byte != 0);
+    let pages: Vec<_> = (0..intact.len())
         .step_by(PAGE_BYTES)
         .filter(is_used)
         .collect();
     let mut found = 0;
     for n in 0..count {
-        let (mut bytes, page) = (sound.clone(), pages[rng.random_range(0..pages.len())]);
+        let (mut bytes, page) = (intact.clone(), pages[rng.random_range(0..pages.len())]);
         let at = page + rng.random_range(0..PAGE_BYTES);
         match n % 4 {
             0 => bytes[page..][..PAGE_BYTES].fill(0),
@@ -53,7 +53,7 @@ fn with_each_fault(path: &Path, check: impl Fn(&str) -> bool) {
 fn a_fault_in_a_state_machine_is_found_by_a_scrub_or_is_harmless() {
     for fixture in Fixture::on_disk() {
         fixture.store.apply(&entries()).unwrap();
-        let sound = (
+        let intact = (
             super::digest(fixture.store.as_ref()),
             super::contents(fixture.store.as_ref()),
         );
@@ -70,11 +70,11 @@ fn a_fault_in_a_state_machine_is_found_by_a_scrub_or_is_harmless() {
             let scrubbed = scrub(store.as_ref(), false, &mut || {});
             match &scrubbed {
                 Ok(digests) => {
-                    assert_eq!(*digests, sound.0, "{fault}");
+                    assert_eq!(*digests, intact.0, "{fault}");
                     let is_right = |(key, value): (&String, &String)| {
                         store.get(std::slice::from_ref(key)).unwrap() == [Some(value.clone())]
                     };
-                    assert!(sound.1.iter().all(is_right), "{fault}");
+                    assert!(intact.1.iter().all(is_right), "{fault}");
                 }
                 Err(error) => assert!(error.corruption().is_some(), "{fault}: {error:?}"),
             }

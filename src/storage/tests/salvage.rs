@@ -88,16 +88,16 @@ fn a_fault_in_any_page_costs_at_most_the_keys_of_that_page_and_these_are_named()
         fixture.store.close().unwrap();
         let path = file(fixture.engine, fixture.dir.path());
         let is_sqlite = path.ends_with("state-machine.db");
-        let sound = std::fs::read(&path).unwrap();
+        let intact = std::fs::read(&path).unwrap();
         assert_eq!(check(&path, &rows, "none"), Some(0));
-        let is_used = |at: &usize| sound[*at..][..PAGE_BYTES].iter().any(|byte| *byte != 0);
-        let pages: Vec<_> = (0..sound.len())
+        let is_used = |at: &usize| intact[*at..][..PAGE_BYTES].iter().any(|byte| *byte != 0);
+        let pages: Vec<_> = (0..intact.len())
             .step_by(PAGE_BYTES)
             .filter(is_used)
             .collect();
         for page in pages.iter().cycle().take(rounds * pages.len()) {
             for kind in ["page", "sector", "bit", "end"] {
-                let mut bytes = sound.clone();
+                let mut bytes = intact.clone();
                 let at = page + rng.random_range(0..PAGE_BYTES);
                 match kind {
                     "page" => bytes[*page..][..PAGE_BYTES].fill(0),

@@ -258,9 +258,9 @@ fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
     for fixture in Fixture::all() {
         fill(&*fixture.store, 1, 300);
         let (wanted, applied) = (contents(&*fixture.store), fixture.store.applied());
-        let sound = fixture.empty_file("sound");
-        fixture.store.write_snapshot(&sound).unwrap();
-        let bytes = std::fs::read(&sound).unwrap();
+        let intact = fixture.empty_file("sound");
+        fixture.store.write_snapshot(&intact).unwrap();
+        let bytes = std::fs::read(&intact).unwrap();
         let mut corrupt = bytes.clone();
         let middle = corrupt.len() / 2;
         corrupt[middle..].fill(0x55);

@@ -132,7 +132,7 @@ fn a_member_that_was_set_back_refuses_until_it_is_brought_back_from_the_others()
 }
 
 #[test(slow)]
-fn if_no_majority_is_sound_one_member_begins_a_new_cluster() {
+fn if_no_majority_is_intact_one_member_begins_a_new_cluster() {
     let members = Members::of("cluster-one-restarted", "offline");
     for id in [1, 2] {
         edit::set_back(&members.installation.data(id), [257, 256, 256 * 401]);

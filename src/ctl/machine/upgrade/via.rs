@@ -101,7 +101,7 @@ fn require_fitting_members(
     let voters = best.map_or(&listed, |found| &found.voters);
     if !lost.is_empty() && 2 * lost.iter().filter(|id| voters.contains(id)).count() >= voters.len()
     {
-        return Err(Refusal::NoSoundMajority(lost));
+        return Err(Refusal::NoIntactMajority(lost));
     }
     // Once a member has this release, the cluster may have changed its members.
     let is_untouched = reports.values().all(|report| report.found.is_new);

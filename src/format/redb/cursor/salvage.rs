@@ -113,7 +113,7 @@ impl Walk<'_, '_> {
         &mut self,
         reference: (u64, u128),
         depth: u8,
-        has_sound_parent: bool,
+        has_intact_parent: bool,
     ) -> ControlFlow<()> {
         if let Ok(page) = self.table.read(reference, self.tree, depth) {
             if page.is_branch() {
@@ -121,7 +121,7 @@ impl Walk<'_, '_> {
             }
             return self.save_rows(&page);
         }
-        if !has_sound_parent {
+        if !has_intact_parent {
             self.note_loss(depth - 1);
             return ControlFlow::Continue(());
         }
@@ -135,10 +135,10 @@ impl Walk<'_, '_> {
         ControlFlow::Continue(())
     }
 
-    fn visit_children(&mut self, branch: &CheckedPage, is_sound: bool) -> ControlFlow<()> {
+    fn visit_children(&mut self, branch: &CheckedPage, is_intact: bool) -> ControlFlow<()> {
         for n in 0..branch.slots() {
             let child = page::child(&branch.bytes, n).unwrap_or_default();
-            self.visit(child, branch.depth + 1, is_sound)?;
+            self.visit(child, branch.depth + 1, is_intact)?;
         }
         ControlFlow::Continue(())
     }

@@ -77,7 +77,7 @@ fn a_flag_that_hides_newer_data_is_not_trusted_in_two_phases_either() {
     }
 }
 
-/// redb marks a file as sound before the commit that ends its repair.
+/// redb marks a file as intact before the commit that ends its repair.
 #[test]
 fn a_crash_in_a_repair_leaves_two_commits_of_the_same_data_or_one_that_it_went_back_by() {
     let commit = header(0, [6, 7]).commit().unwrap();
@@ -96,9 +96,9 @@ fn a_crash_in_a_repair_leaves_two_commits_of_the_same_data_or_one_that_it_went_b
 
 #[test]
 fn any_flipped_bit_of_the_current_slot_is_noticed() {
-    let sound = header(0, [7, 6]);
+    let intact = header(0, [7, 6]);
     for bit in 0..SLOT_BYTES * 8 {
-        let mut corrupt = sound.clone();
+        let mut corrupt = intact.clone();
         corrupt.bytes[SLOT_OFFSETS[0] + bit / 8] ^= 1 << (bit % 8);
         let error = corrupt.commit().unwrap_err();
         assert!(

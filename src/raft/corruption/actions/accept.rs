@@ -1,6 +1,6 @@
 //! Makes the rows that an operator accepts those of every member, present or later.
 //!
-//! 1. No other member may have other rows that it takes for sound, or be able to get such rows.
+//! 1. No other member may have other rows that it takes for intact, or be able to get such rows.
 //! 2. A scrub gives the rows a new checksum, and marks the state machine with its position
 //!    ([`ACCEPTED_AT`](crate::format::raft_metadata::ACCEPTED_AT)).
 //! 3. The other members, which are corrupt, repair themselves from this one, and so get the mark.
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::members::{OtherMember, other_members};
-use super::sound_copy::{self, NoCopy};
+use super::repair_snapshot::{self, NoCopy};
 use crate::format::log_records::{ACCEPTED, stored_index};
 use crate::format::wire::member_settings::MemberSettings;
 use crate::os::blocking_pool::blocking;
@@ -31,7 +31,7 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SPREAD_POLL: Duration = Duration::from_millis(100);
 
 /// Step 1. A member that has not noticed its corruption yet does so now.
-pub(crate) async fn require_no_sound_member(context: &Context) -> Result<(), String> {
+pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), String> {
     let purged = context.log.bounds().last_purged.map(|it| it.index);
     for member in other_members(context).unwrap_or_default() {
         let id = member.id;
@@ -41,7 +41,7 @@ pub(crate) async fn require_no_sound_member(context: &Context) -> Result<(), Str
                  rows. Upgrade it, or remove it"
             ));
         }
-        match sound_copy::ask(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
+        match repair_snapshot::ask(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
             Err(NoCopy::Corrupt) => {}
             // It waits for a snapshot.
             Err(NoCopy::Behind) if purged.is_some() => {}
@@ -84,7 +84,7 @@ pub(crate) async fn wait_for_members(context: &Context) {
         }
         for member in other_members(context).unwrap_or_default() {
             // No member has applied that much, so none makes a copy.
-            let ask = || sound_copy::ask(&context.peers, member.id, &member.address, u64::MAX);
+            let ask = || repair_snapshot::ask(&context.peers, member.id, &member.address, u64::MAX);
             while matches!(ask().await, Err(NoCopy::Corrupt)) {
                 sleep(SPREAD_POLL).await;
             }

@@ -146,7 +146,7 @@ pub(in crate::raft) async fn answer(
     let question: Question = decode(&next_message(&mut messages).await?)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let corruption = &leader.context.condition.corruption;
-    corruption.require_sound().map_err(internal_error)?;
+    corruption.ensure_intact().map_err(internal_error)?;
     if let Some(confirmation) = leader.confirmation(question.consistency) {
         let confirmed = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await;
         confirmed.map_err(internal_error)?;
@@ -167,7 +167,7 @@ pub(in crate::raft) async fn answer(
         internal_error(error)
     })?;
     // This member may have skipped an entry since the first check.
-    corruption.require_sound().map_err(internal_error)?;
+    corruption.ensure_intact().map_err(internal_error)?;
     let answer = Answer {
         index: found.index,
         values: found.values,

@@ -3,7 +3,7 @@
 //! | the rows come from | module | who starts it |
 //! |---|---|---|
 //! | the file itself, if a scrub passes | `scrub` | the node |
-//! | a sound member, through `sound_copy` | `repair` | the node |
+//! | an intact member, through `repair_snapshot` | `repair` | the node |
 //! | nothing, or a backup | `raft::rebuild` | `aspenctl repair` |
 //! | the intact pages of the file | `raft::rebuild` | `aspenctl repair --salvage` |
 //! | the file as it is | `accept` | `aspenctl scrub --accept` |
@@ -15,5 +15,5 @@ pub(crate) mod accept;
 pub(crate) mod forwarded_read;
 mod members;
 pub(crate) mod repair;
+pub(crate) mod repair_snapshot;
 pub(crate) mod scrub;
-pub(crate) mod sound_copy;

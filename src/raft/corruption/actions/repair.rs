@@ -1,4 +1,4 @@
-//! Replaces a corrupt state machine with the data of a sound member, after Alagappan et al.,
+//! Replaces a corrupt state machine with the data of an intact member, after Alagappan et al.,
 //! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). The log and the vote are not
 //! touched, so the node keeps all that it has promised, and counts for the majority throughout.
 //!
@@ -9,10 +9,10 @@
 //! 4. While no entry is applied: check the copy, and rename it over the corrupt file.
 //! 5. Apply the entries since from the log, and make them durable.
 //!
-//! A file that a scrub has found sound needs only step 5. A crash is safe at any point: the log reaches
+//! A file that a scrub has found intact needs only step 5. A crash is safe at any point: the log reaches
 //! back to either file, and the next start scrubs.
 //!
-//! Each copy loads a sound member. So one that has arrived is kept while the obstacle is on this node,
+//! Each copy loads an intact member. So one that has arrived is kept while the obstacle is on this node,
 //! and no more than [`MAX_COPIES`] are fetched in a day.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use super::accept;
 use super::members::{OtherMember, other_members};
-use super::sound_copy::{self, NoCopy};
+use super::repair_snapshot::{self, NoCopy};
 use crate::format::raft_metadata::LogId;
 use crate::format::wire::api::corruption::Repair;
 use crate::os::blocking_pool::{OPERATORS, blocking};
@@ -197,9 +197,9 @@ impl Repairer {
         let own = self.context.state_machine.applied().last_applied;
         let at_least = own.map_or(0, |last| last.index);
         let peers = &self.context.peers;
-        let copy = sound_copy::ask(peers, member.id, &member.address, at_least).await?;
+        let copy = repair_snapshot::ask(peers, member.id, &member.address, at_least).await?;
         self.needed_bytes = copy.length;
-        sound_copy::receive(copy, path).await?;
+        repair_snapshot::receive(copy, path).await?;
         self.needed_bytes = 0;
         self.fetched_at.push_back(Instant::now());
         let copy = path.to_owned();

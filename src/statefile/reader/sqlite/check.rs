@@ -35,7 +35,7 @@ use crate::statefile::reader::StopScan;
 const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
-/// The sum of the pairs of a sound file, or the first defect.
+/// The sum of the pairs of an intact file, or the first defect.
 pub(crate) type SumOrDefect = Result<RowSum, String>;
 
 impl SqliteReader {

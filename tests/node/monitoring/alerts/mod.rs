@@ -1,5 +1,5 @@
 //! The shipped alerts on the series of real nodes: each fires for its fault, no other fires with
-//! it, and none fires on a sound cluster.
+//! it, and none fires on a healthy cluster.
 
 mod backup_service;
 #[cfg(debug_assertions)] // release builds cannot be held
@@ -90,7 +90,7 @@ fn under_load(addresses: &[SocketAddr], change: impl FnOnce()) {
 
 /// Regression: `AspenRefusals` fired for `aspenctl`, and `AspenLeaderChanges` for the restarts.
 #[test(slow)]
-fn none_fires_on_a_sound_cluster_under_load_and_two_rolling_restarts() {
+fn none_fires_on_a_healthy_cluster_under_load_and_two_rolling_restarts() {
     if !has(&["promtool"]) {
         return;
     }

@@ -102,7 +102,7 @@ pub(crate) async fn answer(
         true => Status::data_loss("it is corrupt, too"),
         false => internal_error(error),
     };
-    corruption.require_sound().map_err(refused)?;
+    corruption.ensure_intact().map_err(refused)?;
     if machine
         .applied()
         .last_applied
