@@ -202,7 +202,7 @@ fn check(db: &Connection, pragma: &str) -> Result<()> {
     let verdict: String = db.query_row(pragma, [], |row| row.get(0))?;
     match verdict.as_str() {
         "ok" => Ok(()),
-        complaint => Err(complaint.to_owned().into()),
+        message => Err(message.to_owned().into()),
     }
 }
 

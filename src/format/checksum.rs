@@ -14,7 +14,7 @@ use super::raft_metadata::{CLUSTER, FEATURE_LEVEL, LAST_MEMBERSHIP, LogId};
 
 /// The name of the record in the metadata.
 pub(crate) const CHECKSUM: &str = "aspen_checksum";
-/// The only complaint that an operator's edit can cause. Other releases match these words.
+/// The only mismatch that an operator's edit can cause. Other releases match these words.
 pub(crate) const WRONG_ROWS: &str = "its rows do not match their checksum";
 
 /// The hashes of some rows, added modulo 2^128.
@@ -138,7 +138,7 @@ impl Checksum {
     }
 
     /// What is wrong with a file whose rows add up to `found`, if anything is known to be.
-    pub(crate) fn complaint(&self, found: RowSum) -> Option<&'static str> {
+    pub(crate) fn mismatch(&self, found: RowSum) -> Option<&'static str> {
         match self.coverage {
             Coverage::Whole if self.sum != found => Some(WRONG_ROWS),
             Coverage::Broken => Some("its checksum or its last applied entry has changed"),

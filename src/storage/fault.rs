@@ -44,7 +44,7 @@ impl StorageError {
     }
 
     /// `None` for what is no fault of the file or its disk, such as a lock or a stop. The source of a
-    /// live migration has its own cure, and is left out, too.
+    /// live migration has its own remedy, and is left out, too.
     pub(crate) fn fault(&self) -> Option<Fault> {
         if self.io().is_some_and(durable::is_full) {
             return Some(Fault::Full);

@@ -223,7 +223,7 @@ fn describe(unit: &UnitFacts, asked: &PackagedService, machine: &MachineFacts) -
         // A unit of the operator's may not take the node's status line.
         None if has_refused_data(unit) && !unit.reports_readiness => unit.last_words(),
         // The node was killed, or never ran. What it has said last is no reason.
-        None => unit.complaints().unwrap_or_default(),
+        None => unit.failure_messages().unwrap_or_default(),
     };
     let mut missing = Vec::new();
     let mut hidden = None;

@@ -194,8 +194,8 @@ pub fn is_full(error: &rusqlite::Error) -> bool {
     })
 }
 
-/// The node's statements never change, so with one of these complaints the file's schema has.
-const COMPLAINTS_ABOUT_SCHEMA: [&str; 6] = [
+/// The node's statements never change, so with one of these errors the file's schema has.
+const SCHEMA_ERRORS: [&str; 6] = [
     "no such table",
     "no such column",
     "no such index",
@@ -223,7 +223,7 @@ pub(crate) fn shows_corruption(error: &rusqlite::Error) -> bool {
     );
     let has_wrong_checksum = error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_DATA);
     let cause = error.to_string();
-    let has_wrong_schema = COMPLAINTS_ABOUT_SCHEMA.iter().any(|it| cause.contains(it));
+    let has_wrong_schema = SCHEMA_ERRORS.iter().any(|it| cause.contains(it));
     has_wrong_value || has_wrong_page || has_wrong_checksum || has_wrong_schema
 }
 

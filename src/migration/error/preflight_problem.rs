@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_moved_is_reported_with_its_remedy() {
-        for (why, cure) in [
+        for (why, remedy) in [
             (Obstacle::Mount, "mount the whole data directory"),
             (Obstacle::Immutable, "chattr -i"),
             (Obstacle::AppendOnly, "chattr -a"),
@@ -210,7 +210,7 @@ mod tests {
         ] {
             let path = "/data/file".into();
             let message = Problem::Immovable { path, why }.to_string();
-            assert!(message.contains(cure), "{message}");
+            assert!(message.contains(remedy), "{message}");
         }
     }
 }

@@ -35,8 +35,8 @@ fn require_write_version(state: &Source) -> Result<(), SourceError> {
     match header[WRITE_VERSION_AT] {
         ROLLBACK_MODE | WAL_MODE => Ok(()),
         other => {
-            let complaint = format!("its header has the unknown write version {other}");
-            Err(SourceError::wrong_rows(state.path(), complaint))
+            let defect = format!("its header has the unknown write version {other}");
+            Err(SourceError::wrong_rows(state.path(), defect))
         }
     }
 }
@@ -65,8 +65,8 @@ fn require_all_voters(state: &Source, metadata: &Metadata) -> Result<(), SourceE
     let mut voters = members.configs.iter().flatten();
     match voters.find(|id| !members.nodes.contains_key(id)) {
         Some(id) => {
-            let complaint = format!("its list of members lacks the voter {id}");
-            Err(SourceError::wrong_rows(state.path(), complaint))
+            let defect = format!("its list of members lacks the voter {id}");
+            Err(SourceError::wrong_rows(state.path(), defect))
         }
         None => Ok(()),
     }
@@ -115,8 +115,8 @@ pub(super) fn require_rows_changed_since(
     if metadata.records.get(CHECKSUM) != Some(&found.encode()) {
         return Ok(());
     }
-    let complaint = format!("its last applied entry has changed from {position}");
-    Err(SourceError::wrong_rows(state.path(), complaint))
+    let defect = format!("its last applied entry has changed from {position}");
+    Err(SourceError::wrong_rows(state.path(), defect))
 }
 
 /// Reads all rows, and compares them with their checksum.

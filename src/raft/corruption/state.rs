@@ -39,7 +39,7 @@ pub(crate) struct CorruptionState {
     is_alone: AtomicBool,
     history: Mutex<DamageHistory>,
     /// What has made the file intact, while it still lacks the entries that were skipped.
-    cure: Mutex<Option<String>>,
+    repaired_by: Mutex<Option<String>>,
 }
 
 /// What the start has found.
@@ -127,7 +127,7 @@ impl CorruptionState {
     }
 
     pub(crate) fn found(&self, cause: String) {
-        *self.cure.lock() = None;
+        *self.repaired_by.lock() = None;
         self.now.send_if_modified(|now| {
             if now.is_some() {
                 return false;
@@ -231,15 +231,15 @@ impl CorruptionState {
         });
     }
 
-    /// The file is intact. That ends the corruption, unless it is behind: see [`Self::cure`]. `how`
+    /// The file is intact. That ends the corruption, unless it is behind: see [`Self::repaired_by`]. `how`
     /// completes "because".
     pub(crate) fn clear(&self, how: &str) {
         self.now.send_if_modified(|now| {
             let Some(corruption) = now.take_if(|it| !it.blocks_writes) else {
-                *self.cure.lock() = now.as_ref().map(|_| how.to_owned());
+                *self.repaired_by.lock() = now.as_ref().map(|_| how.to_owned());
                 return false;
             };
-            *self.cure.lock() = None;
+            *self.repaired_by.lock() = None;
             self.record(CORRUPTION, b"");
             self.record(STOPPED_AT, b"");
             self.change_history(|history| history::add_repair(history, corruption.cause, how));
@@ -253,8 +253,8 @@ impl CorruptionState {
     }
 
     /// What has made the file intact, if it only has to catch up now.
-    pub(crate) fn cure(&self) -> Option<String> {
-        self.cure.lock().clone()
+    pub(crate) fn repaired_by(&self) -> Option<String> {
+        self.repaired_by.lock().clone()
     }
 
     fn change_history(&self, change: impl FnOnce(&mut DamageHistory)) {

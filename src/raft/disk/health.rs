@@ -26,7 +26,7 @@ const RESERVE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct DiskHealth {
     /// Less than the reserve is free.
     pub(super) low: Option<String>,
-    /// An operation waits for space; this names what ran out, and the cure.
+    /// An operation waits for space; this names what ran out, and the remedy.
     pub(crate) exhausted: Option<String>,
     /// The lock that keeps entries from being applied.
     pub(crate) lock: Option<Lock>,

@@ -238,11 +238,11 @@ const SUPPORTED: &str = "file of a supported version";
 const REDB_FILE: &str = "redb file";
 
 impl SourceError {
-    /// Corruption of a state machine of either engine, which `complaint` describes.
-    pub(crate) fn wrong_rows(path: &Path, complaint: impl ToString) -> Self {
+    /// Corruption of a state machine of either engine, which `defect` describes.
+    pub(crate) fn wrong_rows(path: &Path, defect: impl ToString) -> Self {
         Self::SqliteDamaged {
             path: path.to_owned(),
-            complaint: complaint.to_string(),
+            complaint: defect.to_string(),
         }
     }
 

@@ -136,8 +136,8 @@ impl Metadata {
 
     /// Fails if the file at `path` has a checksum, and its `rows` do not match it.
     pub(crate) fn require_checksum(&self, path: &Path, rows: RowSum) -> Result<(), SourceError> {
-        let complaint = self.checksum().complaint(self.sum_with(rows));
-        complaint.map_or(Ok(()), |it| Err(SourceError::wrong_rows(path, it)))
+        let defect = self.checksum().mismatch(self.sum_with(rows));
+        defect.map_or(Ok(()), |it| Err(SourceError::wrong_rows(path, it)))
     }
 
     /// The id of the data's cluster: the state machine's own, else the one in a backup's summary.

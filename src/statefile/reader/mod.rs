@@ -307,7 +307,7 @@ impl Source {
         let stopped = || stop.load(Ordering::Relaxed);
         match reader.check_integrity(&stopped)? {
             _ if stopped() => {}
-            Err(complaint) => return Err(SourceError::wrong_rows(&self.path, complaint)),
+            Err(defect) => return Err(SourceError::wrong_rows(&self.path, defect)),
             Ok(pairs) => drop(self.require_checksum(pairs)?),
         }
         self.sort();

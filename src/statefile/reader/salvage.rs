@@ -192,7 +192,7 @@ fn is_unreadable(error: &SourceError) -> bool {
 /// `rows` is the sum of the pairs and of the idempotent writes.
 fn compare_with_checksum(metadata: &Metadata, rows: RowSum) -> Option<bool> {
     let checksum = metadata.checksum();
-    let is_right = checksum.complaint(metadata.sum_with(rows)).is_none();
+    let is_right = checksum.mismatch(metadata.sum_with(rows)).is_none();
     (checksum.coverage != Coverage::Changes).then_some(is_right)
 }
 

@@ -112,10 +112,10 @@ impl TargetError {
         }
     }
 
-    pub(super) fn corrupt(path: &Path, complaint: impl Into<String>) -> Self {
+    pub(super) fn corrupt(path: &Path, defect: impl Into<String>) -> Self {
         Self::Damaged {
             path: path.to_owned(),
-            complaint: complaint.into(),
+            complaint: defect.into(),
         }
     }
 

@@ -98,7 +98,7 @@ pub(crate) fn verify(
     expected: &LogContents,
     on_progress: &dyn Fn(u64) -> Result<(), TargetError>,
 ) -> Result<(), TargetError> {
-    let corrupt = |complaint| Err(TargetError::corrupt(path, complaint));
+    let corrupt = |defect| Err(TargetError::corrupt(path, defect));
     let database = open_checked(path, file)?;
     let read = with_context("open", path, || Ok(database.begin_read()?))?;
     let entries = with_context("open", path, || Ok(read.open_table(RAFT_LOG)?))?;

@@ -176,8 +176,8 @@ fn verify_idempotency(
     })?;
     expected.compare_idempotency(found)?;
     if !tables_agree {
-        let complaint = "idempotent writes and their index disagree";
-        return Err(TargetError::corrupt(path, complaint));
+        let defect = "idempotent writes and their index disagree";
+        return Err(TargetError::corrupt(path, defect));
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ pub enum LogError {
     #[error(
         "cannot {operation} the Raft log {} before the node stops; {} and start it again",
         path.display(),
-        cure_of(source)
+        remedy_for(source)
     )]
     Full {
         /// The operation that failed.
@@ -172,7 +172,7 @@ fn is_full_redb(error: &redb::Error) -> bool {
     check_and_open::io_error(error).is_some_and(durable::is_full)
 }
 
-fn cure_of(error: &redb::Error) -> &'static str {
+fn remedy_for(error: &redb::Error) -> &'static str {
     let otherwise = Exhausted::Disk.cure();
     check_and_open::io_error(error)
         .map_or(otherwise, |error| system_resources::cure(error, otherwise))

@@ -66,7 +66,7 @@ impl SharedDatabase {
             Ok(applied) => Ok(applied),
             Err(_) if self.stop.load(Ordering::Relaxed) => Err(StorageError::Closed),
             Err(error) => Err(match error.corruption() {
-                Some(complaint) => SourceError::wrong_rows(&self.path, complaint).into(),
+                Some(defect) => SourceError::wrong_rows(&self.path, defect).into(),
                 None => error,
             }),
         }

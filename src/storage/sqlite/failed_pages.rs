@@ -71,15 +71,15 @@ impl RowCheck {
         self.passes.load(Ordering::SeqCst)
     }
 
-    fn complaint(&self) -> Option<String> {
-        let (Corruption::InFailedPages(complaint) | Corruption::Anywhere(complaint)) =
+    fn defect(&self) -> Option<String> {
+        let (Corruption::InFailedPages(defect) | Corruption::Anywhere(defect)) =
             self.found.lock().clone()?;
-        Some(complaint)
+        Some(defect)
     }
 
-    pub(super) fn blame_failed_pages(&self, complaint: String) {
+    pub(super) fn blame_failed_pages(&self, defect: String) {
         let mut found = self.found.lock();
-        found.get_or_insert(Corruption::InFailedPages(complaint));
+        found.get_or_insert(Corruption::InFailedPages(defect));
     }
 }
 
@@ -92,14 +92,14 @@ impl SharedDatabase {
         self.row_check.passes.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Rules out all pages, unless `complaint` is outdated because there are more than `passes` by now.
+    /// Rules out all pages, unless `defect` is outdated because there are more than `passes` by now.
     /// Returns the error to report.
-    pub(super) fn distrust_rows(&self, complaint: &str, passes: u64) -> StorageError {
+    pub(super) fn distrust_rows(&self, defect: &str, passes: u64) -> StorageError {
         let mut found = self.row_check.found.lock();
         if self.row_check.passes() != passes {
-            return self.corrupt(complaint);
+            return self.corrupt(defect);
         }
-        let cause = format!("{complaint}; any key may be wrong, so none is read from this file");
+        let cause = format!("{defect}; any key may be wrong, so none is read from this file");
         *found = Some(Corruption::Anywhere(cause.clone()));
         self.applied_file.set_needs_check(true);
         drop(found);
@@ -120,9 +120,9 @@ impl SharedDatabase {
             self.path.display()
         );
         if let Err(error) = self.with_plain_view(|view| view.check_rows_and_renew()) {
-            let complaint = error.corruption().ok_or(error)?;
-            let complaint = format!("{complaint}, as after a lost write or a lost write-ahead log");
-            self.distrust_rows(&complaint, self.row_check.passes());
+            let defect = error.corruption().ok_or(error)?;
+            let defect = format!("{defect}, as after a lost write or a lost write-ahead log");
+            self.distrust_rows(&defect, self.row_check.passes());
         }
         Ok(())
     }
@@ -154,11 +154,11 @@ impl SharedDatabase {
             };
             let Some(page) = checked_pages::take_failed_page() else {
                 return Err(match error.fault() {
-                    Some(Fault::Corruption(complaint)) => self.distrust_rows(&complaint, passes),
+                    Some(Fault::Corruption(defect)) => self.distrust_rows(&defect, passes),
                     _ => error,
                 });
             };
-            let complaint = match self.row_check.complaint() {
+            let defect = match self.row_check.defect() {
                 None if WAITING.get() != Waiting::Allowed => {
                     WAITING.set(Waiting::Needed);
                     return Err(error);
@@ -167,8 +167,8 @@ impl SharedDatabase {
                 None => Some("a new one does not last".to_owned()),
                 known => known,
             };
-            if let Some(complaint) = complaint {
-                let cause = format!("page {page} has a wrong checksum, and {complaint}");
+            if let Some(defect) = defect {
+                let cause = format!("page {page} has a wrong checksum, and {defect}");
                 return Err(self.corrupt(&cause));
             }
             renewals += 1;
@@ -180,17 +180,17 @@ impl SharedDatabase {
     fn check_rows_since(&self, passes: u64) -> Result<Option<String>, StorageError> {
         let check = &self.row_check;
         let _turn = check.turn.lock();
-        let known = check.complaint();
+        let known = check.defect();
         if known.is_some() || check.passes() != passes {
             return Ok(known);
         }
         let Err(error) = self.with_view(|view| view.check_rows_and_renew()) else {
             return Ok(None);
         };
-        let Some(Fault::Corruption(complaint)) = error.fault() else {
+        let Some(Fault::Corruption(defect)) = error.fault() else {
             return Err(error);
         };
-        check.blame_failed_pages(complaint.clone());
-        Ok(Some(complaint))
+        check.blame_failed_pages(defect.clone());
+        Ok(Some(defect))
     }
 }

@@ -117,7 +117,7 @@ impl SharedDatabase {
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = match self.read(migration_records) {
-            // The snapshot may be the cure for this corruption, which need not be in these records.
+            // The snapshot may be the remedy for this corruption, which need not be in these records.
             Err(error) if error.corruption().is_some() => {
                 self.pool.read(migration_records).unwrap_or_default()
             }
@@ -167,7 +167,7 @@ impl SharedDatabase {
         match blocked.map_err(|source| self.checkpoint_failed(source)) {
             Ok(false) => {}
             Ok(true) => return Err(self.pinned_error()),
-            // A file that has lost its end takes no checkpoint, and the new one is its cure.
+            // A file that has lost its end takes no checkpoint, and the new one is its remedy.
             Err(error) if error.corruption().is_some() => {}
             Err(error) => return Err(error),
         }

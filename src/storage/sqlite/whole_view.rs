@@ -38,11 +38,11 @@ impl SharedDatabase {
             work(view).map_err(|error| match error.fault() {
                 // An interrupted read proves nothing.
                 _ if self.stop.load(Ordering::Relaxed) => StorageError::Closed,
-                Some(Fault::Corruption(complaint)) if view.has_met_failed_page() => {
-                    self.row_check.blame_failed_pages(complaint);
+                Some(Fault::Corruption(defect)) if view.has_met_failed_page() => {
+                    self.row_check.blame_failed_pages(defect);
                     error
                 }
-                Some(Fault::Corruption(complaint)) => self.distrust_rows(&complaint, passes),
+                Some(Fault::Corruption(defect)) => self.distrust_rows(&defect, passes),
                 _ => error,
             })
         })
@@ -89,7 +89,7 @@ impl SharedDatabase {
         let connection = sqlite::open(&self.path, Access::Read)?;
         match schema::corrupt_object(&connection) {
             Ok(None) => Ok(connection),
-            Ok(Some(complaint)) => Err(SourceError::wrong_rows(&self.path, complaint).into()),
+            Ok(Some(defect)) => Err(SourceError::wrong_rows(&self.path, defect).into()),
             Err(source) => Err(self.failed("read", source)),
         }
     }
@@ -127,7 +127,7 @@ impl WholeView for SqliteView<'_> {
     fn check_structure(&self, step: &dyn Fn() -> bool) -> Result<(), StorageError> {
         match self.reader.check_in_use(step).map_err(SourceError::from)? {
             Ok(_) => Ok(()),
-            Err(complaint) => Err(SourceError::wrong_rows(&self.database.path, complaint).into()),
+            Err(defect) => Err(SourceError::wrong_rows(&self.database.path, defect).into()),
         }
     }
 
@@ -178,7 +178,7 @@ impl SqliteView<'_> {
             .reader
             .check_in_use(&|| false)
             .map_err(SourceError::from)?;
-        let mut rows = checked.map_err(|complaint| SourceError::wrong_rows(path, complaint))?;
+        let mut rows = checked.map_err(|defect| SourceError::wrong_rows(path, defect))?;
         let scanned = self.reader.scan_idempotency(&mut |index, key, record| {
             rows += RowSum::idempotent(index, key, record);
             Ok(())

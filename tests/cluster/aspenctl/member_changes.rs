@@ -133,8 +133,8 @@ fn a_leader_on_a_loopback_address_refuses_a_member_on_another_machine() {
     let _first = machines.start(1, 1);
     let refused = machines.ctl(1, &["members", "add", "2", "10.0.0.2:7000", "--learner"]);
     printed(&refused, 65);
-    let cure = "aspenctl members add 1 HOST:PORT";
-    assert!(text(&refused).contains(cure), "{refused:?}");
+    let remedy = "aspenctl members add 1 HOST:PORT";
+    assert!(text(&refused).contains(remedy), "{refused:?}");
     assert!(!printed(&machines.ctl(1, &["members"]), 0).contains("learner"));
 }
 

@@ -229,13 +229,13 @@ pub fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
 }
 
 /// Returns what `poll` finds, as soon as it finds something.
-pub fn wait_for<T>(complaint: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(message: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
         if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < TIMEOUT, "{complaint}");
+        assert!(since.elapsed() < TIMEOUT, "{message}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -40,11 +40,8 @@ pub fn query(database: &Path, sql: &str) -> Vec<Vec<String>> {
     shell.env("HOME", "/nonexistent").arg(database).arg(sql);
     match shell.output() {
         Ok(output) => {
-            let complaint = String::from_utf8_lossy(&output.stderr);
-            assert!(
-                output.status.success() && complaint.is_empty(),
-                "{complaint}"
-            );
+            let message = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() && message.is_empty(), "{message}");
             let text = String::from_utf8(output.stdout).unwrap();
             let columns = |line: &str| line.split('|').map(str::to_owned).collect();
             text.lines().map(columns).collect()

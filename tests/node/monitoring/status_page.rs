@@ -417,9 +417,9 @@ fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
     let other = common::node::reserved_address();
     let called = format!("fetch('http://{other}/').then(() => 'called', () => 'refused')");
     assert_eq!(browser.value(&called), "refused");
-    let complaints = browser.take_errors().join("\n");
+    let failure_messages = browser.take_errors().join("\n");
     for directive in ["script-src", "connect-src"] {
-        assert!(complaints.contains(directive), "{complaints}");
+        assert!(failure_messages.contains(directive), "{failure_messages}");
     }
     assert_eq!(browser.value("typeof window.ran"), "undefined");
     node.stop().with(0);

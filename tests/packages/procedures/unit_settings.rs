@@ -125,7 +125,7 @@ fn a_rollback_to_a_unit_that_could_not_start_is_refused() {
             let unmask = format!(
                 "systemctl unmask {unit}; mv /root/unit {file} || :; systemctl daemon-reload"
             );
-            for (harm, cure, part) in [
+            for (harm, remedy, part) in [
                 (mask.as_str(), unmask.as_str(), "is masked"),
                 (
                     "rm /etc/kv.env",
@@ -139,7 +139,7 @@ fn a_rollback_to_a_unit_that_could_not_start_is_refused() {
                     refused_beforehand(host, "rollback", 78).contains(part),
                     "{harm}"
                 );
-                host.ok(cure);
+                host.ok(remedy);
             }
             node.ctl("rollback");
             node.assert_rolled_back();

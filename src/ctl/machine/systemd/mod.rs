@@ -165,7 +165,7 @@ impl UnitFacts {
     }
 
     /// What systemd has logged about the failure of its latest start.
-    pub(super) fn complaints(&self) -> Option<String> {
+    pub(super) fn failure_messages(&self) -> Option<String> {
         journal(&[&format!("INVOCATION_ID={}", self.invocation)], "notice")
     }
 
@@ -176,7 +176,7 @@ impl UnitFacts {
         };
         let by_systemd = format!("INVOCATION_ID={}", self.invocation);
         let since = format!("--since=@{}.{:06}", file.mtime(), file.mtime_nsec() / 1000);
-        self.complaints().is_some() && journal(&[&by_systemd, &since], "notice").is_none()
+        self.failure_messages().is_some() && journal(&[&by_systemd, &since], "notice").is_none()
     }
 
     /// The last lines that its latest start has logged, or else what systemd has logged about it.

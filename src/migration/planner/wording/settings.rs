@@ -64,14 +64,14 @@ pub(crate) fn other_node(configured: u64, recorded: u64, cluster_id: &str, log: 
 
 pub(super) fn other_legacy_id(dir: &DataDir, configured: u64, origin: &str, own: u64) -> String {
     // The setting may have its legacy name, and a second one would contradict it.
-    let cure = if origin == "default" {
+    let remedy = if origin == "default" {
         format!("set node.id = {own}")
     } else {
         format!("replace that setting with node.id = {own}")
     };
     format!(
         "node.id is {configured} by {origin}, but {} says that this is the data of node {own}; \
-         {cure}, or set node.data_dir to the directory of node {configured}",
+         {remedy}, or set node.data_dir to the directory of node {configured}",
         dir.legacy_metadata().display()
     )
 }

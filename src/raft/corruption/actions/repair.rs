@@ -108,7 +108,7 @@ impl Repairer {
             }
             may_have_accepted_rows = true;
             let began = Instant::now();
-            if corruption.cure().is_some() {
+            if corruption.repaired_by().is_some() {
                 self.finish().await;
             } else if let Some(others) = others {
                 self.attempt(&others).await;
@@ -263,7 +263,7 @@ impl Repairer {
 fn catch_up(context: &Context, offered: Option<LogId>) -> io::Result<()> {
     let machine = &context.state_machine;
     let condition = &context.condition;
-    let Some(cure) = condition.corruption.cure() else {
+    let Some(repaired_by) = condition.corruption.repaired_by() else {
         return Ok(());
     };
     let mut follower = Follower {
@@ -287,6 +287,6 @@ fn catch_up(context: &Context, offered: Option<LogId>) -> io::Result<()> {
         .history
         .restart(offered.map_or(0, |last| last.index));
     condition.corruption.set_behind(false);
-    condition.corruption.clear(&cure);
+    condition.corruption.clear(&repaired_by);
     Ok(())
 }

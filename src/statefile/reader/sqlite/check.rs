@@ -48,10 +48,8 @@ impl SqliteReader {
         if !memory::can_hold(self.bytes()?) {
             return self.check_sequentially(stopped);
         }
-        if let Some(complaint) =
-            self.context(first_defect(&self.connection, "integrity_check(1)"))?
-        {
-            return Ok(Err(complaint));
+        if let Some(defect) = self.context(first_defect(&self.connection, "integrity_check(1)"))? {
+            return Ok(Err(defect));
         }
         let mut pairs = RowSum::default();
         self.scan_table(&mut |_, key, value| {
@@ -68,7 +66,7 @@ impl SqliteReader {
         stopped: &dyn Fn() -> bool,
     ) -> Result<SumOrDefect, SqliteError> {
         match self.check_structure(ScanRole::default())? {
-            Some(complaint) => Ok(Err(complaint)),
+            Some(defect) => Ok(Err(defect)),
             None => Ok(self.index_matches_table(ScanRole::default(), stopped)?.0),
         }
     }
@@ -79,21 +77,21 @@ impl SqliteReader {
         stopped: &(dyn Fn() -> bool + Sync),
     ) -> Result<SumOrDefect, SqliteError> {
         let (leader, follower) = ScanRole::pair();
-        let (complaint, compared) = std::thread::scope(|scope| {
+        let (defect, compared) = std::thread::scope(|scope| {
             // Without the thread, `leader` is dropped, and nothing waits for it.
             let beside = Self::open(&self.path).ok().and_then(move |second| {
                 let compare = move || second.index_matches_table(leader, stopped);
                 threads::start_in(scope, "index", compare).ok()
             });
-            let complaint = self.check_structure(follower);
+            let defect = self.check_structure(follower);
             let compared = match beside {
                 Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
                 None => self.index_matches_table(ScanRole::default(), stopped),
             };
-            (complaint, compared)
+            (defect, compared)
         });
-        if let Some(complaint) = complaint? {
-            return Ok(Err(complaint));
+        if let Some(defect) = defect? {
+            return Ok(Err(defect));
         }
         let (result, rows) = compared?;
         self.rows.set(Some(rows));

@@ -275,8 +275,8 @@ fn digest_of(
     while let Some(row) = rows.next().map_err(failed)? {
         done += 1;
         if row.get_ref(0).map_err(failed)? != ValueRef::Integer(done) {
-            let complaint = format!("position {done} of the {name} does not have row id {done}");
-            return Err(TargetError::corrupt(path, complaint));
+            let defect = format!("position {done} of the {name} does not have row id {done}");
+            return Err(TargetError::corrupt(path, defect));
         }
         batch.push(text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
         digester.drain_if_full(&mut batch);
