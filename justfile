@@ -58,7 +58,7 @@ soak minutes="10":
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration migration::recorded::dry_run
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --lib -- storage::tests::faults storage::tests::salvage
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration corruption::seeded
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration corruption::wrong_answers
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration corruption::wrong_responses
     ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration lost_wal::no_batch
     ASPEN_TEST_EXHAUSTIVE=1 cargo test --profile soak --test integration node::api::event_source
     packaging/build --profile dev && ASPEN_TEST_EXHAUSTIVE=1 cargo test --test integration packages::procedures::interruptions

@@ -64,7 +64,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let node = std::thread::spawn(move || run(&arguments));
     while !node.is_finished()
         && !request(address, "GET", "/readyz", "")
-            .is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
+            .is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -75,14 +75,14 @@ fn main() -> Result<(), Box<dyn Error>> {
             ("POST", "/write", WRITE),
             ("GET", "/api/kv/greeting", ""),
         ] {
-            show_answer(address, method, path, body)?;
+            show_response(address, method, path, body)?;
         }
         if live {
             while request(address, "GET", "/health", "")?.contains(r#""error":null"#) {
                 std::thread::sleep(Duration::from_millis(10));
             }
-            show_answer(address, "GET", "/health", "")?;
-            show_answer(address, "GET", "/api/kv/greeting", "")?;
+            show_response(address, "GET", "/health", "")?;
+            show_response(address, "GET", "/api/kv/greeting", "")?;
         }
         show("The node is asked to stop", "");
         kill(nix::unistd::getpid(), Signal::SIGTERM)?;
@@ -131,17 +131,17 @@ fn request(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
-fn show_answer(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io::Result<()> {
-    let answer = request(address, method, path, body)?;
-    let answer = answer.split("\r\n\r\n").nth(1).unwrap_or_default();
+fn show_response(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io::Result<()> {
+    let response = request(address, method, path, body)?;
+    let response = response.split("\r\n\r\n").nth(1).unwrap_or_default();
     show(
         format!("{method} http://{address}{path} {body}").trim_end(),
-        answer,
+        response,
     );
     Ok(())
 }

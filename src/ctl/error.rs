@@ -25,8 +25,8 @@ const UNAVAILABLE: u8 = 69;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CtlError {
     /// No node could be asked.
-    #[error("{}", no_answer(.0))]
-    NoAnswer(Vec<Unanswered>),
+    #[error("{}", no_response(.0))]
+    NoResponse(Vec<EndpointFailure>),
     /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
     Precondition(String),
@@ -57,20 +57,20 @@ pub(super) enum CtlError {
     Refused {
         /// The node.
         endpoint: String,
-        /// The status of the answer.
+        /// The status of the response.
         status: u16,
-        /// The error code in the answer, for programs.
+        /// The error code in the response, for programs.
         code: String,
-        /// The message in the answer, for people.
+        /// The message in the response, for people.
         message: String,
         /// What the code alone does not tell.
         kind: RefusalKind,
     },
-    /// An answer that no node of this release gives.
+    /// A response that no node of this release gives.
     #[error(
         "{endpoint} gave an answer that is not understood; is it an Aspen node of this release?"
     )]
-    InvalidAnswer {
+    InvalidResponse {
         /// The node.
         endpoint: String,
         /// The reason.
@@ -164,13 +164,13 @@ pub(super) enum CtlError {
 
 /// Why one node has not answered.
 #[derive(Debug)]
-pub(super) struct Unanswered {
+pub(super) struct EndpointFailure {
     pub(super) text: String,
     /// Whether the node has answered its liveness probe meanwhile.
     pub(super) is_busy: bool,
 }
 
-impl<T: Into<String>> From<T> for Unanswered {
+impl<T: Into<String>> From<T> for EndpointFailure {
     fn from(text: T) -> Self {
         Self {
             text: text.into(),
@@ -198,11 +198,11 @@ fn hint(status: u16, code: &str, kind: RefusalKind) -> &'static str {
     }
 }
 
-fn joined(reasons: &[Unanswered]) -> String {
+fn joined(reasons: &[EndpointFailure]) -> String {
     Vec::from_iter(reasons.iter().map(|reason| reason.text.as_str())).join("; ")
 }
 
-fn no_answer(reasons: &[Unanswered]) -> String {
+fn no_response(reasons: &[EndpointFailure]) -> String {
     let text = joined(reasons);
     if reasons.iter().any(|reason| reason.is_busy) {
         format!(
@@ -228,18 +228,18 @@ impl CtlError {
     }
 
     /// The error to show if all nodes have failed. An error status says most about the cluster, so
-    /// it is preferred to any other error, whichever node was asked first. A missing answer says
+    /// it is preferred to any other error, whichever node was asked first. A missing response says
     /// least.
     pub(super) fn most_informative(mut failures: Vec<Self>) -> Self {
         failures.sort_by_key(|failure| !matches!(failure, Self::Refused { .. }));
         let mut silent = Vec::new();
         for failure in failures {
             match failure {
-                Self::NoAnswer(why) => silent.extend(why),
+                Self::NoResponse(why) => silent.extend(why),
                 error => return error,
             }
         }
-        Self::NoAnswer(silent)
+        Self::NoResponse(silent)
     }
 
     /// Whether a node has answered with this error code.
@@ -270,7 +270,7 @@ impl CtlError {
     /// The message for one node that failed while others answer. It omits "no node answers".
     pub(super) fn node_message(&self) -> String {
         match self {
-            Self::NoAnswer(reasons) => joined(reasons),
+            Self::NoResponse(reasons) => joined(reasons),
             error => error.to_string(),
         }
     }
@@ -278,7 +278,7 @@ impl CtlError {
     /// The exit code of the process for this error.
     pub(super) fn exit(&self) -> u8 {
         match self {
-            Self::NoAnswer(_)
+            Self::NoResponse(_)
             | Self::Precondition(_)
             | Self::Clusters(_)
             | Self::Protocol { .. } => {
@@ -296,7 +296,7 @@ impl CtlError {
                 _ => Exit::Software,
             },
             Self::Usage(_) => Exit::Usage,
-            Self::InvalidAnswer { .. } | Self::Data(_) => Exit::Data,
+            Self::InvalidResponse { .. } | Self::Data(_) => Exit::Data,
             Self::Transient(_) => Exit::TemporaryFailure,
             Self::Import { source, .. } => return source.exit(),
             Self::Partial { exit, .. } => return *exit,

@@ -153,10 +153,10 @@ pub(super) fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
     if !io::stdin().is_terminal() || write!(io::stderr(), "Go on? [y/N] ").is_err() {
         return Ok(false);
     }
-    let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
+    let mut response = String::new();
+    let read = io::stdin().lock().read_line(&mut response);
     read.map_err(CtlError::file("read", Path::new("standard input")))?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }
 
 /// Whether the reader of standard output has gone, as `head -1` does. Writes nothing.

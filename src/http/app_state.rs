@@ -15,7 +15,7 @@ use super::messages::error::ApiError;
 use super::messages::limits::Limits;
 use super::request_metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
-use crate::format::wire::api::answers::LiveMigration;
+use crate::format::wire::api::responses::LiveMigration;
 use crate::migration::history::Record;
 use crate::migration::live_state::LiveHandle;
 use crate::raft::{Member, Node, RaftStatus};
@@ -54,7 +54,7 @@ pub enum NodePhase {
 }
 
 impl NodePhase {
-    /// The name of the phase in answers and metrics.
+    /// The name of the phase in responses and metrics.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Starting | Self::Locked(_) => "starting",

@@ -1,5 +1,5 @@
 //! The router before the node serves and while it stops, and its OpenAPI description. `tests/node`
-//! tests the answers of a serving node.
+//! tests the responses of a serving node.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -413,7 +413,7 @@ fn is_understood(path: &str, body: &str) -> bool {
 /// Generated documentation offers these examples as first requests. Regression test: they had
 /// `"expect": "string"`, so each write was refused.
 #[test]
-fn requests_and_answers_about_keys_and_health_have_valid_examples() {
+fn requests_and_responses_about_keys_and_health_have_valid_examples() {
     let description = description();
     let operations = description["paths"].as_object().unwrap().iter();
     let operations = operations.flat_map(|(path, item)| {
@@ -435,10 +435,10 @@ fn requests_and_answers_about_keys_and_health_have_valid_examples() {
         let body = &operation["requestBody"]["content"]["application/json"];
         let taken = body.is_null() || is_understood(path, &body["example"].to_string());
         assert!(taken, "{path}: {body}");
-        let answer = &operation["responses"]["200"]["content"]["application/json"];
-        let schema = answer["schema"]["$ref"].as_str().unwrap();
+        let response = &operation["responses"]["200"]["content"]["application/json"];
+        let schema = response["schema"]["$ref"].as_str().unwrap();
         let schema = &description["components"]["schemas"][schema.rsplit('/').next().unwrap()];
-        let example = answer["example"].as_object().expect(path);
+        let example = response["example"].as_object().expect(path);
         let mut required = schema["required"].as_array().into_iter().flatten();
         assert!(required.all(|name| example.contains_key(name.as_str().unwrap())));
         assert!(

@@ -5,7 +5,7 @@ use std::sync::mpsc::Sender;
 
 use tokio::sync::watch;
 
-use crate::format::wire::api::answers::LiveMigration;
+use crate::format::wire::api::responses::LiveMigration;
 
 pub(crate) enum LiveCommand {
     Retry,

@@ -1,7 +1,7 @@
 //! Closes a connection so that the other end can still read the data that was sent last.
 //!
 //! If a connection is closed while the other end sends, the kernel resets it. The other end may
-//! then give up without reading earlier data: the answers to completed writes. So this end stops
+//! then give up without reading earlier data: the responses to completed writes. So this end stops
 //! sending first. Then it reads and discards incoming data until the other end has closed, too.
 
 use std::future::Future as _;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How long the other end may take to close, or to send the next [`PROGRESS_BYTES`].
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Maximum bytes that are read and discarded. It is large, because many clients send their whole
-/// request before they read the answer.
+/// request before they read the response.
 const MAX_DRAINED_BYTES: usize = 64 << 20;
 /// The timeout restarts each time this many bytes have been read, so a slower sender is cut off.
 const PROGRESS_BYTES: usize = 256 << 10;
@@ -168,9 +168,9 @@ mod tests {
     }
 
     /// A stopping node used to reset the connection of a client that had just sent another write.
-    /// The answers to earlier writes were lost in about one of fifty hand-overs.
+    /// The responses to earlier writes were lost in about one of fifty hand-overs.
     #[tokio::test]
-    async fn a_client_that_still_sends_receives_the_last_answer() {
+    async fn a_client_that_still_sends_receives_the_last_response() {
         for _ in 0..20 {
             let began = std::time::Instant::now();
             match receive_while_sending().await {

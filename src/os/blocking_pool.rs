@@ -17,7 +17,7 @@
 //!   `src/fs`, or accesses a database or the Raft log's file.
 //! - No rule forbids sleeping, waiting for a lock or a channel, or computing on the event loop.
 //!   Locks that async code takes are held for work in memory only. Tests with real nodes poll
-//!   `/livez` all the time, and fail if no answer comes (`tests/common/clients/probe.rs`).
+//!   `/livez` all the time, and fail if no response comes (`tests/common/clients/probe.rs`).
 //!
 //! On tokio's current-thread runtime, which `aspen-node` never uses, the caller does the work
 //! itself. The order of events is then deterministic, which simulated clusters rely on.
@@ -54,7 +54,7 @@ pub(crate) struct Lane {
 /// others wait for a connection.
 pub(crate) static READS: Lane = Lane::new(c"read", 64);
 /// Range scans, one page of results each. The limit is low, because each page may hold a value of
-/// 8 MiB before the memory budget for answers counts it.
+/// 8 MiB before the memory budget for responses counts it.
 pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
 /// Reads that have met a page with a wrong checksum, and wait for a check of all rows. They share that
 /// check, so one thread is enough.

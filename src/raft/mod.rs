@@ -16,7 +16,7 @@
 //!   other nodes has it.
 //! - After a restart, a former leader needs a new election, in a new term.
 //! - The log is purged only up to what the state machine has made durable.
-//! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
+//! - A disk error stops the node, because the node's responses could not be trusted afterwards. A
 //!   full disk is an exception: the node waits for space. So is a corrupt state machine: see
 //!   `corruption`.
 
@@ -65,7 +65,7 @@ pub(crate) use self::requests::KeyAt;
 pub use self::requests::{
     AppliedWrite, BackupFile, Consistency, Leadership, MemberReport, SnapshotDone,
 };
-pub(crate) use self::server::answer_while_migrating::answer_while_migrating;
+pub(crate) use self::server::respond_while_migrating::respond_while_migrating;
 pub(crate) use self::start::force_new_cluster::assign_cluster;
 pub use self::start::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
@@ -73,5 +73,5 @@ pub use self::start::force_new_cluster::{
 pub use self::start_error::StartError;
 pub use self::store::changes::KeyChange;
 pub use self::store::watch_history::{ChangeBatch, KeyFilter};
-pub use crate::format::wire::api::answers::{Member, Members};
+pub use crate::format::wire::api::responses::{Member, Members};
 pub use crate::format::wire::peer::{MemberCondition, MigrationProgress};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    LockReport, MigrationProgress, Node, Options, StartError, Transport, answer_while_migrating,
+    LockReport, MigrationProgress, Node, Options, StartError, Transport, respond_while_migrating,
 };
 use crate::config::settings::Protection;
 use crate::fs::names::DataDir;
@@ -98,5 +98,5 @@ pub async fn announce_migration(
     options: NodeOptions,
     progress: impl Fn() -> Option<MigrationProgress>,
 ) -> Infallible {
-    answer_while_migrating(options.into(), progress).await
+    respond_while_migrating(options.into(), progress).await
 }

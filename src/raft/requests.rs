@@ -15,7 +15,7 @@ pub enum Consistency {
     /// The read sees every write that any node answered before the read began. To ensure this, a
     /// majority confirms that the leader still leads.
     Linearizable,
-    /// Like `Linearizable`, but confirmed by answers that a majority has sent the leader in the
+    /// Like `Linearizable`, but confirmed by responses that a majority has sent the leader in the
     /// last third of an election timeout. The module comment of `client` says how far this relies
     /// on clocks.
     Lease,

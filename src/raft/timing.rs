@@ -38,18 +38,18 @@ impl Percent {
 }
 
 /// How long a voter votes for no other node after it has heard from its leader. Also how long a
-/// leader accepts writes without an answer from a majority.
+/// leader accepts writes without a response from a majority.
 pub(super) const VOTERS_LEASE: Percent = Percent(70);
 
 /// The shortest time that a voter waits after its lease before it starts an election.
 pub(super) const SHORTEST_WAIT: Percent = Percent(40);
 
-/// The maximum age of a majority's answers for a lease read. It is less than half of
+/// The maximum age of a majority's responses for a lease read. It is less than half of
 /// [`VOTERS_LEASE`], as a margin for clocks that run at different rates.
 pub(super) const READERS_LEASE: Percent = Percent(33);
 
 /// The minimum interval between heartbeats. openraft counts a heartbeat as failed if the next one
-/// is due before its answer. So the interval must be longer than a network round trip, which may
+/// is due before its response. So the interval must be longer than a network round trip, which may
 /// take a tenth of the election timeout.
 pub(super) const SHORTEST_HEARTBEAT: Percent = Percent(15);
 

@@ -11,7 +11,7 @@ use super::error::NodeError;
 use super::http_server::HttpServer;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, OpenStorage, record_members, reload};
-use crate::format::wire::api::answers::without_node_id;
+use crate::format::wire::api::responses::without_node_id;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;
 use crate::os::blocking_pool::blocking;

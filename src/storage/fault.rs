@@ -1,4 +1,4 @@
-//! What an error of an engine means for the node. SQLite and redb get the same answers.
+//! What an error of an engine means for the node. SQLite and redb get the same responses.
 
 use nix::libc;
 use rusqlite::ffi;

@@ -238,7 +238,7 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
-    /// answers. Call it before the next `apply`.
+    /// responses. Call it before the next `apply`.
     fn finish_apply(&self) {}
 
     /// Checks that no other program has overwritten the file. The redb and memory engines do not

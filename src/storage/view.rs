@@ -18,9 +18,9 @@ pub enum Query<'a> {
 pub struct QueryResult {
     /// The last entry that the view includes; 0 before the first, which changes no key.
     pub index: u64,
-    /// The answer to [`Query::Keys`].
+    /// The response to [`Query::Keys`].
     pub values: Vec<Option<String>>,
-    /// The answer to [`Query::Page`].
+    /// The response to [`Query::Page`].
     pub page: PairPage,
     /// The ttl of each value or pair.
     pub ttls: Vec<Option<u32>>,

@@ -128,7 +128,7 @@ fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_s
     });
     until(
         || ask(first, "GET", "/api/kv/000000?consistency=stale", None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     cluster.kill(leader);
     let imported = importing.join().unwrap();
@@ -138,7 +138,7 @@ fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_s
     // Each batch was written under one idempotency key, however often it was sent.
     until(
         || ask(cluster.address(ids[1]), "GET", "/admin/digest", None),
-        |answer| answer.json()["idempotency_keys"] == 100,
+        |response| response.json()["idempotency_keys"] == 100,
     );
 }
 
@@ -207,7 +207,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
                 None,
             )
         },
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     let old = cluster.cluster_id(3);
     let data = cluster.data(3);
@@ -349,7 +349,7 @@ fn wait_until_each_may_restart(cluster: &Cluster) {
         let address = cluster.address(id);
         until(
             || ask(address, "GET", "/readyz?restart", None),
-            |answer| answer.status == 200,
+            |response| response.status == 200,
         );
     }
 }
@@ -401,14 +401,14 @@ fn nothing_is_restarted_while_a_node_is_missing() {
     cluster.kill(down);
     let address = cluster.address(leader);
     let named = format!("node {down}");
-    let answer = until(
+    let response = until(
         || ask(address, "GET", "/readyz?restart&verbose", None),
-        |answer| {
-            let why = answer.json()["checks"]["restart"]["message"].clone();
+        |response| {
+            let why = response.json()["checks"]["restart"]["message"].clone();
             why.as_str().unwrap_or_default().contains(&named)
         },
     );
-    assert_eq!(answer.status, 503, "{answer:?}");
+    assert_eq!(response.status, 503, "{response:?}");
     let run = || rolling_command(&cluster, "rolling-restart", &request_file, &[]).output();
     until_printed(|| run().unwrap(), 69, &format!("{named} was last heard of"));
     assert!(!request_file.exists());
@@ -499,8 +499,8 @@ fn a_scrub_on_a_release_without_scrubs_asks_for_an_upgrade() {
     let mut real = common::node::node_on(&dir.join("data")).start();
     let status = common::node::get(real.ready(), "/status").json();
     let node = elections::fake_node(move |target| match target {
-        "/admin/scrub" => elections::http_answer("404 Not Found", &serde_json::json!({})),
-        _ => elections::http_answer("200 OK", &status),
+        "/admin/scrub" => elections::http_response("404 Not Found", &serde_json::json!({})),
+        _ => elections::http_response("200 OK", &status),
     });
     let scrub = common::ctl(&[&node, "scrub"]);
     assert!(

@@ -23,9 +23,12 @@ fn a_member_that_stays_behind_says_so_until_it_has_caught_up() {
     put(cluster.address(cluster.leader()), "key", "value");
     until_behind_is(1);
     for path in ["/health", "/readyz?verbose"] {
-        let answer = get(address, path);
-        let check = &answer.json()["checks"]["replication"];
-        assert_eq!((answer.status, &check["status"]), (503, &"degraded".into()));
+        let response = get(address, path);
+        let check = &response.json()["checks"]["replication"];
+        assert_eq!(
+            (response.status, &check["status"]),
+            (503, &"degraded".into())
+        );
     }
     let behind = cluster.status(follower)["behind"].to_string();
     assert!(behind.contains("behind its cluster"), "{behind}");

@@ -14,9 +14,9 @@ fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) 
         let address = cluster.address(*id);
         until(
             || ask(address, "GET", "/health", None),
-            |answer| {
-                let message = answer.json()["checks"]["data"]["message"].clone();
-                answer.status == status && message.as_str().unwrap_or_default().contains(expected)
+            |response| {
+                let message = response.json()["checks"]["data"]["message"].clone();
+                response.status == status && message.as_str().unwrap_or_default().contains(expected)
             },
         );
     }
@@ -45,9 +45,12 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
     let tampered = cluster.others(leader)[0];
     until(
         || ask(cluster.address(tampered), "GET", "/metrics", None),
-        |answer| {
+        |response| {
             let name = "aspen_comparison_duration_seconds_count ";
-            let count = answer.body.lines().find_map(|line| line.strip_prefix(name));
+            let count = response
+                .body
+                .lines()
+                .find_map(|line| line.strip_prefix(name));
             count.is_some_and(|count| count.parse::<u64>().unwrap() > 1)
         },
     );
@@ -86,7 +89,7 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
     let target = format!("/admin/members/{tampered}");
     until(
         || ask(cluster.address(left[0]), "DELETE", &target, None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     wait_for_health(&cluster, &left, 200, "");
 }

@@ -15,7 +15,7 @@ use common::node::get;
 fn wait_for_metric(address: SocketAddr, line: &str) {
     until(
         || get(address, "/metrics"),
-        |answer| answer.body.lines().any(|found| found == line),
+        |response| response.body.lines().any(|found| found == line),
     );
 }
 
@@ -29,7 +29,10 @@ fn wait_for_log(cluster: &Cluster, id: u64, what: &str, before: usize) {
 
 fn wait_for_readiness(address: SocketAddr, ready: bool) {
     let status = if ready { 200 } else { 503 };
-    until(|| get(address, "/readyz"), |answer| answer.status == status);
+    until(
+        || get(address, "/readyz"),
+        |response| response.status == status,
+    );
 }
 
 /// Checks that the status page shows `words`, if a browser is installed.
@@ -99,7 +102,7 @@ fn a_leader_that_has_a_majority_again_says_so() {
         cluster.start(other);
         until(
             || get(cluster.address(other), "/status"),
-            |answer| answer.json()["role"] == "leader" || cluster.logged(leader, AGAIN) > 0,
+            |response| response.json()["role"] == "leader" || cluster.logged(leader, AGAIN) > 0,
         );
         if cluster.logged(leader, AGAIN) > 0 {
             return;
@@ -130,7 +133,7 @@ fn a_hung_disk_is_reported_and_so_is_its_recovery() {
     };
     let health = until(
         || get(address, "/health"),
-        |answer| reports_stall(&answer.json()),
+        |response| reports_stall(&response.json()),
     );
     assert_eq!(health.status, 503, "{health:?}");
     let waits = "are blocked, and another node leads if one can: the disk does not answer";

@@ -87,8 +87,8 @@ fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     let reachable = |id: u64, is_reachable: bool| {
         let status = until(
             || ask(address, "GET", "/status", None),
-            |answer| {
-                let members = answer.json()["members"].clone();
+            |response| {
+                let members = response.json()["members"].clone();
                 let mut members = members.as_array().unwrap().iter();
                 members.any(|member| member["id"] == id && member["reachable"] == is_reachable)
             },
@@ -106,7 +106,7 @@ fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     cluster.kill(others[1]);
     let status = until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["role"] != "leader",
+        |response| response.json()["role"] != "leader",
     );
     assert_eq!(status.json()["leader"], json!(null), "{status:?}");
     let metrics = ask(address, "GET", "/metrics", None).body;
@@ -131,13 +131,13 @@ fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     let address = cluster.address(left);
     until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["leader"] == leader,
+        |response| response.json()["leader"] == leader,
     );
     cluster.kill(other);
     cluster.kill(leader);
     until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["leader"].is_null(),
+        |response| response.json()["leader"].is_null(),
     );
     let metrics = ask(address, "GET", "/metrics", None).body;
     assert!(
@@ -149,7 +149,7 @@ fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     cluster.start(other);
     until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["leader"] == cluster.leader(),
+        |response| response.json()["leader"] == cluster.leader(),
     );
 }
 
@@ -182,8 +182,8 @@ fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one
     assert_eq!(value(first, "key").as_deref(), Some("value"));
     until(
         || ask(second, "GET", "/status", None),
-        |answer| {
-            let id = answer.json()["cluster_id"].clone();
+        |response| {
+            let id = response.json()["cluster_id"].clone();
             id.is_string() && id == cluster.status(3)["cluster_id"]
         },
     );
@@ -291,30 +291,30 @@ fn leadership_is_handed_over_on_request_to_any_node() {
     let lead = |cluster: &Cluster, on: u64, body: serde_json::Value| {
         ask(cluster.address(on), "POST", "/admin/leader", Some(&body))
     };
-    // On a busy machine another node may be elected first. The answer is then 503: retry.
-    let answer = until(
+    // On a busy machine another node may be elected first. The response is then 503: retry.
+    let response = until(
         || lead(&cluster, asked, json!({ "id": successor })),
-        |answer| answer.status != 503,
+        |response| response.status != 503,
     );
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(answer.json()["leader"], successor);
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(response.json()["leader"], successor);
     assert_eq!(cluster.leader(), successor);
-    assert_eq!(answer.json()["term"], cluster.status(successor)["term"]);
-    let answer = until(
+    assert_eq!(response.json()["term"], cluster.status(successor)["term"]);
+    let response = until(
         || lead(&cluster, successor, json!({})),
-        |answer| answer.status != 503,
+        |response| response.status != 503,
     );
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert_ne!(answer.json()["leader"], successor);
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_ne!(response.json()["leader"], successor);
     for (body, status, code) in [
         (json!({ "id": 9 }), 404, "no_such_member"),
         (json!({ "id": "2" }), 400, "bad_request"),
         (json!({ "node": 2 }), 400, "bad_request"),
         (json!([2]), 400, "bad_request"),
     ] {
-        let answer = lead(&cluster, leader, body);
+        let response = lead(&cluster, leader, body);
         assert_eq!(
-            (answer.status, answer.error_code().as_str()),
+            (response.status, response.error_code().as_str()),
             (status, code)
         );
     }
@@ -322,11 +322,11 @@ fn leadership_is_handed_over_on_request_to_any_node() {
     for id in cluster.others(alone) {
         cluster.kill(id);
     }
-    let answer = until(
+    let response = until(
         || lead(&cluster, alone, json!({})),
-        |answer| answer.status != 200,
+        |response| response.status != 200,
     );
-    assert!([409, 503].contains(&answer.status), "{answer:?}");
+    assert!([409, 503].contains(&response.status), "{response:?}");
 }
 
 /// Runs the example of docs/operate/members.md for three hosts, with their addresses mapped to loopback.

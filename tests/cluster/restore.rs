@@ -12,7 +12,7 @@ use common::client::{Client, ask, put, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
-use common::node::{Answer, node_on};
+use common::node::{Response, node_on};
 use common::paths::ctl_program;
 use common::{ctl_command, has, listing};
 use serde_json::json;
@@ -40,11 +40,11 @@ fn code_and_text(output: &Output) -> (Option<i32>, String) {
 }
 
 /// A compare-and-set that succeeds once only.
-fn put_once(client: &mut Client) -> Answer {
+fn put_once(client: &mut Client) -> Response {
     let body = json!({ "value": "first", "expect": null });
     let header = "Idempotency-Key: \"once\"\r\n";
-    let answer = client.ask_with("PUT", "/api/kv/once", header, Some(&body));
-    answer.unwrap()
+    let response = client.ask_with("PUT", "/api/kv/once", header, Some(&body));
+    response.unwrap()
 }
 
 /// Backs up a node that has 100 keys, and that has set and deleted one more.
@@ -383,7 +383,7 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
     let survivor = cluster.address(3);
     until(
         || ask(survivor, "GET", "/api/kv/key?consistency=stale", None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     for id in 1..=3 {
         cluster.kill(id);

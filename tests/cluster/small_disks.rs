@@ -58,7 +58,7 @@ fn a_follower_that_fills_up_falls_behind_and_can_still_stop_and_start() {
     let body = json!({ "value": "v".repeat(100_000) });
     for n in 0..150 {
         let write = || ask(other, "PUT", &format!("/api/kv/{n}"), Some(&body));
-        until(write, |answer| answer.status == 200);
+        until(write, |response| response.status == 200);
     }
     let health = || get(cluster.address(follower), "/health");
     until(health, |health| {

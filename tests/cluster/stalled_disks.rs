@@ -17,7 +17,7 @@ use common::client::{Client, ask, put, until, value};
 use common::cluster::Cluster;
 use common::disk::{Disk, is_root, slow};
 use common::has;
-use common::node::{Answer, get, node_on};
+use common::node::{Response, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ fn write_until_acknowledged(address: SocketAddr, key: &str) {
         let mut client = Client::with_timeout(address, BOUND);
         client.ask("PUT", &target, Some(&body)).unwrap()
     };
-    until(write, |answer| answer.status == 200);
+    until(write, |response| response.status == 200);
 }
 
 /// Writes the key `before`, and returns the leader once all nodes have applied it. The winner of the
@@ -45,7 +45,7 @@ fn settled_leader(cluster: &Cluster) -> u64 {
     put(cluster.address(cluster.leader()), "before", "v");
     for id in cluster.ids() {
         let read = || get(cluster.address(id), "/api/kv/before?consistency=stale");
-        until(read, |answer| answer.status == 200);
+        until(read, |response| response.status == 200);
     }
     cluster.leader()
 }
@@ -57,7 +57,7 @@ fn wait_for_new_leader(cluster: &Cluster, leader: u64) -> u64 {
     // The result of a disk check is cached briefly, so the old leader may have accepted that write.
     let new_leader = |status: &Value| status["leader"].as_u64().filter(|now| *now != leader);
     let ask = || get(cluster.address(other), "/status");
-    let reply = until(ask, |answer| new_leader(&answer.json()).is_some());
+    let reply = until(ask, |response| new_leader(&response.json()).is_some());
     new_leader(&reply.json()).unwrap()
 }
 
@@ -65,8 +65,8 @@ fn wait_for_new_leader(cluster: &Cluster, leader: u64) -> u64 {
 fn assert_reports_stall(address: SocketAddr, id: u64) {
     assert_eq!(get(address, "/livez").status, 200);
     let expected = format!("on node {id}, the disk does not answer");
-    let reports_stall = |answer: &Answer| {
-        let message = answer.json()["checks"]["disk"]["message"].clone();
+    let reports_stall = |response: &Response| {
+        let message = response.json()["checks"]["disk"]["message"].clone();
         message
             .as_str()
             .is_some_and(|text| text.starts_with(&expected))
@@ -84,7 +84,7 @@ fn assert_reports_stall(address: SocketAddr, id: u64) {
 
 fn wait_until_healthy(address: SocketAddr) {
     for path in ["/readyz", "/health"] {
-        until(|| get(address, path), |answer| answer.status == 200);
+        until(|| get(address, path), |response| response.status == 200);
     }
 }
 
@@ -101,7 +101,10 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
     assert_reports_stall(address, stuck);
     // As a follower, the node forwards its clients' writes to the new leader.
     let follows = |status: &Value| status["leader"] == leader && status["role"] == "follower";
-    until(|| get(address, "/status"), |answer| follows(&answer.json()));
+    until(
+        || get(address, "/status"),
+        |response| follows(&response.json()),
+    );
     put(address, "through", "v");
     drop(frozen);
     wait_until_healthy(address);
@@ -123,13 +126,13 @@ fn no_other_node_may_restart_while_the_disk_of_a_follower_hangs() {
     let leader = settled_leader(&cluster);
     let stuck = cluster.others(leader)[0];
     let restart = || get(cluster.address(leader), "/readyz?restart&verbose");
-    until(restart, |answer| answer.status == 200);
+    until(restart, |response| response.status == 200);
     let frozen = cluster.disk(stuck).freeze();
     put(cluster.address(leader), "meanwhile", "v");
     let silent = format!("node {stuck} has stored no entry");
-    until(restart, |answer| answer.body.contains(&silent));
+    until(restart, |response| response.body.contains(&silent));
     drop(frozen);
-    until(restart, |answer| answer.status == 200);
+    until(restart, |response| response.status == 200);
 }
 
 #[test(slow)]
@@ -198,7 +201,10 @@ fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
         put(address, &format!("key-{number}"), &value);
     }
     let purged = |status: &Value| status["last_purged"].as_u64() > Some(20);
-    until(|| get(address, "/status"), |answer| purged(&answer.json()));
+    until(
+        || get(address, "/status"),
+        |response| purged(&response.json()),
+    );
     let slowed = slow(cluster.pid(leader), &[], "fsync", 3 * BOUND);
     cluster.start(lagging);
     let is_sent = || cluster.logged(leader, "Sending a snapshot") > 0;
@@ -229,7 +235,7 @@ fn a_single_node_reports_a_hung_disk_and_recovers_when_the_disk_responds() {
     // After some seconds, new writes are refused instead of blocked.
     let body = json!({ "value": "v" });
     let write = || ask(address, "PUT", "/api/kv/refused", Some(&body));
-    let refused = until(write, |answer| answer.status == 503);
+    let refused = until(write, |response| response.status == 503);
     assert_eq!(refused.error_code(), "disk_stalled");
     assert!(refused.body.contains("on node 1, "), "{refused:?}");
     drop(frozen);
@@ -307,12 +313,12 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     let body = json!({ "value": "v" });
     let asked = cluster.address(full);
     let write = || ask(asked, "PUT", "/api/kv/refused", Some(&body));
-    until(write, |answer| answer.status == 507);
+    until(write, |response| response.status == 507);
     // On a busy machine the leader may change once, but it must not keep changing.
     let is_leader_stable = (0..10).any(|_| {
         std::thread::sleep(Duration::from_secs(1));
         let before = cluster.status(full);
-        let refused = until(write, |answer| answer.status == 507);
+        let refused = until(write, |response| response.status == 507);
         std::thread::sleep(Duration::from_secs(3));
         let after = cluster.status(full);
         let is_named = refused
@@ -327,7 +333,7 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     for id in cluster.ids() {
         cluster.disk(id).free_up();
     }
-    until(write, |answer| answer.status == 200);
+    until(write, |response| response.status == 200);
     for id in cluster.ids() {
         cluster.stop(id);
     }

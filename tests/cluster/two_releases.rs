@@ -7,7 +7,7 @@ use serde_json::json;
 
 use common::client::{ask, ask_with_retry, eventually, put, until, value};
 use common::cluster::Cluster;
-use common::node::Answer;
+use common::node::Response;
 use common::paths::node_program;
 use common::previous_release::previous_release;
 
@@ -17,7 +17,7 @@ fn restart(cluster: &mut Cluster, id: u64, program: impl AsRef<Path>) {
     put(cluster.start(id), &format!("written-by-{id}"), "kept");
 }
 
-fn put_with_ttl(cluster: &Cluster, id: u64) -> Answer {
+fn put_with_ttl(cluster: &Cluster, id: u64) -> Response {
     let body = json!({"value": "v", "ttl": 600});
     ask_with_retry(cluster.address(id), "PUT", "/api/kv/k", Some(&body))
 }
@@ -55,7 +55,7 @@ fn the_feature_level_does_not_rise_until_a_member_of_unknown_release_is_removed(
     // A leader that has lost its majority for a moment refuses it.
     until(
         || ask(cluster.address(1), "DELETE", "/admin/members/3", None),
-        |answer| [200, 404].contains(&answer.status),
+        |response| [200, 404].contains(&response.status),
     );
     assert_eq!(put_with_ttl(&cluster, cluster.followers()[0]).status, 200);
     for id in [1, 2] {

@@ -1,4 +1,4 @@
-//! The requests of all clients and their answers, by key, and the checks on them.
+//! The requests of all clients and their responses, by key, and the checks on them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -64,7 +64,7 @@ impl History {
         self.recorded.lock()
     }
 
-    /// Records an operation that was not refused. A read without an answer says nothing.
+    /// Records an operation that was not refused. A read without a response says nothing.
     pub fn record_operation(&self, key: u32, operation: Operation) {
         if operation.action != Action::Get || operation.outcome != Outcome::Unknown {
             let mut recorded = self.recorded();
@@ -173,7 +173,7 @@ impl History {
         }
     }
 
-    /// Fails unless the stored batches agree with the answers that clients got. `found` maps a
+    /// Fails unless the stored batches agree with the responses that clients got. `found` maps a
     /// batch's number to how many of its two keys are stored.
     pub fn check_batches(&self, found: &BTreeMap<u32, usize>) {
         let recorded = self.recorded();

@@ -1,9 +1,9 @@
 //! A linearizability checker for one key: it searches for a sequential order of the operations in
-//! which each takes effect between its request and its answer.
+//! which each takes effect between its request and its response.
 //!
 //! The algorithm is Wing and Gong's, with Lowe's memoization: operations are added to the order one
 //! by one, and a state (set of operations, value of the key) that has failed is not tried again. An
-//! operation without an answer may take effect at any later time, or never.
+//! operation without a response may take effect at any later time, or never.
 
 use std::collections::HashSet;
 
@@ -43,7 +43,7 @@ pub enum Outcome {
     Conflict(Option<Value>),
     /// To a delete: there is no such key.
     Missing,
-    /// No answer: the operation may or may not have happened.
+    /// No response: the operation may or may not have happened.
     Unknown,
 }
 
@@ -135,7 +135,7 @@ struct Search<'a> {
     /// How many answered operations are not in the order yet.
     left: usize,
     held: Option<Value>,
-    /// The last operation in the order has no answer, so the next one must observe it. Otherwise
+    /// The last operation in the order has no response, so the next one must observe it. Otherwise
     /// the order is as good without it. This rule keeps many unanswered operations from making the
     /// search exponential.
     unobserved: bool,
@@ -187,9 +187,9 @@ impl Search<'_> {
     /// The unplaced operations that were invoked before any unplaced operation completed.
     fn candidates(&self) -> impl Iterator<Item = usize> {
         let open = || (0..self.operations.len()).filter(|at| !self.is_placed(*at));
-        let answers = open().map(|at| &self.operations[at]);
-        let answers = answers.take_while(|operation| operation.is_known());
-        let answered = answers.map(|operation| operation.completed).min();
+        let responses = open().map(|at| &self.operations[at]);
+        let responses = responses.take_while(|operation| operation.is_known());
+        let answered = responses.map(|operation| operation.completed).min();
         let answered = answered.unwrap_or(u64::MAX);
         open().filter(move |at| self.operations[*at].invoked <= answered)
     }

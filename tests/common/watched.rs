@@ -1,4 +1,4 @@
-//! What watchers have seen, checked against each other and against the answers that writers got.
+//! What watchers have seen, checked against each other and against the responses that writers got.
 //!
 //! Some clients count under a lock. They take [`LOCK`] with a ttl and the time as its value, read
 //! [`COUNTER`], and write the next number and release the lock in one batch, if they still hold it.
@@ -25,7 +25,7 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Records an answer to a watch of all keys, which covers the entries after `after` up to `last`.
+    /// Records a response to a watch of all keys, which covers the entries after `after` up to `last`.
     pub fn saw(
         &self,
         after: u64,
@@ -46,7 +46,7 @@ impl Watched {
         );
     }
 
-    /// Records what the entry at `index` has changed, according to its writer's answer.
+    /// Records what the entry at `index` has changed, according to its writer's response.
     pub fn wrote(&self, index: u64, changed: Changed) {
         self.answered.lock().insert(index, changed);
     }

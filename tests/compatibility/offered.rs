@@ -83,7 +83,7 @@ fn add_events(lines: &mut Lines) {
     }
 }
 
-/// From the node's own description, which other tests hold against its answers.
+/// From the node's own description, which other tests hold against its responses.
 fn add_api(lines: &mut Lines) {
     let dir = quick_scratch();
     let mut node = node_on(&dir).start();

@@ -44,7 +44,7 @@ fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
         let (method, target, body) = (&write.method, &write.target, write.body.as_ref());
         let again = until(
             || client.ask_with(method, target, &name, body).unwrap(),
-            |answer| ![503, 504].contains(&answer.status),
+            |response| ![503, 504].contains(&response.status),
         );
         assert_eq!(again.status, write.status, "{}: {again:?}", write.name);
         assert_eq!(again.header("idempotent-replayed"), Some("true"));

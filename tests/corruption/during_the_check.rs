@@ -46,9 +46,9 @@ fn a_single_node_serves_its_other_keys() {
     }
     hold.release();
     for mut stream in waiting {
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert_eq!(parse(&answer).error_code(), "data_corrupt");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert_eq!(parse(&response).error_code(), "data_corrupt");
     }
 }
 

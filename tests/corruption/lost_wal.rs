@@ -76,8 +76,8 @@ impl Writer {
     }
 
     fn post(&self, batch: &Value) {
-        let answer = ask_with_retry(self.address, "POST", "/api/kv", Some(batch));
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = ask_with_retry(self.address, "POST", "/api/kv", Some(batch));
+        assert_eq!(response.status, 200, "{response:?}");
     }
 
     /// Each batch changes two keys on different pages. The node has applied them all afterwards.
@@ -139,7 +139,7 @@ fn prepare(checkpoint: Checkpoint, signal: Signal) -> (Files, Value) {
     let reader = writer.write_around_reader(&dir);
     match checkpoint {
         Checkpoint::ByNode => {
-            // The answer would wait for the reader.
+            // The response would wait for the reader.
             let request = "POST /admin/checkpoint HTTP/1.1\r\nHost: localhost\r\n\r\n";
             let mut stream = TcpStream::connect(writer.address).unwrap();
             stream.write_all(request.as_bytes()).unwrap();

@@ -12,7 +12,7 @@ mod repair_command;
 mod salvage_command;
 mod seeded;
 mod single_node;
-mod wrong_answers;
+mod wrong_responses;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

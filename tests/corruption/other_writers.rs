@@ -40,8 +40,8 @@ fn serve_intact(dir: &Path, check: impl FnOnce(SocketAddr)) -> bool {
 fn assert_is_protected(dir: &Path) {
     flip_bit(&dir.join(DATABASE));
     let mut node = node_on(dir).start();
-    let answer = get(node.ready(), &format!("/api/kv/{KEY}"));
-    assert_eq!(answer.error_code(), "data_corrupt");
+    let response = get(node.ready(), &format!("/api/kv/{KEY}"));
+    assert_eq!(response.error_code(), "data_corrupt");
 }
 
 #[test]

@@ -60,8 +60,8 @@ fn inject(file: &Path, fault: &str) {
 /// On redb, a corrupt row may have any value, but no row has its former one.
 fn assert_no_outdated_read(address: SocketAddr) {
     for n in (0..KEYS).step_by(7) {
-        let answer = get(address, &format!("/api/kv/{}", key(n)));
-        assert!(!answer.body.contains("former"), "{answer:?}");
+        let response = get(address, &format!("/api/kv/{}", key(n)));
+        assert!(!response.body.contains("former"), "{response:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Clients that send requests to all nodes, and record each request and its answer.
+//! Clients that send requests to all nodes, and record each request and its response.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use common::client::Client;
 use common::client::wait_for;
 use common::history::{BatchResult, History};
 use common::linearizable::{Action, Operation, Outcome, Value};
-use common::node::Answer;
+use common::node::Response;
 use common::watched::{TTL, Watched};
 
 /// The prefix of keys that all clients use.
@@ -25,7 +25,7 @@ pub(crate) const WRITE_ONCE: &str = "kept/";
 const KEYS: u32 = 3;
 /// After this many requests all clients move to new keys, so that each key's history stays short.
 const REQUESTS_PER_ROUND: u32 = 450;
-/// How long a client waits for an answer. After that, the outcome is unknown.
+/// How long a client waits for a response. After that, the outcome is unknown.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a client waits after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ enum Read {
 }
 
 impl Read {
-    /// By how much its answer may be older than the request, in nanoseconds.
+    /// By how much its response may be older than the request, in nanoseconds.
     fn age(self) -> u64 {
         match self {
             Self::Majority | Self::Lease => 0,
@@ -99,7 +99,7 @@ pub(crate) struct Session<'a> {
     client: Client,
 }
 
-/// What is known after an answer, or without one.
+/// What is known after a response, or without one.
 enum Reply {
     Known(Outcome, Option<u64>),
     Refused(String),
@@ -355,7 +355,7 @@ impl Session<'_> {
             return Reply::Refused("no connection".into());
         }
         match self.client.ask_with(method, target, headers, body) {
-            Ok(answer) => interpret(action, &answer),
+            Ok(response) => interpret(action, &response),
             Err(_) => Reply::Unknown,
         }
     }
@@ -389,11 +389,11 @@ fn request(key: u32, action: Action, read: Read) -> (&'static str, String, Optio
     }
 }
 
-/// Interprets an HTTP answer.
-fn interpret(action: Action, answer: &Answer) -> Reply {
-    let value = |field: &str| answer.json()[field].as_str().map(number);
-    let index = || answer.json()["index"].as_u64();
-    match (action, answer.status) {
+/// Interprets an HTTP response.
+fn interpret(action: Action, response: &Response) -> Reply {
+    let value = |field: &str| response.json()[field].as_str().map(number);
+    let index = || response.json()["index"].as_u64();
+    match (action, response.status) {
         (Action::Get, 200) => Reply::Known(Outcome::Read(value("value")), None),
         (Action::Get, 404) => Reply::Known(Outcome::Read(None), None),
         (Action::Delete, 404) => Reply::Known(Outcome::Missing, None),
@@ -402,9 +402,11 @@ fn interpret(action: Action, answer: &Answer) -> Reply {
         }
         (_, 200) => Reply::Known(Outcome::Done, index()),
         // These promise that nothing was done, which the history will show.
-        (_, 429 | 503 | 507) => Reply::Refused(answer.error_code()),
-        (_, 422) if answer.error_code() == "upgrade_needed" => Reply::Refused(answer.error_code()),
+        (_, 429 | 503 | 507) => Reply::Refused(response.error_code()),
+        (_, 422) if response.error_code() == "upgrade_needed" => {
+            Reply::Refused(response.error_code())
+        }
         (_, 500 | 504) => Reply::Unknown,
-        _ => panic!("{action:?} was answered with {answer:?}"),
+        _ => panic!("{action:?} was answered with {response:?}"),
     }
 }

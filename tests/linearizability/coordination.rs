@@ -41,23 +41,23 @@ fn watch(
     after: &mut Option<u64>,
 ) -> Option<()> {
     let query = after.map_or("wait=0".into(), |after| format!("wait=1&after={after}"));
-    let answer = client
+    let response = client
         .ask("GET", &format!("/api/watch?{query}"), None)
         .ok()?;
-    match answer.status {
+    match response.status {
         200 => {}
         410 => return after.take().map(drop),
         503 | 504 => return None,
-        _ => panic!("{answer:?}"),
+        _ => panic!("{response:?}"),
     }
-    let answer = answer.json();
-    let changes = answer["changes"]
+    let response = response.json();
+    let changes = response["changes"]
         .as_array()
         .unwrap()
         .iter()
         .map(|it| json!([it["index"], it["key"], it["value"]]));
     let (last, changes) = (
-        answer["index"].as_u64().unwrap(),
+        response["index"].as_u64().unwrap(),
         serde_json::from_value(changes.collect()).unwrap(),
     );
     watched.saw(after.replace(last)?, last, changes, clients.history.now());

@@ -41,9 +41,9 @@ impl Testbed {
 
     /// Digests of what a node itself holds, and of the names of writes that it remembers.
     fn digest(&self, id: u64) -> [Json; 2] {
-        let answer = ask_with_retry(self.http(id), "GET", "/admin/digest", None);
-        assert_eq!(answer.status, 200, "{answer:?}");
-        ["checksum", "idempotency_checksum"].map(|field| answer.json()[field].clone())
+        let response = ask_with_retry(self.http(id), "GET", "/admin/digest", None);
+        assert_eq!(response.status, 200, "{response:?}");
+        ["checksum", "idempotency_checksum"].map(|field| response.json()[field].clone())
     }
 
     /// Everything that a node itself holds.

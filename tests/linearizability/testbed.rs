@@ -286,8 +286,8 @@ impl Testbed {
     pub(crate) fn transfer_leadership(&self, asked: u64, next: u64) {
         let body = serde_json::json!({ "id": next });
         let mut client = Client::with_timeout(self.http(asked), TIMEOUT);
-        if let Ok(answer) = client.ask("POST", "/admin/leader", Some(&body)) {
-            assert!(![404, 405].contains(&answer.status), "{answer:?}");
+        if let Ok(response) = client.ask("POST", "/admin/leader", Some(&body)) {
+            assert!(![404, 405].contains(&response.status), "{response:?}");
         }
     }
 
@@ -310,7 +310,7 @@ impl Testbed {
 
     /// Removes a member, which may run or not.
     pub(crate) fn remove_member(&mut self, id: u64) {
-        // Also when the answer to an earlier try was lost.
+        // Also when the response to an earlier try was lost.
         let target = format!("/admin/members/{id}");
         self.until_changed("DELETE", &target, None, &[200, 404]);
     }
@@ -320,11 +320,11 @@ impl Testbed {
         let mut nodes = self.ids().into_iter().cycle();
         wait_for(&format!("{method} {target} is never done"), || {
             let mut client = Client::with_timeout(self.http(nodes.next().unwrap()), TIMEOUT);
-            let answer = client.ask(method, target, body).ok()?;
-            let is_done = done.contains(&answer.status);
+            let response = client.ask(method, target, body).ok()?;
+            let is_done = done.contains(&response.status);
             assert!(
-                is_done || [409, 503, 504].contains(&answer.status),
-                "{answer:?}"
+                is_done || [409, 503, 504].contains(&response.status),
+                "{response:?}"
             );
             is_done.then_some(())
         });
@@ -419,8 +419,8 @@ impl Testbed {
 
     /// What a node says of itself, if it does.
     pub(crate) fn status(&self, id: u64) -> Option<Json> {
-        let answer = Client::with_timeout(self.http(id), SHORT).ask("GET", "/status", None);
-        answer.ok().map(|answer| answer.json())
+        let response = Client::with_timeout(self.http(id), SHORT).ask("GET", "/status", None);
+        response.ok().map(|response| response.json())
     }
 
     /// A node that says that it leads.
@@ -438,7 +438,7 @@ impl Testbed {
             let ready = || Client::with_timeout(self.http(id), TIMEOUT).ask("GET", "/readyz", None);
             wait_for(&format!("node {id} is never ready"), || {
                 ready()
-                    .is_ok_and(|answer| answer.status == 200)
+                    .is_ok_and(|response| response.status == 200)
                     .then_some(())
             });
         }

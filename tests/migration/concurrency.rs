@@ -242,8 +242,8 @@ fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
         write.commit().unwrap();
         drop(legacy);
         let mut node = copy.launch().start();
-        let answer = get(node.ready(), "/api/kv/late?consistency=stale");
-        assert_eq!(answer.json()["value"], "but applied");
+        let response = get(node.ready(), "/api/kv/late?consistency=stale");
+        assert_eq!(response.json()["value"], "but applied");
         node.stop().with(0);
     }
 }

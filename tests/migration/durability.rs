@@ -165,7 +165,7 @@ fn name_without_time(file: &Path) -> String {
 }
 
 #[test(slow)]
-fn an_entry_is_durable_before_its_answer() {
+fn an_entry_is_durable_before_its_response() {
     if !has(&["strace"]) {
         return;
     }
@@ -179,8 +179,8 @@ fn an_entry_is_durable_before_its_answer() {
     while used.is_none_or(|since| values.len() < since + 100) {
         let value = format!("the value {:05}", values.len());
         let body = json!({ "value": value });
-        let answer = client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let is_response = client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
+        assert_eq!(is_response.status, 200, "{is_response:?}");
         values.push(value);
         used = used.or_else(|| is_used().then_some(values.len()));
         assert!(values.len() < MAX_PUTS, "the log uses no write-ahead log");
@@ -194,8 +194,8 @@ fn an_entry_is_durable_before_its_answer() {
         let shown = |call: &&Call| call.is(WRITE) && call.arguments.contains(value.as_str());
         let is_log = |call: &&Call| call.file().to_str().unwrap().contains("raft-log");
         let written = rest.clone().filter(is_log).find(shown).unwrap();
-        let answer = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
-        let answered = rest.by_ref().filter(shown).find(answer).unwrap();
+        let is_response = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
+        let answered = rest.by_ref().filter(shown).find(is_response).unwrap();
         let file = written.file();
         let synced = is_synced(&calls, file, written.ended, answered.began);
         assert!(
@@ -226,12 +226,12 @@ fn applied_writes_are_durable_before_a_snapshot_request_is_answered() {
     let mut node = traced(node_on(&data), &trace).start();
     let address = node.ready();
     put(address, "key", "value");
-    let answer = send(address, "POST", "/admin/snapshot", "");
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let is_response = send(address, "POST", "/admin/snapshot", "");
+    assert_eq!(is_response.status, 200, "{is_response:?}");
     node.stop().with(0);
     let calls = calls(&trace);
-    let answer = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
-    let answered = calls.iter().rfind(answer).unwrap().began;
+    let is_response = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
+    let answered = calls.iter().rfind(is_response).unwrap().began;
     let log = data.join("state-machine.db-wal");
     let written = last_write(&calls, &log, answered).unwrap();
     assert!(is_synced(&calls, &log, written, answered));

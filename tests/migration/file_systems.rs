@@ -260,7 +260,7 @@ fn a_denied_removal_is_not_blamed_on_the_sticky_bit() {
     assert!(run.err.contains(message), "{run:?}");
 }
 
-/// Some kernels lack user quotas, so strace injects the kernel's answer.
+/// Some kernels lack user quotas, so strace injects the kernel's response.
 #[test(slow)]
 fn a_users_quota_blocks_a_migration_only_if_too_little_of_it_is_left() {
     const USER: u32 = 65_534;
@@ -282,11 +282,11 @@ fn a_users_quota_blocks_a_migration_only_if_too_little_of_it_is_left() {
             .iter()
             .map(|byte| format!("{byte:02x}"));
         let quota = quota.collect::<Vec<_>>().concat();
-        let answer = format!("--inject=quotactl_fd:retval=0:poke_exit=@arg4={quota}");
+        let response = format!("--inject=quotactl_fd:retval=0:poke_exit=@arg4={quota}");
         let (user, group) = (format!("--reuid={USER}"), format!("--regid={USER}"));
         let options = [
             "--trace=quotactl_fd",
-            &answer,
+            &response,
             "setpriv",
             &user,
             &group,
@@ -294,7 +294,7 @@ fn a_users_quota_blocks_a_migration_only_if_too_little_of_it_is_left() {
         ];
         let [source, target] = ["state-machine.redb", "copy.db"].map(|name| data.join(name));
         let (run, calls) = trace_with_faults(&options, &source, &target);
-        // strace injects its answer into any `quotactl_fd` call, so check that the call is the
+        // strace injects its response into any `quotactl_fd` call, so check that the call is the
         // right one.
         assert!(calls.contains("QCMD(Q_GETQUOTA, USRQUOTA)"), "{calls}");
         run

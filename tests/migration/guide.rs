@@ -135,8 +135,8 @@ fn a_node_stops_by_the_guides_request_and_by_its_signal() {
         let pid = node.pid();
         if way == "request" {
             let command = "curl -X POST http://localhost:8080/admin/shutdown";
-            let answer = operator.curl(command, "POST", "/admin/shutdown", "");
-            assert_eq!(answer, r#"{"status":"stopping"}"#);
+            let response = operator.curl(command, "POST", "/admin/shutdown", "");
+            assert_eq!(response, r#"{"status":"stopping"}"#);
         } else {
             // Not the guide's pkill, which would stop the nodes of other tests.
             node.signal(Signal::SIGTERM);
@@ -216,8 +216,8 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
 fn later_writes(address: SocketAddr) -> Vec<(&'static str, Option<&'static str>)> {
     let mut client = Client::new(address);
     let mut ask = |method: &str, target: &str, body: Option<Value>| {
-        let answer = client.ask(method, target, body.as_ref()).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = client.ask(method, target, body.as_ref()).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
     };
     ask(
         "POST",
@@ -294,10 +294,10 @@ fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_lo
     for n in 0..20 {
         put(address, &format!("large-{n}"), &large);
     }
-    let purged = |answer: &common::node::Answer| answer.json()["last_purged"].as_u64();
+    let purged = |response: &common::node::Response| response.json()["last_purged"].as_u64();
     let status = until(
         || get(address, "/status"),
-        |answer| purged(answer) > Some(1234),
+        |response| purged(response) > Some(1234),
     );
     let (purged, last) = (purged(&status).unwrap(), last_applied(address));
     node.stop().with(0);

@@ -161,8 +161,8 @@ fn a_conversion_back_to_redb_keeps_the_writes_made_after_the_migration() {
     std::fs::rename(&source, copy.data().join("state-machine.db.set-aside")).unwrap();
     assert_eq!(start(&copy).0, healthy("redb", 1235));
     let mut node = node_on(&copy.data()).config(&copy.config()).start();
-    let answer = get(node.ready(), "/api/kv/since?consistency=stale");
-    assert_eq!(answer.json()["value"], "the migration");
+    let response = get(node.ready(), "/api/kv/since?consistency=stale");
+    assert_eq!(response.json()["value"], "the migration");
     node.stop().with(0);
 }
 

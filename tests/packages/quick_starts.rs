@@ -92,7 +92,7 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         }
         for id in IDS {
             let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
-            until(may_restart, |answer| answer.status == 200);
+            until(may_restart, |response| response.status == 200);
         }
         let output = run_in_clone(&machines[0], block(MEMBERS, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
@@ -107,7 +107,7 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
         );
         until(
             || ask(api(3), "GET", "/readyz", None),
-            |answer| answer.status == 200,
+            |response| response.status == 200,
         );
         assert_eq!(ask(api(3), "GET", "/status", None).json()["node_id"], 4);
     });

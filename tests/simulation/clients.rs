@@ -1,4 +1,4 @@
-//! Simulated clients. Each sends one request at a time to any node, and records the answer.
+//! Simulated clients. Each sends one request at a time to any node, and records the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const KEYS: u32 = 4;
 const KEYS_LIFETIME_NS: u64 = 2_000_000_000;
 /// The prefix of keys that are written once.
 const WRITE_ONCE: &str = "kept/";
-/// Most milliseconds between an answer and the next request.
+/// Most milliseconds between a response and the next request.
 const MAX_THINK_MS: u64 = 150;
 /// Milliseconds that a read with a bound may be behind.
 const LAGS: std::ops::Range<u64> = 0..1500;

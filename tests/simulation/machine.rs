@@ -60,7 +60,7 @@ pub(crate) enum Command {
     Digest,
     /// Measure the latency of reads, with this many concurrent clients.
     TimeReads(u64),
-    /// From now on, begin a small write every millisecond, however long the answers take.
+    /// From now on, begin a small write every millisecond, however long the responses take.
     WriteEvenly,
     /// Write a value of so many bytes. The first attempt must succeed.
     Write(usize),
@@ -277,7 +277,7 @@ impl Machine {
             Command::Remove(id) => {
                 while let Err(error) = node.remove_member(id).await {
                     tracing::info!("Node {id} may still be a member: {error}");
-                    // An earlier attempt succeeded, and its answer was lost.
+                    // An earlier attempt succeeded, and its response was lost.
                     if matches!(error, CommandError::NoMember(_)) {
                         break;
                     }

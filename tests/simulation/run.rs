@@ -119,7 +119,7 @@ pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> 
                 }),
                 LeaderFailure::Hung => world.machines[&leader].disk.set_hung(true),
             }
-            // Its last answers are still in flight.
+            // Its last responses are still in flight.
             world.pass(4 * LATENCY);
             let before = world.clients.history.acknowledged();
             world.until("no write is acknowledged", |world| {
@@ -284,7 +284,7 @@ impl World {
         self.until(timeout_message, |_| machine.has_done(number));
     }
 
-    /// Returns once the clients have their last answers.
+    /// Returns once the clients have their last responses.
     pub(crate) fn stop_clients(&mut self) {
         self.clients.stop.store(true, Ordering::Relaxed);
         self.until("a request is never answered", |world| {

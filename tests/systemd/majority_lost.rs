@@ -30,7 +30,7 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         cluster.systemctl("stop", 2);
         until(
             || ask(api(3), "GET", "/readyz", None),
-            |answer| answer.status == 503,
+            |response| response.status == 503,
         );
         let left = ask(api(3), "GET", "/admin/digest", None).json();
         cluster.systemctl("stop", 3);

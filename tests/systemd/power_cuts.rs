@@ -21,7 +21,7 @@ fn cluster(network: &Network) -> Cluster {
     cluster
 }
 
-/// Writes for long enough that the concurrent writers get answers too.
+/// Writes for long enough that the concurrent writers get responses too.
 fn write_for_a_while() {
     for n in 0..20 {
         put(api(1), "beside", &n.to_string());

@@ -14,15 +14,15 @@ use serde_json::json;
 
 /// Retries, because a disk that stalls for a second makes a node unhealthy for a moment.
 fn assert_healthy(id: u64, storage: &str) {
-    let answer = until(
+    let response = until(
         || ask(api(id), "GET", "/health", None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
-    let health = answer.json();
+    let health = response.json();
     assert_eq!(
         (&health["status"], &health["storage"]),
         (&"healthy".into(), &storage.into()),
-        "node {id}: {answer:?}"
+        "node {id}: {response:?}"
     );
 }
 
@@ -188,12 +188,12 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
 /// The guide's step that triggers a leader election. Returns the new leader. On a busy machine
 /// another node may be elected first, and the request is then retried.
 fn transfer_leadership(body: serde_json::Value) -> u64 {
-    let answer = until(
+    let response = until(
         || ask(api(1), "POST", "/admin/leader", Some(&body)),
-        |answer| answer.status != 503,
+        |response| response.status != 503,
     );
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.json()["leader"].as_u64().unwrap()
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()["leader"].as_u64().unwrap()
 }
 
 /// The guide's rollback, to the backup that the configuration names.

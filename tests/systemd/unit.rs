@@ -161,8 +161,8 @@ fn during_a_migration_the_unit_status_shows_progress_and_health_reports_migratin
     ));
     assert!(percent(&node.property("StatusText")) > percent(&first));
     assert_eq!(node.property("ActiveState"), "activating");
-    let answer = node.ok("curl -s -w '\\n%{http_code}' http://localhost:8080/health");
-    let (health, code) = answer.rsplit_once('\n').unwrap();
+    let response = node.ok("curl -s -w '\\n%{http_code}' http://localhost:8080/health");
+    let (health, code) = response.rsplit_once('\n').unwrap();
     let health: Value = serde_json::from_str(health).unwrap();
     assert_eq!(
         (code, health["status"].as_str()),

@@ -26,7 +26,7 @@ struct Disturbance {
     what: &'static str,
     method: Method,
     path: &'static str,
-    /// What the body of the answer begins with.
+    /// What the body of the response begins with.
     begins: &'static [u8],
 }
 
@@ -134,13 +134,13 @@ fn disturb(port: u16, quick: bool, windows: &Windows) -> std::result::Result<Vec
                 let mut client = aspen::Client::connect(port).await?;
                 windows.switch_to(window);
                 let began = Instant::now();
-                let answer = client
+                let response = client
                     .drain(disturbance.method.clone(), disturbance.path)
                     .await;
                 windows.switch_to(BETWEEN_WINDOW);
                 done.seconds.0.push(began.elapsed().as_secs_f64());
                 let (bytes, first) =
-                    answer.map_err(|error| format!("{}: {error}", disturbance.path))?;
+                    response.map_err(|error| format!("{}: {error}", disturbance.path))?;
                 if !first.starts_with(disturbance.begins) {
                     return Err(format!("{}: answered {first:?}", disturbance.path).into());
                 }

@@ -154,7 +154,7 @@ impl Case<'_> {
     }
 
     /// Starts without waiting for a calm disk. A loop of syncs beside the node tells whether a long time
-    /// without an answer is the node's or the disk's.
+    /// without a response is the node's or the disk's.
     async fn print_stall(&self, rate: Option<f64>) -> Result<()> {
         let dir = self.fresh_dir()?;
         // As after a legacy node has run on it.
@@ -231,7 +231,7 @@ impl Case<'_> {
     }
 
     /// Puts random keys at `rate`, or as fast as they are taken; for `time`, or until the switch.
-    /// Also returns the longest time without an answer.
+    /// Also returns the longest time without a response.
     async fn put(
         &self,
         server: &Server,

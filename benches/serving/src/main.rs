@@ -21,7 +21,7 @@
 //! Every server is a process of its own on the loopback and a real disk, and
 //! one side at a time has load. One runtime drives all of them in the same closed loops
 //! (`load.rs`) with the leanest client of each protocol (`client/`). Every
-//! answer is checked, and no time of a failed request is kept.
+//! response is checked, and no time of a failed request is kept.
 
 mod baseline;
 mod client;

@@ -92,7 +92,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     cluster.stop()
 }
 
-/// Asks for `/livez` until an error, and keeps the `longest` time for an answer.
+/// Asks for `/livez` until an error, and keeps the `longest` time for a response.
 async fn probe(port: u16, longest: &mut Duration) -> std::result::Result<(), Failure> {
     loop {
         let began = Instant::now();

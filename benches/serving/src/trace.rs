@@ -12,7 +12,7 @@ use crate::{Bench, find};
 
 /// The number of traced puts. Each must pass the check.
 const PUTS: u64 = 20;
-/// What is traced: how requests arrive, how answers leave, and what changes files.
+/// What is traced: how requests arrive, how responses leave, and what changes files.
 const CALLS: &str = "trace=read,recvfrom,write,writev,sendto,sendmsg,pwrite64,pwritev,fsync,fdatasync,msync,sync_file_range";
 /// The Raft log's write-ahead log and its file. A node's first puts go directly to the file, before
 /// the write-ahead log exists.
@@ -94,7 +94,7 @@ fn wait_for_trace(trace: &Path) -> Result<String> {
     }
 }
 
-/// The lines from the arrival of the put of `key` to its answer.
+/// The lines from the arrival of the put of `key` to its response.
 fn exchange<'a>(lines: &'a [&'a str], key: &str) -> Result<&'a [&'a str]> {
     let request = format!("\"POST /api/kv/{key} ");
     let arrived = lines.iter().position(|line| line.contains(&request));

@@ -146,7 +146,7 @@ pub(crate) fn key_path(key: &str) -> Result<String, Error> {
 fn read(connection: &Connection, key: &str) -> Result<Option<Entry>, Error> {
     match connection.get::<Pair>(&key_path(key)?) {
         Err(error) if error.code() == Some("key_not_found") => Ok(None),
-        answer => Ok(Some(answer?.body.into_entry())),
+        response => Ok(Some(response?.body.into_entry())),
     }
 }
 

@@ -103,7 +103,7 @@ impl Error {
         Self::new(Cause::Local(why.into())).with_kind(kind)
     }
 
-    pub(crate) fn invalid_answer(endpoint: &str, source: serde_json::Error) -> Self {
+    pub(crate) fn invalid_response(endpoint: &str, source: serde_json::Error) -> Self {
         let cause = Cause::InvalidAnswer {
             endpoint: endpoint.to_owned(),
             source: Arc::new(source),
@@ -134,7 +134,7 @@ impl Error {
         }
     }
 
-    pub(crate) fn is_no_answer(&self) -> bool {
+    pub(crate) fn is_no_response(&self) -> bool {
         matches!(self.cause, Cause::NoAnswer(_))
     }
 

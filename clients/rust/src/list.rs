@@ -95,7 +95,7 @@ impl Iterator for List {
     fn next(&mut self) -> Option<Self::Item> {
         while self.pairs.as_slice().is_empty() && std::mem::take(&mut self.has_more_pages) {
             let page = match self.client.page(&self.prefix, self.after.as_deref()) {
-                Ok(answer) => answer.body,
+                Ok(response) => response.body,
                 Err(error) => return Some(Err(error)),
             };
             self.has_more_pages = page.next.is_some();

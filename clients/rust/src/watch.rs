@@ -160,7 +160,7 @@ impl Watch {
             Err(error) if error.code() == Some("bad_request") => {
                 return Err(error.with_kind(ErrorKind::HistoryGone));
             }
-            answer => answer?.body,
+            response => response?.body,
         };
         self.fetched = index;
         for ChangedKey { key, value, index } in changes {

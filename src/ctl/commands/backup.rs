@@ -300,15 +300,15 @@ fn download(
 ) -> Result<(String, Option<String>, ArrivingPages), CtlError> {
     // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
     // applied all earlier writes. So a node that passes the test has up-to-date data.
-    let (endpoints, mut failures) = client.answering()?;
+    let (endpoints, mut failures) = client.responding()?;
     let reads = ask_in_parallel(&endpoints, |endpoint| {
         client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
     let mut nodes: Vec<_> = endpoints.iter().zip(reads).collect();
     nodes.sort_by_key(|(_, read)| read.is_err());
     for (endpoint, read) in nodes {
-        if let Err(CtlError::NoAnswer(why)) = read {
-            failures.push(CtlError::NoAnswer(why));
+        if let Err(CtlError::NoResponse(why)) = read {
+            failures.push(CtlError::NoResponse(why));
             continue;
         }
         // A single backup to another disk stays possible however full the node is: it may be the rescue.
@@ -319,19 +319,19 @@ fn download(
             failures.push(error);
             continue;
         }
-        let mut answer = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
-            Ok(answer) => answer,
+        let mut response = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
+            Ok(response) => response,
             Err(error) => {
                 failures.push(error);
                 continue;
             }
         };
-        let length = answer.body().content_length();
+        let length = response.body().content_length();
         if let Some(disk) = &disk {
             disk.require_room_in(dir, length.unwrap_or(0))?;
         }
         let bar = progress::bytes(length);
-        let body = answer.body_mut().with_config().limit(u64::MAX).reader();
+        let body = response.body_mut().with_config().limit(u64::MAX).reader();
         let mut pages = ArrivingPages::default();
         let received = receive(&mut bar.wrap_read(body), file, &mut pages);
         bar.finish_and_clear();
@@ -339,7 +339,7 @@ fn download(
         if let Err(error) = received {
             let why =
                 format!("the download from {endpoint} failed in the middle of a backup: {error}");
-            failures.push(CtlError::NoAnswer(vec![why.into()]));
+            failures.push(CtlError::NoResponse(vec![why.into()]));
             continue;
         }
         let warning = read.err().map(|error| {
@@ -566,8 +566,8 @@ mod tests {
     #[test]
     fn a_backup_gets_a_warning_if_its_node_does_not_report_its_status() {
         assert!(all_warnings(Ok(None), None).is_empty());
-        let no_answer = CtlError::NoAnswer(vec!["node 1 is silent".into()]);
-        let warnings = all_warnings(Err(no_answer), None);
+        let no_response = CtlError::NoResponse(vec!["node 1 is silent".into()]);
+        let warnings = all_warnings(Err(no_response), None);
         assert_eq!(warnings.len(), 1);
         assert!(warnings[0].ends_with("since node 1 is silent"));
     }

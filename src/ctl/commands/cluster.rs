@@ -7,8 +7,8 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::answers::{Leader, Member, Members};
 use crate::format::wire::api::requests::{Lead, NewMember, Role};
+use crate::format::wire::api::responses::{Leader, Member, Members};
 
 /// Whether a node reports that it is ready; `false` also if it does not answer.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
@@ -18,10 +18,10 @@ pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
 
 /// Says that a node is not ready, with the node's own reason if it gives one.
 pub(super) fn not_ready(client: &Client, endpoint: &str) -> String {
-    let answer = client.send(endpoint, HttpRequest::get("/readyz?verbose"));
-    let body = answer
+    let response = client.send(endpoint, HttpRequest::get("/readyz?verbose"));
+    let body = response
         .ok()
-        .and_then(|answer| answer.into_body().read_to_vec().ok());
+        .and_then(|response| response.into_body().read_to_vec().ok());
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
     match body["checks"]["raft"]["message"].as_str() {
         Some(why) => format!("is not ready: {why}"),
@@ -107,7 +107,7 @@ pub(crate) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
         body: None,
     };
     match client.ask(request) {
-        // An earlier attempt may have removed the member, and its answer may have been lost.
+        // An earlier attempt may have removed the member, and its response may have been lost.
         Err(CtlError::Refused { code, .. }) if code == "no_such_member" => {
             if json {
                 output::json(&json!({ "id": id, "removed": false }))?;
@@ -124,8 +124,8 @@ pub(crate) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
         None => Survey::of(client)?.require_members()?.leader,
         Some(_) => {
             let body = json!(Lead { id });
-            let answer: Leader = client.ask(HttpRequest::post("/admin/leader", Some(&body)))?;
-            Some(answer.leader)
+            let response: Leader = client.ask(HttpRequest::post("/admin/leader", Some(&body)))?;
+            Some(response.leader)
         }
     };
     match (json, leader) {

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel, parse_answer};
+use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel, parse_response};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::answers::{Digest, NODE_ID_HEADER};
+use crate::format::wire::api::responses::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the
@@ -84,21 +84,21 @@ fn digests_at(
     at: u64,
 ) -> Result<Option<Vec<(String, Digest)>>, CtlError> {
     let target = &format!("/admin/digest?at={at}");
-    let answers = ask_in_parallel(endpoints, |endpoint| {
-        let answer = client.send_long(endpoint, HttpRequest::get(target))?;
-        let id = answer.headers().get(NODE_ID_HEADER).cloned();
+    let responses = ask_in_parallel(endpoints, |endpoint| {
+        let response = client.send_long(endpoint, HttpRequest::get(target))?;
+        let id = response.headers().get(NODE_ID_HEADER).cloned();
         Ok((
             id,
-            parse_answer(endpoint, HttpRequest::get(target), answer)?,
+            parse_response(endpoint, HttpRequest::get(target), response)?,
         ))
     });
     let (mut nodes, mut endpoint_by_id) = (Vec::new(), BTreeMap::new());
-    for (endpoint, answer) in endpoints.iter().zip(answers) {
-        let (id, digest) = match answer {
+    for (endpoint, response) in endpoints.iter().zip(responses) {
+        let (id, digest) = match response {
             Err(CtlError::Refused { code, .. }) if code == "not_there" || code == "busy" => {
                 return Ok(None);
             }
-            answer => answer?,
+            response => response?,
         };
         if let Some(other) = id.and_then(|id| endpoint_by_id.insert(id, endpoint)) {
             return Err(CtlError::Transient(format!(

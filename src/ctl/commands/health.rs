@@ -11,7 +11,7 @@ use crate::config::{ConfigError, DEFAULT_FILE, LoadedConfig};
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::answers::Ready;
+use crate::format::wire::api::responses::Ready;
 use crate::telemetry::Chain;
 
 /// Every failure means "not ready", because Docker gives other exit codes than 1 other meanings.
@@ -27,7 +27,7 @@ pub(crate) fn health(variables: &[(OsString, OsString)], json: bool) -> Result<b
     Ok(problem.is_none())
 }
 
-/// `$ASPENCTL_ENDPOINTS` does not count: another member's answer would hide this node's failure.
+/// `$ASPENCTL_ENDPOINTS` does not count: another member's response would hide this node's failure.
 fn problem_of_local_node(variables: &[(OsString, OsString)]) -> Result<Option<String>, CtlError> {
     let load = |file| LoadedConfig::of_local_node(variables.iter().cloned(), Path::new(file));
     let loaded = match load(DEFAULT_FILE) {

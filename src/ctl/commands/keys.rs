@@ -15,9 +15,9 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::limits::{self, MAX_VALUE_BYTES};
-use crate::format::wire::api::answers::{BatchDone, KeyValue, Removed, Written};
 use crate::format::wire::api::corruption::CORRUPT;
 use crate::format::wire::api::requests::{Batch, Expectation, Pair, Set};
+use crate::format::wire::api::responses::{BatchDone, KeyValue, Removed, Written};
 use crate::telemetry::{self, Chain};
 use crate::typed::{quantity, standard_stream};
 
@@ -467,9 +467,9 @@ pub(crate) fn export(
 fn known_corruption(client: &Client) -> Option<String> {
     let preferred = client.by_preference();
     let endpoint = preferred.first().or(client.endpoints().first())?;
-    let answer = client.send(endpoint, HttpRequest::get("/health")).ok()?;
+    let response = client.send(endpoint, HttpRequest::get("/health")).ok()?;
     let health: serde_json::Value =
-        serde_json::from_reader(answer.into_body().into_reader()).ok()?;
+        serde_json::from_reader(response.into_body().into_reader()).ok()?;
     let problem = health["checks"]["data"]["message"].as_str()?;
     problem.starts_with(CORRUPT).then(|| problem.to_owned())
 }

@@ -4,7 +4,7 @@
 
 use crate::ctl::connection::client::{Client, HttpRequest, encoded};
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::answers::{KeyCount, KeyPage, KeyValue, Page};
+use crate::format::wire::api::responses::{KeyCount, KeyPage, KeyValue, Page};
 
 /// The API's limit for a page.
 const PAGE_KEYS: usize = 1000;

@@ -19,7 +19,7 @@ use super::keys::{key_path, parse_ttl};
 use crate::ctl::connection::client::{Client, HttpRequest, failed_write};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::answers::KeyValue;
+use crate::format::wire::api::responses::KeyValue;
 use crate::os::process_tree::{ProcessTree, exit_at_stop_signals};
 use crate::typed::quantity;
 

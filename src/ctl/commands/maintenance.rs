@@ -14,16 +14,16 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::answers::{Compacted, Status};
 use crate::format::wire::api::corruption::Scrubbed;
+use crate::format::wire::api::responses::{Compacted, Status};
 use crate::os::threads;
 
 /// How often a node is asked how far its compaction or its scrub is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Posts to `target` on every endpoint, and prints the fields of the answers.
+/// Posts to `target` on every endpoint, and prints the fields of the responses.
 pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
-    on_every_endpoint(client.answering()?, json, |endpoint| {
+    on_every_endpoint(client.responding()?, json, |endpoint| {
         let done: BTreeMap<String, Value> =
             client.ask_long(endpoint, HttpRequest::post(target, None))?;
         if !json {
@@ -39,7 +39,7 @@ pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, Ctl
 /// Compacts the state machine of every endpoint, and names the members that this leaves out.
 pub(crate) fn compact(client: &Client, json: bool) -> Result<bool, CtlError> {
     let (mut members, mut asked) = (BTreeSet::new(), BTreeSet::new());
-    on_every_endpoint(client.answering()?, json, |endpoint| {
+    on_every_endpoint(client.responding()?, json, |endpoint| {
         let status = status_of(client, endpoint)?;
         members.extend(status.members.iter().map(|member| member.id));
         asked.insert(status.node_id);
@@ -102,7 +102,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     let endpoints = if options.all {
         (Survey::of(client)?.all_members(client)?, Vec::new())
     } else {
-        client.answering()?
+        client.responding()?
     };
     let target = if accept {
         "/admin/scrub?accept"
@@ -162,7 +162,7 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     )))
 }
 
-/// Posts to `target`, and has `show` put the node's status on `bar` until the answer comes.
+/// Posts to `target`, and has `show` put the node's status on `bar` until the response comes.
 fn post_with_progress<T: DeserializeOwned>(
     client: &Client,
     endpoint: &str,

@@ -24,8 +24,8 @@ use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::format::wire::api::answers::{Failure, Members, MigrationCheck, Ready, Status};
 use crate::format::wire::api::requests::Lead;
+use crate::format::wire::api::responses::{Failure, Members, MigrationCheck, Ready, Status};
 
 /// The interval between polls of a node.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -406,17 +406,17 @@ impl<'a> Rolling<'a> {
     /// Checks that the cluster can work without the node. The error says why it cannot.
     fn may_restart(&self, endpoint: &str) -> Result<(), String> {
         let request = HttpRequest::get("/readyz?verbose&restart");
-        let answer = self.client.send(endpoint, request);
-        let mut answer = answer.map_err(|error| error.to_string())?;
-        if answer.status().is_success() {
+        let response = self.client.send(endpoint, request);
+        let mut response = response.map_err(|error| error.to_string())?;
+        if response.status().is_success() {
             return Ok(());
         }
-        let body = answer.body_mut().read_to_vec().unwrap_or_default();
+        let body = response.body_mut().read_to_vec().unwrap_or_default();
         let ready = serde_json::from_slice::<Ready>(&body).ok();
         let not_ready = ready.and_then(|ready| ready.checks?.restart?.message);
         let failure = serde_json::from_slice::<Failure>(&body).ok();
         let failure = failure.map(|failure| failure.error.message.into_owned());
-        let unexplained = || format!("it answered {}", answer.status());
+        let unexplained = || format!("it answered {}", response.status());
         Err(not_ready.or(failure).unwrap_or_else(unexplained))
     }
 
@@ -470,9 +470,9 @@ mod tests {
             timeout: u64::MAX,
         };
         let rolling = Rolling::new(&client, &options, false, false);
-        let answers = std::cell::Cell::new(Err("not yet".to_owned()));
+        let readiness = std::cell::Cell::new(Err("not yet".to_owned()));
         rolling
-            .wait_until("it is true", || answers.replace(Ok(())))
+            .wait_until("it is true", || readiness.replace(Ok(())))
             .unwrap();
     }
 

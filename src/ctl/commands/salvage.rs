@@ -12,7 +12,7 @@ use crate::config::visible_path;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::answers::KeyValue;
+use crate::format::wire::api::responses::KeyValue;
 use crate::migration::planner::wording::corruption;
 use crate::raft::Salvage;
 use crate::statefile::reader::StopScan;

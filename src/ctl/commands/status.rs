@@ -16,7 +16,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::output;
 use crate::format::advice::{NEEDS_NEW_ID, NodeState, next_step};
 use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::answers::{LiveMigration, Member, Members, without_node_id};
+use crate::format::wire::api::responses::{LiveMigration, Member, Members, without_node_id};
 use crate::fs::shell_quote;
 
 const NO_LEADER: &str = "no node leads: nothing can be written";
@@ -52,10 +52,10 @@ fn survey_cluster(
     );
     let (survey, clusters) = Survey::with_clusters(client, further);
     // If the node answers although its service is stopped, it runs in another unit, on other data.
-    let is_answering = survey
+    let is_responding = survey
         .as_ref()
         .is_ok_and(|survey| survey.failed_endpoints(client).next().is_none());
-    let stopped = if is_answering {
+    let stopped = if is_responding {
         None
     } else {
         local.stopped_cluster.as_ref()
@@ -157,7 +157,7 @@ pub(crate) fn status(
             // machine, as it is by default.
             unasked.push(format!(
                 "node {id} could not be asked: {}",
-                survey.why_no_answer(id)
+                survey.no_response_reason(id)
             ));
         }
         problems.extend(
@@ -292,8 +292,8 @@ fn problems_of_cluster(survey: &Survey) -> Vec<String> {
 /// Names the node with the most up-to-date log, because only that one may begin a new cluster.
 fn without_leader(survey: &Survey, members: &[Member]) -> String {
     let mut text = NO_LEADER.to_owned();
-    let answering = || survey.nodes.values().map(|node| &node.status);
-    let Some(best) = answering()
+    let responding = || survey.nodes.values().map(|node| &node.status);
+    let Some(best) = responding()
         .filter(|status| status.is_member())
         .max_by_key(|status| status.last_log())
     else {
@@ -304,12 +304,12 @@ fn without_leader(survey: &Survey, members: &[Member]) -> String {
         "; the most up-to-date log among the members that answer is that of node {id}, up to entry {}",
         or_dash(best.last_log_index)
     );
-    if answering().any(|status| status.barred.is_some()) {
+    if responding().any(|status| status.barred.is_some()) {
         text += ", unless a barred node reports that a member has lost acknowledged writes";
     }
     let voters = members.iter().filter(|member| member.voter).count();
     // With a quorum, this is an election or a network problem, and a new cluster would be a mistake.
-    if answering()
+    if responding()
         .filter(|status| status.membership == "voter")
         .count()
         <= voters / 2

@@ -14,7 +14,7 @@ use crate::ctl::files::spool::{self, InputStream};
 use crate::ctl::{output, progress};
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite::backup::{self, Contents};
-use crate::format::wire::api::answers::Position;
+use crate::format::wire::api::responses::Position;
 use crate::format::{Kind, rfc3339};
 use crate::fs::names::{self, DataDir};
 use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;

@@ -11,7 +11,7 @@ use super::maintenance::on_every_endpoint;
 use crate::ctl::connection::client::{Client, HttpRequest};
 use crate::ctl::error::CtlError;
 use crate::ctl::{output, progress};
-use crate::format::wire::api::answers::LiveMigration;
+use crate::format::wire::api::responses::LiveMigration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -99,10 +99,10 @@ pub(crate) fn until_settled(
     }
 }
 
-/// The answer counts whatever its status is: an offline migration has 503.
+/// The response counts whatever its status is: an offline migration has 503.
 fn health(client: &Client, endpoint: &str) -> Result<MigrationHealth, CtlError> {
     let request = HttpRequest::get("/health");
     let body = client.send(endpoint, request)?.body_mut().read_to_vec();
-    // The usual way of asking explains an answer that is not a node's health.
+    // The usual way of asking explains a response that is not a node's health.
     serde_json::from_slice(&body.unwrap_or_default()).or_else(|_| client.ask_one(endpoint, request))
 }

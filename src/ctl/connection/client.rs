@@ -18,9 +18,9 @@ use super::tls::{self, ClientTls, LocalCertificate};
 use super::token::{self, ReadEnvironment};
 use crate::config::sections::Sections;
 use crate::config::settings::Secret;
-use crate::ctl::error::{CtlError, Unanswered};
+use crate::ctl::error::{CtlError, EndpointFailure};
 use crate::ctl::{ConnectionOptions, output};
-use crate::format::wire::api::answers::Status;
+use crate::format::wire::api::responses::Status;
 use crate::http::limits::NODE_TIMEOUT;
 use crate::os::threads;
 
@@ -118,12 +118,12 @@ impl Client {
             1 => Wait::Normal,
             _ => Wait::Brief,
         };
-        let answers = self
+        let responses = self
             .endpoints()
             .iter()
             .zip(self.connection.roll_call(wait)?);
-        let statuses = answers.map(|(endpoint, answer)| {
-            serde_json::from_value(answer?).map_err(|source| CtlError::InvalidAnswer {
+        let statuses = responses.map(|(endpoint, response)| {
+            serde_json::from_value(response?).map_err(|source| CtlError::InvalidResponse {
                 endpoint: endpoint.clone(),
                 source,
             })
@@ -133,19 +133,19 @@ impl Client {
 
     /// The endpoints that answer, and the errors of the others. Fails if they are of different
     /// clusters. A single endpoint is not asked.
-    pub(crate) fn answering(&self) -> Result<(Vec<String>, Vec<CtlError>), CtlError> {
+    pub(crate) fn responding(&self) -> Result<(Vec<String>, Vec<CtlError>), CtlError> {
         if self.endpoints().len() == 1 {
             return Ok((self.endpoints().to_vec(), Vec::new()));
         }
-        let (mut answering, mut failures) = (Vec::new(), Vec::new());
-        let answers = self.connection.roll_call(Wait::Brief)?;
-        for (endpoint, answer) in self.endpoints().iter().zip(answers) {
-            match answer {
+        let (mut responding, mut failures) = (Vec::new(), Vec::new());
+        let responses = self.connection.roll_call(Wait::Brief)?;
+        for (endpoint, response) in self.endpoints().iter().zip(responses) {
+            match response {
                 Err(error) if error.is_retryable() => failures.push(error.into()),
-                _ => answering.push(endpoint.clone()),
+                _ => responding.push(endpoint.clone()),
             }
         }
-        Ok((answering, failures))
+        Ok((responding, failures))
     }
 
     /// The endpoints, beginning with the one that has answered last.
@@ -158,7 +158,7 @@ impl Client {
         self.connection.prefer(endpoint);
     }
 
-    /// Sends `request` to one node, once. An answer with an error status is returned as `Ok`.
+    /// Sends `request` to one node, once. A response with an error status is returned as `Ok`.
     pub(crate) fn send(
         &self,
         endpoint: &str,
@@ -176,11 +176,11 @@ impl Client {
         request: HttpRequest<'_>,
     ) -> Result<Response<Body>, CtlError> {
         let sender = &self.connection.sender;
-        let answer = sender.send(endpoint, request, None, Wait::Long)?;
-        Ok(require_success(endpoint, answer)?)
+        let response = sender.send(endpoint, request, None, Wait::Long)?;
+        Ok(require_success(endpoint, response)?)
     }
 
-    /// Sends `request` to one node, and parses the answer.
+    /// Sends `request` to one node, and parses the response.
     pub(crate) fn ask_one<T: DeserializeOwned>(
         &self,
         endpoint: &str,
@@ -192,7 +192,7 @@ impl Client {
             .ask(endpoint, request, Wait::Normal)?)
     }
 
-    /// Like `ask_one`, for an answer that the command can do without.
+    /// Like `ask_one`, for a response that the command can do without.
     pub(crate) fn ask_briefly<T: DeserializeOwned>(
         &self,
         endpoint: &str,
@@ -216,7 +216,7 @@ impl Client {
         Ok(only.ask(request, retries)?.body)
     }
 
-    /// Asks the nodes in order, and returns the first answer that is final.
+    /// Asks the nodes in order, and returns the first response that is final.
     /// Use it only for requests that are safe to repeat.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
         Ok(self.connection.ask(request, Retries::default())?.body)
@@ -256,16 +256,16 @@ impl Client {
     }
 }
 
-/// Parses the body of a successful answer; converts any other answer into an error.
-pub(crate) fn parse_answer<T: DeserializeOwned>(
+/// Parses the body of a successful response; converts any other response into an error.
+pub(crate) fn parse_response<T: DeserializeOwned>(
     endpoint: &str,
     request: HttpRequest<'_>,
-    answer: Response<Body>,
+    response: Response<Body>,
 ) -> Result<T, CtlError> {
-    Ok(Answer::parse(endpoint, request, answer)?.body)
+    Ok(Answer::parse(endpoint, request, response)?.body)
 }
 
-/// Calls `ask` for all endpoints in parallel. Returns the answers in the order of the endpoints.
+/// Calls `ask` for all endpoints in parallel. Returns the responses in the order of the endpoints.
 pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
     endpoints: &[E],
     ask: impl Fn(&E) -> Result<T, CtlError> + Sync,
@@ -277,19 +277,19 @@ pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
             .map(|endpoint| threads::start_in(scope, "ask", move || ask(endpoint)));
         // Start all threads before joining the first.
         let started: Vec<_> = started.collect();
-        let answers = started.into_iter().map(|thread| {
+        let responses = started.into_iter().map(|thread| {
             let thread = thread.map_err(|error| CtlError::Transient(error.to_string()))?;
-            let answer = thread.join();
-            answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            let response = thread.join();
+            response.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
-        answers.collect()
+        responses.collect()
     })
 }
 
 /// Converts the error of a write.
 pub(crate) fn failed_write(error: aspen_client::Error) -> CtlError {
     let mut error = CtlError::from(error);
-    if let CtlError::NoAnswer(why) = &mut error {
+    if let CtlError::NoResponse(why) = &mut error {
         why.push("if the write has reached a node, it may still take effect".into());
     }
     error
@@ -300,11 +300,11 @@ impl From<aspen_client::Error> for CtlError {
         let (cause, doubt) = error.into_parts();
         match cause {
             Cause::NoAnswer(silences) => {
-                let reasons = silences.iter().map(|silence| Unanswered {
+                let reasons = silences.iter().map(|silence| EndpointFailure {
                     text: silence.to_string(),
                     is_busy: silence.kind == SilenceKind::Busy,
                 });
-                Self::NoAnswer(reasons.collect())
+                Self::NoResponse(reasons.collect())
             }
             Cause::Refused {
                 endpoint,
@@ -337,7 +337,7 @@ impl From<aspen_client::Error> for CtlError {
                 is_validity_problem: tls::is_validity_problem(&source),
             },
             Cause::Trust(error) => Self::Trust(error),
-            Cause::InvalidAnswer { endpoint, source } => Self::InvalidAnswer {
+            Cause::InvalidAnswer { endpoint, source } => Self::InvalidResponse {
                 endpoint,
                 source: serde_json::Error::custom(source),
             },

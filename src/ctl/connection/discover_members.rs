@@ -8,30 +8,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
-use super::explore::{Answers, Clusters, address_of, explore, statuses};
+use super::explore::{Clusters, Responses, address_of, explore, statuses};
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::answers::{Members, Status};
+use crate::format::wire::api::responses::{Members, Status};
 
 /// The state of a node.
 pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
     client.ask_one(endpoint, STATUS)
 }
 
-fn ask_all(client: &Client, urls: &[String]) -> Answers {
-    let answers = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
-    urls.iter().cloned().zip(answers).collect()
+fn ask_all(client: &Client, urls: &[String]) -> Responses {
+    let responses = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
+    urls.iter().cloned().zip(responses).collect()
 }
 
-fn ask_members(client: &Client) -> Result<Answers, CtlError> {
+fn ask_members(client: &Client) -> Result<Responses, CtlError> {
     let named = client.endpoints();
-    let mut answers = Answers::from_iter(named.iter().cloned().zip(client.roll_call()?));
+    let mut responses = Responses::from_iter(named.iter().cloned().zip(client.roll_call()?));
     // The configuration on this machine counts only if no node answers.
-    let none_answers = answers.values().all(Result::is_err);
-    let configured = client.others().iter().filter(|_| none_answers);
-    explore(&mut answers, configured.cloned(), |urls| {
+    let none_responds = responses.values().all(Result::is_err);
+    let configured = client.others().iter().filter(|_| none_responds);
+    explore(&mut responses, configured.cloned(), |urls| {
         ask_all(client, urls)
     });
-    Ok(answers)
+    Ok(responses)
 }
 
 /// A node that answers.
@@ -82,7 +82,7 @@ impl Survey {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
     /// node answers, or if the endpoints do not decide between two clusters.
     pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {
-        Self::from_answers(client, ask_members(client)?)
+        Self::from_responses(client, ask_members(client)?)
     }
 
     /// The same, with the clusters that the members and the nodes at the `further` URLs serve.
@@ -90,21 +90,21 @@ impl Survey {
         client: &Client,
         further: Vec<String>,
     ) -> (Result<Self, CtlError>, Clusters) {
-        let mut answers = match ask_members(client) {
-            Ok(answers) => answers,
+        let mut responses = match ask_members(client) {
+            Ok(responses) => responses,
             Err(error) => return (Err(error), Clusters::default()),
         };
-        let of_members = BTreeSet::from_iter(answers.keys().cloned());
-        explore(&mut answers, further, |urls| ask_all(client, urls));
-        let clusters = Clusters::among(&answers);
-        answers.retain(|url, _| of_members.contains(url));
-        (Self::from_answers(client, answers), clusters)
+        let of_members = BTreeSet::from_iter(responses.keys().cloned());
+        explore(&mut responses, further, |urls| ask_all(client, urls));
+        let clusters = Clusters::among(&responses);
+        responses.retain(|url, _| of_members.contains(url));
+        (Self::from_responses(client, responses), clusters)
     }
 
-    fn from_answers(client: &Client, mut answers: Answers) -> Result<Self, CtlError> {
+    fn from_responses(client: &Client, mut responses: Responses) -> Result<Self, CtlError> {
         let named = client.endpoints();
-        let clusters = Clusters::among(&answers);
-        let is_decided = statuses(&answers)
+        let clusters = Clusters::among(&responses);
+        let is_decided = statuses(&responses)
             .any(|(url, status)| named.contains(url) && status.serving_cluster().is_some());
         if clusters.are_several() && !is_decided {
             let nodes = clusters
@@ -115,15 +115,15 @@ impl Survey {
         }
         // The endpoints come first, because they decide which cluster is meant.
         let mut survey = Self::default();
-        for (url, answer) in named.iter().filter_map(|url| answers.remove_entry(url)) {
-            survey.add(url, answer);
+        for (url, response) in named.iter().filter_map(|url| responses.remove_entry(url)) {
+            survey.add(url, response);
         }
-        for (url, answer) in answers {
+        for (url, response) in responses {
             // A node that does not take part is asked again at the address of its member.
             let is_repeated =
                 |status: &Status| !status.is_member() && survey.nodes.contains_key(&status.node_id);
-            if !answer.as_ref().is_ok_and(is_repeated) {
-                survey.add(url, answer);
+            if !response.as_ref().is_ok_and(is_repeated) {
+                survey.add(url, response);
             }
         }
         if survey.nodes.is_empty() {
@@ -142,12 +142,12 @@ impl Survey {
         Ok(survey)
     }
 
-    fn add(&mut self, endpoint: String, answer: Result<Status, CtlError>) {
+    fn add(&mut self, endpoint: String, response: Result<Status, CtlError>) {
         let known = self.nodes.values();
         let known = known
             .filter_map(|node| node.status.serving_cluster())
             .next();
-        let answer = answer.and_then(|status| match (known, status.serving_cluster()) {
+        let response = response.and_then(|status| match (known, status.serving_cluster()) {
             (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
                 endpoint: endpoint.clone(),
                 why: format!("is node {} of another cluster, {id}", status.node_id),
@@ -155,7 +155,7 @@ impl Survey {
             }),
             _ => Ok(status),
         });
-        let node = match answer {
+        let node = match response {
             Ok(status) => ReachableNode { endpoint, status },
             Err(error) => return drop(self.failures.insert(endpoint, error)),
         };
@@ -183,7 +183,7 @@ impl Survey {
         for member in &self.require_members()?.members {
             let id = &member.id;
             let Some(node) = self.nodes.get(id) else {
-                let mut why = self.why_no_answer(*id);
+                let mut why = self.no_response_reason(*id);
                 if let (Some(false), Some(ms)) = (member.reachable, member.last_heard_ms) {
                     why += &format!("; node {id} was last heard of {} s ago", ms / 1000);
                 }
@@ -232,7 +232,7 @@ impl Survey {
         }
     }
 
-    pub(crate) fn why_no_answer(&self, id: u64) -> String {
+    pub(crate) fn no_response_reason(&self, id: u64) -> String {
         match self.failure_of(id) {
             Some(error) => error.node_message(),
             None => "no endpoint leads to it; name it with --endpoint".to_owned(),

@@ -1,52 +1,53 @@
-//! Asks nodes for their status, and then the members that they name, until no answer names a new one.
+//! Asks nodes for their status, and then the members that they name, until no response names a new one.
 //!
 //! Every command finds the cluster this way. A node that is behind, or of an older release, knows only some
-//! of the addresses, so a single answer is not enough.
+//! of the addresses, so a single response is not enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ctl::error::CtlError;
-use crate::format::wire::api::answers::{Member, Status};
+use crate::format::wire::api::responses::{Member, Status};
 
 /// What the nodes say of themselves, by the addresses or URLs of their APIs.
-pub(crate) type Answers = BTreeMap<String, Result<Status, CtlError>>;
+pub(crate) type Responses = BTreeMap<String, Result<Status, CtlError>>;
 
-/// Adds the answers from `addresses`, and from all members that have not answered. No address is asked twice.
+/// Adds the responses from `addresses`, and from all members that have not answered. No address is
+/// asked twice.
 pub(crate) fn explore(
-    answers: &mut Answers,
+    responses: &mut Responses,
     addresses: impl IntoIterator<Item = String>,
-    ask: impl Fn(&[String]) -> Answers,
+    ask: impl Fn(&[String]) -> Responses,
 ) {
     let mut next = BTreeSet::from_iter(addresses);
     loop {
-        next.extend(missing_members(answers));
-        next.retain(|address| !answers.contains_key(address));
+        next.extend(missing_members(responses));
+        next.retain(|address| !responses.contains_key(address));
         if next.is_empty() {
             return;
         }
-        answers.extend(ask(&Vec::from_iter(next.iter().cloned())));
+        responses.extend(ask(&Vec::from_iter(next.iter().cloned())));
     }
 }
 
 /// The nodes that have answered, with their addresses.
-pub(crate) fn statuses(answers: &Answers) -> impl Iterator<Item = (&String, &Status)> {
-    answers
+pub(crate) fn statuses(responses: &Responses) -> impl Iterator<Item = (&String, &Status)> {
+    responses
         .iter()
-        .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+        .filter_map(|(address, response)| Some((address, response.as_ref().ok()?)))
 }
 
 /// The clusters that serve, by ID, each with a description of its nodes.
 ///
-/// Nothing in the answers tells which of two clusters is the intended one: a restore on a spare machine looks
-/// like one that is to replace the cluster. So only the operator chooses.
+/// Nothing in the responses tells which of two clusters is the intended one: a restore on a spare
+/// machine looks like one that is to replace the cluster. So only the operator chooses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clusters(pub(crate) BTreeMap<String, String>);
 
 impl Clusters {
-    pub(crate) fn among(answers: &Answers) -> Self {
+    pub(crate) fn among(responses: &Responses) -> Self {
         let mut nodes: BTreeMap<&String, BTreeMap<u64, String>> = BTreeMap::new();
-        for (address, status) in statuses(answers).filter(|(_, status)| status.is_member()) {
+        for (address, status) in statuses(responses).filter(|(_, status)| status.is_member()) {
             let Some(cluster) = status.serving_cluster() else {
                 continue;
             };
@@ -69,10 +70,10 @@ impl Clusters {
 
     /// The clusters that have no such member. Within a cluster, the node with the newest log decides: a
     /// removed node, or one that is behind, may not know of the removal.
-    pub(crate) fn without_member(answers: &Answers, matches: impl Fn(&Member) -> bool) -> Self {
-        let mut clusters = Self::among(answers);
+    pub(crate) fn without_member(responses: &Responses, matches: impl Fn(&Member) -> bool) -> Self {
+        let mut clusters = Self::among(responses);
         clusters.0.retain(|id, _| {
-            let newest = statuses(answers)
+            let newest = statuses(responses)
                 .map(|(_, status)| status)
                 .filter(|status| status.is_member() && status.serving_cluster() == Some(id))
                 .max_by_key(|status| status.last_log());
@@ -115,12 +116,12 @@ pub(super) fn address_of(member: &Member, named_at: &str) -> Option<String> {
 }
 
 /// After a restore, two clusters use the same ids.
-fn missing_members(answers: &Answers) -> Vec<String> {
-    let members = statuses(answers).filter(|(_, status)| status.is_member());
+fn missing_members(responses: &Responses) -> Vec<String> {
+    let members = statuses(responses).filter(|(_, status)| status.is_member());
     let found =
         BTreeSet::from_iter(members.map(|(_, status)| (&status.cluster_id, status.node_id)));
     let mut missing = Vec::new();
-    for (address, status) in statuses(answers) {
+    for (address, status) in statuses(responses) {
         for member in &status.members {
             if member.id != status.node_id && !found.contains(&(&status.cluster_id, member.id)) {
                 missing.extend(address_of(member, address));
@@ -151,24 +152,24 @@ mod tests {
     }
 
     fn asked_from(first: &[&str]) -> Vec<String> {
-        let answer = |address: &String| match address.trim_start_matches("https://") {
+        let response = |address: &String| match address.trim_start_matches("https://") {
             "a1" | "localhost" => Ok(node("a", 1, &[1, 2])),
             "a2" => Ok(node("a", 2, &[1, 2, 3])),
             "b2" => Ok(node("b", 2, &[2])),
             _ => Err(CtlError::Transient("down".to_owned())),
         };
-        let mut answers = Answers::new();
+        let mut responses = Responses::new();
         explore(
-            &mut answers,
+            &mut responses,
             first.iter().map(ToString::to_string),
             |addresses| {
                 addresses
                     .iter()
-                    .map(|at| (at.clone(), answer(at)))
+                    .map(|at| (at.clone(), response(at)))
                     .collect()
             },
         );
-        answers.into_keys().collect()
+        responses.into_keys().collect()
     }
 
     #[test]
@@ -185,12 +186,12 @@ mod tests {
             last_log_index: Some(9),
             ..node("a", 1, &[1, 2])
         };
-        let answers = Answers::from([
+        let responses = Responses::from([
             ("a1".to_owned(), Ok(up_to_date)),
             ("a2".to_owned(), Ok(node("a", 2, &[1, 2, 3]))),
             ("a3".to_owned(), Ok(node("a", 3, &[1, 2, 3]))),
         ]);
-        let without = |id| Clusters::without_member(&answers, |member| member.id == id).0;
+        let without = |id| Clusters::without_member(&responses, |member| member.id == id).0;
         assert!(without(3).contains_key("a"));
         assert!(without(2).is_empty());
     }

@@ -13,7 +13,7 @@ use crate::ctl::machine::service::PackagedService;
 use crate::ctl::machine::steps::{FileStep, Step, UnitStep, legacy_files};
 use crate::ctl::machine::systemd::UnitFacts;
 use crate::ctl::output;
-use crate::format::wire::api::answers::Status;
+use crate::format::wire::api::responses::Status;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 

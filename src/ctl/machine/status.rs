@@ -47,7 +47,7 @@ pub(crate) fn run(connection: &ConnectionOptions, json: bool) -> Result<bool, Ct
         return Err(error);
     };
     let failure = match &error {
-        CtlError::NoAnswer(_) => format!("no node answers: {}", error.node_message()),
+        CtlError::NoResponse(_) => format!("no node answers: {}", error.node_message()),
         error => Chain(error).to_string(),
     };
     let backup = local

@@ -39,8 +39,8 @@ pub(super) fn wait_for<T>(
         // Members change one at a time, and an election or a member that starts late refuses a change.
         let is_conflict = matches!(error, CtlError::Refused { status: 409, .. })
             && began.elapsed() < 3 * NOTICE_DELAY;
-        let may_pass =
-            matches!(error, CtlError::NoAnswer(_)) || error.exit() == Exit::TemporaryFailure.code();
+        let may_pass = matches!(error, CtlError::NoResponse(_))
+            || error.exit() == Exit::TemporaryFailure.code();
         if !(may_pass || is_conflict) || began.elapsed() > limit {
             return Err(error);
         }

@@ -1,7 +1,7 @@
 //! What a member tells another of its settings, so that they can notice a difference.
 //!
 //! No token leaves its node. A member that asks for [`TokenFingerprints`] sends a new random key each time,
-//! so an answer shows only whether tokens are equal, and cannot be looked up or used again.
+//! so a response shows only whether tokens are equal, and cannot be looked up or used again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ impl std::fmt::Debug for TokenDigest {
     }
 }
 
-/// A member's answer to the question for its tokens: those that it accepts for each role.
+/// A member's response to the question for its tokens: those that it accepts for each role.
 pub(crate) type TokenFingerprints = BTreeMap<String, BTreeSet<[u8; 8]>>;
 
 /// The roles of a `new` member for which this node has other tokens, or none.
@@ -77,7 +77,7 @@ pub(crate) struct RoleSummary {
     pub(crate) rights: u64,
 }
 
-/// A member's answer to the question for its settings.
+/// A member's response to the question for its settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberSettings {
     pub(crate) api: ApiProtection,

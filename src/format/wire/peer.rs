@@ -95,7 +95,7 @@ pub enum Purpose {
     Bar(Process, String),
 }
 
-/// The answer to [`Hello`].
+/// The response to [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -147,7 +147,7 @@ pub struct Candidacy {
     pub transfer: bool,
 }
 
-/// A request with one answer.
+/// A request with one response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
     /// Asks for a vote; answered by [`Answer::Voted`].
@@ -250,7 +250,7 @@ pub enum Command {
     RaiseLevel(u32),
 }
 
-/// The answer to a [`Call`].
+/// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The result of a request for a vote.
@@ -325,7 +325,7 @@ pub struct MemberState {
     /// How many entries of the leader's log it does not have yet. `None` if the leader does not
     /// know, or if the list does not come from the leader.
     pub lag: Option<u64>,
-    /// Milliseconds since the leader last received an answer from it; 0 for the leader itself.
+    /// Milliseconds since the leader last received a response from it; 0 for the leader itself.
     /// `None` if it has not answered yet, or if the list does not come from the leader.
     pub last_heard_ms: Option<u64>,
 }
@@ -370,7 +370,7 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
-/// The answer to an [`Append`]. Every variant except the first ends the stream.
+/// The response to an [`Append`]. Every variant except the first ends the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
     /// All entries up to this one are durable.
@@ -381,7 +381,7 @@ pub enum Appended {
     HigherVote(Vote),
 }
 
-/// The first message of a snapshot; its bytes follow, from the offset in the answer.
+/// The first message of a snapshot; its bytes follow, from the offset in the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHead {
     /// The leader.
@@ -400,7 +400,7 @@ pub struct SnapshotHead {
     pub digest: u128,
 }
 
-/// The answers of the receiver of a snapshot: first the offset to begin at, and at the end its
+/// The responses of the receiver of a snapshot: first the offset to begin at, and at the end its
 /// vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAnswer {

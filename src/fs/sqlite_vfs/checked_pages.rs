@@ -285,8 +285,8 @@ unsafe fn find_wrapper<'f>(file: File) -> Option<&'f Wrapper> {
     // SAFETY: only `file_control` knows this operation, and it takes no argument.
     unsafe {
         let control = (*file).pMethods.as_ref()?.xFileControl?;
-        let answer = control(file, FCNTL_WRAPPER, std::ptr::null_mut());
-        (answer == ffi::SQLITE_OK).then(|| Wrapper::of(file))
+        let response = control(file, FCNTL_WRAPPER, std::ptr::null_mut());
+        (response == ffi::SQLITE_OK).then(|| Wrapper::of(file))
     }
 }
 

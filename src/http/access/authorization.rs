@@ -95,7 +95,7 @@ impl Auth {
         Ok(caller)
     }
 
-    /// Like [`Self::admit`], for a request whose sender does without the answer. Its refusal is no
+    /// Like [`Self::admit`], for a request whose sender does without the response. Its refusal is no
     /// fault, so it is not logged or counted, unless its token is wrong, or missing where keys need one.
     pub(crate) fn admit_probe(
         &self,

@@ -8,8 +8,8 @@
 //! | does not finish the head of a request (the first one included) | `head` | closed |
 //! | sends no next request | `idle` | closed |
 //! | does not send the rest of a body that the route waits for | `stall` | the body ends in an error of the kind [`TimedOut`](io::ErrorKind::TimedOut), so that the route can answer; if it does not, closed |
-//! | does not read the bytes of an answer | `stall` | closed |
-//! | is slow to read a large answer, which holds a share of the memory budget | `stall`, plus `mebibyte` for each MiB | closed |
+//! | does not read the bytes of a response | `stall` | closed |
+//! | is slow to read a large response, which holds a share of the memory budget | `stall`, plus `mebibyte` for each MiB | closed |
 //!
 //! Invariants:
 //! - [`Activity`] tracks what the connection waits for. It uses only the transferred bytes and
@@ -21,11 +21,11 @@
 //!   limits `head`, `idle` and `stall`.
 //! - If a client is still sending when the node closes the connection, the node first reads and
 //!   discards the input for a while. Otherwise the kernel would reset the connection, and the
-//!   client could lose the answer.
+//!   client could lose the response.
 //!
 //! Two options of hyper are not used. `header_read_timeout` also counts the idle time between
-//! requests. `pipeline_flush` delays an answer while a part of the next request is in the buffer,
-//! and then buffers answers without a limit.
+//! requests. `pipeline_flush` delays a response while a part of the next request is in the buffer,
+//! and then buffers responses without a limit.
 
 mod activity;
 pub(super) mod turns;
@@ -55,7 +55,7 @@ use tower_service::Service as _;
 use self::activity::{Activity, Stage};
 use self::turns::Turns;
 use crate::format::wire::api::watch;
-use crate::http::messages::build_answer::HoldsMemory;
+use crate::http::messages::build_response::HoldsMemory;
 use crate::http::messages::error::Code;
 use crate::http::messages::event_stream;
 use crate::http::middleware::request_guard::RequestGuard;
@@ -75,13 +75,13 @@ pub struct Timeouts {
     /// From the first byte of a request's head to its last byte. For the first request, the time
     /// starts when the connection opens. A TLS handshake has the same limit.
     pub head: Duration,
-    /// Between an answer and the next request.
+    /// Between a response and the next request.
     pub idle: Duration,
     /// Between bytes of a body, in either direction.
     pub stall: Duration,
-    /// For each MiB of an answer that waits in memory, in addition to one `stall`.
+    /// For each MiB of a response that waits in memory, in addition to one `stall`.
     pub mebibyte: Duration,
-    /// For reading and discarding the client's input after the last answer. Once the node stops, it
+    /// For reading and discarding the client's input after the last response. Once the node stops, it
     /// also replaces `head`, `idle` and `stall`.
     pub linger: Duration,
 }
@@ -93,7 +93,7 @@ impl Default for Timeouts {
     /// - `idle`: load balancers close idle connections after 60 s, and they should close first.
     /// - `stall`: a working network never pauses this long. It is also longer than the 30 s that a
     ///   route waits for a body, so the route can still answer.
-    /// - `mebibyte`: a client may read an answer as slowly as 0.5 Mbit/s.
+    /// - `mebibyte`: a client may read a response as slowly as 0.5 Mbit/s.
     fn default() -> Self {
         Self {
             head: Duration::from_secs(10),
@@ -127,7 +127,7 @@ pub(super) async fn drive<S>(
     });
     let service_activity = activity.clone();
     let service = service_fn(move |request| {
-        answer(
+        respond(
             request,
             router.clone(),
             Arc::clone(&guard),
@@ -191,7 +191,7 @@ fn http1_options() -> http1::Builder {
     options
 }
 
-/// Counts the answers that hyper gives by itself to bytes that are not a valid request: 431 and
+/// Counts the responses that hyper gives by itself to bytes that are not a valid request: 431 and
 /// 400.
 fn count_refusal(error: &hyper::Error) {
     if error.is_parse_too_large() {
@@ -201,8 +201,8 @@ fn count_refusal(error: &hyper::Error) {
     }
 }
 
-/// Admits and routes a request, and tracks the bodies of the request and the answer.
-fn answer(
+/// Admits and routes a request, and tracks the bodies of the request and the response.
+fn respond(
     mut request: Request<Incoming>,
     mut router: Router,
     guard: Arc<RequestGuard>,
@@ -273,7 +273,7 @@ impl<S: AsyncRead + Unpin> TrackedStream<S> {
     /// watcher would keep its place for minutes.
     fn require_watcher(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let activity = self.activity.lock();
-        if activity.is_watch && activity.stage == Stage::Answering && self.peeked.is_none() {
+        if activity.is_watch && activity.stage == Stage::Responding && self.peeked.is_none() {
             let mut byte = [0];
             let mut buffer = ReadBuf::new(&mut byte);
             if Pin::new(&mut self.stream)
@@ -420,12 +420,12 @@ impl Drop for RequestBody {
     }
 }
 
-/// The body of an answer; once it is dropped, the next request may come.
+/// The body of a response; once it is dropped, the next request may come.
 struct ResponseBody {
     body: Body,
     activity: SharedActivity,
-    /// Set if the answer holds a share of the memory budget: the client must then read the whole
-    /// answer by a deadline.
+    /// Set if the response holds a share of the memory budget: the client must then read the whole
+    /// response by a deadline.
     timeouts: Option<Timeouts>,
 }
 

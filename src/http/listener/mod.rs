@@ -1,9 +1,9 @@
 //! The listener: accepts connections up to a limit, and serves each in a task of its own.
 //! It uses `messages`, `access`, `middleware`, and the errors of `routes::legacy`.
 //!
-//! A connection over the limit gets one answer and is closed. If it stayed in the backlog, its
-//! client would wait and not try another node. The answer is 503, except for monitoring: a
-//! supervisor that gets no answer would kill the node. Only a few such connections are open at a
+//! A connection over the limit gets one response and is closed. If it stayed in the backlog, its
+//! client would wait and not try another node. The response is 503, except for monitoring: a
+//! supervisor that gets no response would kill the node. Only a few such connections are open at a
 //! time. A new one closes the oldest, so that silent connections do not keep a probe out.
 //!
 //! Failure points:
@@ -92,8 +92,8 @@ pub(super) async fn serve(
         let limit = handler.access.max_connections().min(descriptor_limit);
         counters::CONNECTION_LIMIT.set(limit as u64);
         if connections.receiver_count() >= limit {
-            over_limit.answer_once(stream, limit);
-            // `answer_once` may have aborted the oldest connection over the limit. Yield, so that
+            over_limit.respond_once(stream, limit);
+            // `respond_once` may have aborted the oldest connection over the limit. Yield, so that
             // the runtime drops that task and frees its descriptor.
             yield_now().await;
             continue;
@@ -211,7 +211,7 @@ where
     }
 }
 
-/// Gives each connection over the limit one answer, and logs a rate-limited warning.
+/// Gives each connection over the limit one response, and logs a rate-limited warning.
 struct OverLimit {
     log_limit: RateLimit,
     /// How many connections have been over the limit since the start.
@@ -236,7 +236,7 @@ impl OverLimit {
         }
     }
 
-    fn answer_once(&mut self, stream: TcpStream, limit: usize) {
+    fn respond_once(&mut self, stream: TcpStream, limit: usize) {
         self.count += 1;
         if self.log_limit.allow().is_some() {
             tracing::warn!(
@@ -254,7 +254,7 @@ impl OverLimit {
             && let Some(oldest) = self.open.pop_front()
         {
             oldest.abort();
-            // The aborted connection gets no answer, but the metrics count it as refused.
+            // The aborted connection gets no response, but the metrics count it as refused.
             Code::TooManyConnections.count();
         }
         let handler = self.handler.clone();

@@ -215,8 +215,8 @@ async fn an_unfinished_body_fails_in_its_route_and_closes_the_connection() {
     };
     let server = start(times, &settings()).await;
     let mut stream = server.send(&format!("{POST}12345")).await;
-    let answer = until(&mut stream, "true").await;
-    assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
+    let response = until(&mut stream, "true").await;
+    assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     assert_eq!(rest(&mut stream).await, "");
     let stubborn = POST.replace("/read", "/stubborn");
     assert_eq!(server.ask(&format!("{stubborn}12345")).await, "");
@@ -225,7 +225,7 @@ async fn an_unfinished_body_fails_in_its_route_and_closes_the_connection() {
 
 /// Without the header, a client would send its next request on the closed connection.
 #[tokio::test]
-async fn an_answer_before_the_end_of_the_body_says_that_the_connection_closes() {
+async fn a_response_before_the_end_of_the_body_says_that_the_connection_closes() {
     let server = start(LONG_TIMEOUTS, &settings()).await;
     for line in ["GET /", "POST /", "POST /unknown"] {
         for unfinished in [
@@ -234,9 +234,9 @@ async fn an_answer_before_the_end_of_the_body_says_that_the_connection_closes() 
             "Transfer-Encoding: chunked\r\n\r\n",
         ] {
             let request = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{unfinished}");
-            let answer = server.ask(&request).await;
-            let says_so = answer.contains("connection: close\r\n");
-            assert!(says_so, "{request:?}: {answer}");
+            let response = server.ask(&request).await;
+            let says_so = response.contains("connection: close\r\n");
+            assert!(says_so, "{request:?}: {response}");
         }
     }
     server.stop().await;
@@ -247,15 +247,15 @@ async fn an_unread_body_that_has_arrived_leaves_the_connection_open() {
     let server = start(LONG_TIMEOUTS, &settings()).await;
     let unread = POST.replace("/read", "/unknown");
     let mut stream = server.send(&format!("{unread}1234567890")).await;
-    let answer = until(&mut stream, "\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+    let response = until(&mut stream, "\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
     stream.write_all(GET.as_bytes()).await.unwrap();
     until(&mut stream, "hello").await;
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answer_is_disconnected() {
+async fn a_client_that_does_not_read_its_response_is_disconnected() {
     let times = Timeouts {
         stall: SHORT,
         ..LONG_TIMEOUTS
@@ -278,8 +278,8 @@ async fn a_head_that_is_too_large_gets_an_error_however_much_follows() {
     for head in [long, many] {
         let mut stream = server.send(&head).await;
         stream.shutdown().await.unwrap();
-        let answer = rest(&mut stream).await;
-        assert!(answer.starts_with("HTTP/1.1 431 "), "{answer:?}");
+        let response = rest(&mut stream).await;
+        assert!(response.starts_with("HTTP/1.1 431 "), "{response:?}");
     }
     let path = "z".repeat(15_000);
     let fits = server.ask(&format!("GET /{path} HTTP/1.0\r\n\r\n")).await;
@@ -304,10 +304,13 @@ async fn a_malformed_request_is_refused_and_the_next_is_served() {
         "POST /read HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
         "\u{16}\u{3}\u{1}\u{2}\u{0}\u{1}\r\n",
     ] {
-        let answer = server.ask(rubbish).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{rubbish:?}: {answer}");
+        let response = server.ask(rubbish).await;
+        assert!(
+            response.starts_with("HTTP/1.1 400 "),
+            "{rubbish:?}: {response}"
+        );
     }
-    // These answers were in no metric: hyper gives them by itself. Others count, too, meanwhile.
+    // These responses were in no metric: hyper gives them by itself. Others count, too, meanwhile.
     let counted = async {
         while Code::BadRequest.total() < before + 7 {
             sleep(Duration::from_millis(5)).await;
@@ -325,8 +328,8 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     let server = start(LONG_TIMEOUTS, &settings).await;
     let mut first = server.send(GET).await;
     until(&mut first, "hello").await;
-    let answer = server.ask(GET).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = server.ask(GET).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(head.contains(&format!("content-length: {}\r\n", body.len())));
     let body: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -342,7 +345,7 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     server.stop().await;
 }
 
-/// Regression test: silent connections held all slots, and most health probes got no answer.
+/// Regression test: silent connections held all slots, and most health probes got no response.
 #[tokio::test]
 async fn silent_connections_over_the_limit_do_not_block_later_ones() {
     let mut settings = settings();
@@ -352,15 +355,15 @@ async fn silent_connections_over_the_limit_do_not_block_later_ones() {
     for _ in 0..=MAX_OVER_LIMIT {
         silent.push(server.connect().await);
     }
-    let answer = server.ask(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = server.ask(GET).await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     assert_eq!(rest(&mut silent[1]).await, "");
     drop(silent);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_answers_and_for_nothing_else() {
+async fn a_stop_waits_for_responses_and_for_nothing_else() {
     let times = Timeouts {
         linger: SHORT,
         ..LONG_TIMEOUTS
@@ -387,23 +390,23 @@ async fn a_stop_waits_for_answers_and_for_nothing_else() {
     for stream in [&mut idle, &mut silent, &mut half_head, &mut half_next] {
         assert_eq!(rest(stream).await, "");
     }
-    let answer = rest(&mut half_body).await;
-    assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
+    let response = rest(&mut half_body).await;
+    assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     assert!(TcpStream::connect(server.address).await.is_err());
     // The one that is still waited for.
     assert!(!server.running.is_finished());
     server.go.add_permits(1);
-    let answer = rest(&mut under_way).await;
-    assert!(answer.contains("connection: close\r\n"), "{answer}");
-    assert!(answer.ends_with("waited"), "{answer}");
+    let response = rest(&mut under_way).await;
+    assert!(response.contains("connection: close\r\n"), "{response}");
+    assert!(response.ends_with("waited"), "{response}");
     let ended = timeout(TIMEOUT, server.running).await.expect("it hangs");
     ended.unwrap().unwrap();
 }
 
-/// hyper's `pipeline_flush` would hold the first answer back until the second
+/// hyper's `pipeline_flush` would hold the first response back until the second
 /// request is whole.
 #[tokio::test]
-async fn an_answer_does_not_wait_for_the_next_request() {
+async fn a_response_does_not_wait_for_the_next_request() {
     let server = start(LONG_TIMEOUTS, &settings()).await;
     let mut stream = server.send(&format!("{GET}{GET}GET / HT")).await;
     let mut text = until(&mut stream, "hello").await;
@@ -421,8 +424,8 @@ async fn a_client_that_has_closed_its_side_is_answered() {
         let mut stream = server.send(request).await;
         stream.shutdown().await.unwrap();
         server.go.add_permits(1);
-        let answer = rest(&mut stream).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+        let response = rest(&mut stream).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     }
     let old = server.ask("GET / HTTP/1.0\r\n\r\n").await;
     assert!(old.starts_with("HTTP/1.0 200 OK") && old.ends_with("hello"));
@@ -430,7 +433,7 @@ async fn a_client_that_has_closed_its_side_is_answered() {
 }
 
 #[tokio::test]
-async fn every_answer_has_security_headers_and_no_route_bypasses_the_guard() {
+async fn every_response_has_security_headers_and_no_route_bypasses_the_guard() {
     let mut settings = settings();
     settings.token = Some(Secret::new("0123456789abcdef"));
     let server = start(LONG_TIMEOUTS, &settings).await;
@@ -446,12 +449,15 @@ async fn every_answer_has_security_headers_and_no_route_bypasses_the_guard() {
         ("/health", "", 404),
     ] {
         let request = format!("GET {path} HTTP/1.0\r\n{header}\r\n");
-        let answer = server.ask(&request).await.to_lowercase();
-        assert!(answer.contains(&format!("http/1.0 {status} ")), "{answer}");
-        assert!(answer.contains("\r\nx-content-type-options: nosniff\r\n"));
-        assert!(answer.contains("\r\ncache-control: no-store\r\n"));
-        let asks = answer.contains("\r\nwww-authenticate: bearer\r\n");
-        assert_eq!(asks, status == 401, "{answer}");
+        let response = server.ask(&request).await.to_lowercase();
+        assert!(
+            response.contains(&format!("http/1.0 {status} ")),
+            "{response}"
+        );
+        assert!(response.contains("\r\nx-content-type-options: nosniff\r\n"));
+        assert!(response.contains("\r\ncache-control: no-store\r\n"));
+        let asks = response.contains("\r\nwww-authenticate: bearer\r\n");
+        assert_eq!(asks, status == 401, "{response}");
     }
     let foreign = "GET / HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
     assert!(server.ask(foreign).await.starts_with("HTTP/1.1 403 "));

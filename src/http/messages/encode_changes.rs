@@ -9,7 +9,7 @@ use crate::telemetry::counters;
 /// A piece ends at about this size.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The pieces of one answer or event. They end in an error if a change has left the history.
+/// The pieces of one response or event. They end in an error if a change has left the history.
 pub(crate) struct ChangePieces {
     batch: ChangeBatch,
     /// Begins the first piece.

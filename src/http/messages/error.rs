@@ -1,6 +1,6 @@
 //! Errors as the API reports them: `{"error": {"code": ..., "message": ...}}`.
 //!
-//! The table below lists each [`Code`] with its HTTP status and its meaning. The answers and
+//! The table below lists each [`Code`] with its HTTP status and its meaning. The responses and
 //! `/openapi.json` both use this table, so every error that is sent is documented. A code never
 //! changes its meaning, because programs match the code. The message is for people.
 
@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::build_answer;
-use crate::format::wire::api::answers::{Failure, Reason};
+use super::build_response;
 use crate::format::wire::api::corruption::CORRUPT;
+use crate::format::wire::api::responses::{Failure, Reason};
 use crate::os::exit::Exit;
 use crate::raft::{CommandError, Corruption, RequestError, ServeError, WatchError};
 use crate::storage::StorageError;
@@ -136,7 +136,7 @@ codes! { public {
     CorruptLeader = SERVICE_UNAVAILABLE "data_corrupt" "The leader takes no such write until its corrupt data is repaired; nothing was done.";
 }}
 
-/// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to
+/// The number of responses with each code, in the order of [`Code::ALL`]. Includes responses to
 /// requests and connections that were not admitted.
 static COUNTS: [Count; Code::ALL.len()] = [const { Count::new() }; Code::ALL.len()];
 
@@ -169,7 +169,7 @@ impl ApiError {
         }
     }
 
-    /// Keeps an answer that its client expects out of the metrics, and so out of the alerts.
+    /// Keeps a response that its client expects out of the metrics, and so out of the alerts.
     pub(crate) fn uncounted(mut self) -> Self {
         self.is_counted = false;
         self
@@ -191,7 +191,7 @@ impl ApiError {
         Self::new(Code::Overloaded, "the node is busy; try again shortly")
     }
 
-    /// Whether an answer with this status has a `Retry-After` header. A 504 has none: a write may
+    /// Whether a response with this status has a `Retry-After` header. A 504 has none: a write may
     /// still be applied, so the client must decide whether to repeat it.
     pub(crate) fn has_retry_after(status: StatusCode) -> bool {
         matches!(
@@ -316,7 +316,7 @@ impl From<WatchError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (code, status) = (self.code, self.code.status());
-        let mut response = build_answer::json(status, &self.into_counted_body());
+        let mut response = build_response::json(status, &self.into_counted_body());
         let headers = response.headers_mut();
         if Self::has_retry_after(status) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 
 use super::error::{ApiError, Code};
-use super::{build_answer, input};
+use super::{build_response, input};
 
 const EVENT_STREAM: &str = "text/event-stream";
 /// Begins a stream: the client reconnects after so many milliseconds.
@@ -25,14 +25,14 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
 
 pub(crate) fn response(body: Body) -> Response {
     let kind = HeaderValue::from_static(EVENT_STREAM);
-    let response = build_answer::with_type(StatusCode::OK, kind, body);
+    let response = build_response::with_type(StatusCode::OK, kind, body);
     // Or nginx would hold events back.
     ([("x-accel-buffering", "no")], response).into_response()
 }
 
 /// By the standard, a first event without an id erases the client's position. `id` repeats it.
 pub(crate) fn error_event(error: ApiError, id: Option<u64>) -> String {
-    let body = build_answer::encode(&error.into_counted_body());
+    let body = build_response::encode(&error.into_counted_body());
     let mut event = format!("event: error\ndata: {}\n", String::from_utf8_lossy(&body));
     if let Some(id) = id {
         // Writing to a String does not fail.

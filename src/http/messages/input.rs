@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
-use super::build_answer;
+use super::build_response;
 use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, DEFAULT_WAIT, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, MAX_WAIT};
 use crate::config::settings::MIN_NODE_ID;
@@ -223,8 +223,8 @@ pub(crate) fn raw_get(query: Option<&str>) -> Result<(Consistency, HeaderValue),
     let [consistency, max_lag, content_type, _] = parameters(query, names)?;
     let consistency = parse_consistency(consistency.as_deref(), max_lag.as_deref())?;
     match content_type.as_deref() {
-        None => Ok((consistency, build_answer::TEXT)),
-        Some("json") => Ok((consistency, build_answer::JSON)),
+        None => Ok((consistency, build_response::TEXT)),
+        Some("json") => Ok((consistency, build_response::JSON)),
         Some(_) => Err(ApiError::bad_request(
             "type must be json; leave it out for plain text",
         )),
@@ -339,7 +339,7 @@ pub(crate) fn check_member(id: u64, field: &str, peer: &str) -> Result<(), ApiEr
     Ok(())
 }
 
-/// The answer to a write that may not enter the log; `too_long` is the code for a key that is too
+/// The response to a write that may not enter the log; `too_long` is the code for a key that is too
 /// long.
 pub(crate) fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
     let code = match invalid {

@@ -1,4 +1,4 @@
-//! Limits of each request and of all requests together: the sizes of bodies, answers and pages, the
+//! Limits of each request and of all requests together: the sizes of bodies, responses and pages, the
 //! number of concurrent requests, backups and digests, and the descriptors that clients may use.
 //! The time limits of a connection are in `connection`.
 //!
@@ -6,7 +6,7 @@
 //! requests use up the memory, a large request gets 503 and has no effect; a large body first waits
 //! for a moment.
 //!
-//! Memory: a body or an answer of at most `SMALL_BYTES` is not counted, because the limit of
+//! Memory: a body or a response of at most `SMALL_BYTES` is not counted, because the limit of
 //! concurrent requests already bounds their total. A larger one first takes a `Share` of a budget.
 //! Bodies have one budget and answers another. So small requests never wait for large ones, and a
 //! client that stalls holds up only other large requests.
@@ -24,7 +24,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::build_answer::Share;
+use super::build_response::Share;
 use super::error::{ApiError, Code};
 use crate::format::limits::MAX_VALUE_BYTES;
 
@@ -50,12 +50,12 @@ pub(crate) const MAX_WAIT: u64 = 300;
 /// above the limit too. A small request holds at most `SMALL_BYTES` in each direction, so this
 /// limit bounds the memory of all small requests.
 pub const MAX_REQUESTS: usize = 1024;
-/// Maximum size of a body or an answer that needs no share.
+/// Maximum size of a body or a response that needs no share.
 const SMALL_BYTES: usize = 16 << 10;
 /// The memory budget of all larger bodies: two bodies of the maximum size.
 const BODY_BUDGET_BYTES: usize = 2 * MAX_BODY_BYTES;
-/// The memory budget of all larger answers: 64 answers of 1 MiB.
-const ANSWER_BUDGET_BYTES: usize = 64 << 20;
+/// The memory budget of all larger responses: 64 responses of 1 MiB.
+const RESPONSE_BUDGET_BYTES: usize = 64 << 20;
 /// Backups at the same time; each reads and writes the whole state machine.
 const MAX_BACKUPS: usize = 2;
 /// Digests and dry runs of a migration at the same time. Each reads the whole state machine. A
@@ -79,7 +79,7 @@ pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Limits {
     requests: AtomicUsize,
     bodies: Arc<Semaphore>,
-    answers: Arc<Semaphore>,
+    responses: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     digests: Arc<Semaphore>,
 }
@@ -107,7 +107,7 @@ impl Default for Limits {
         Self {
             requests: AtomicUsize::new(0),
             bodies: Arc::new(Semaphore::new(BODY_BUDGET_BYTES)),
-            answers: Arc::new(Semaphore::new(ANSWER_BUDGET_BYTES)),
+            responses: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
             backups: Arc::new(Semaphore::new(MAX_BACKUPS)),
             digests: Arc::new(Semaphore::new(MAX_DIGESTS)),
         }
@@ -147,15 +147,15 @@ impl Limits {
         })
     }
 
-    /// Takes the share for an answer of `bytes` bytes; `None` for a small answer. Fails at once if
+    /// Takes the share for a response of `bytes` bytes; `None` for a small response. Fails at once if
     /// the budget is used up: the data is in memory already, so waiting would only keep it there
     /// longer.
-    pub(crate) fn answer_share(&self, bytes: usize) -> Result<Option<Share>, ApiError> {
+    pub(crate) fn response_share(&self, bytes: usize) -> Result<Option<Share>, ApiError> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let permits = permits(bytes, ANSWER_BUDGET_BYTES);
-        let share = Arc::clone(&self.answers).try_acquire_many_owned(permits);
+        let permits = permits(bytes, RESPONSE_BUDGET_BYTES);
+        let share = Arc::clone(&self.responses).try_acquire_many_owned(permits);
         share.map(Some).map_err(|_| ApiError::overloaded())
     }
 
@@ -260,7 +260,7 @@ fn permits(bytes: usize, budget: usize) -> u32 {
     u32::try_from(bytes.min(budget)).unwrap_or(u32::MAX)
 }
 
-/// The answer to a body that ended early. An error of the kind `TimedOut` comes from `connection`,
+/// The response to a body that ended early. An error of the kind `TimedOut` comes from `connection`,
 /// and means that the client stopped sending.
 fn body_error(error: &axum::Error) -> ApiError {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
@@ -408,12 +408,12 @@ mod tests {
     #[test]
     fn answers_hold_their_memory_budget_until_they_are_dropped() {
         let limits = Limits::default();
-        assert!(limits.answer_share(SMALL_BYTES).unwrap().is_none());
-        let all = limits.answer_share(usize::MAX).unwrap();
-        let refused = limits.answer_share(SMALL_BYTES + 1).unwrap_err();
+        assert!(limits.response_share(SMALL_BYTES).unwrap().is_none());
+        let all = limits.response_share(usize::MAX).unwrap();
+        let refused = limits.response_share(SMALL_BYTES + 1).unwrap_err();
         assert_eq!(refused.code(), Code::Overloaded);
         drop(all);
-        assert!(limits.answer_share(SMALL_BYTES + 1).unwrap().is_some());
+        assert!(limits.response_share(SMALL_BYTES + 1).unwrap().is_some());
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Requests and answers: what a client may send, how large, and how answers and errors are built.
+//! Requests and responses: what a client may send, how large, and how responses and errors are built.
 //! It uses no other module of `http`.
 
-pub(crate) mod build_answer;
+pub(crate) mod build_response;
 pub(crate) mod encode_changes;
 pub(crate) mod error;
 pub(crate) mod event_stream;

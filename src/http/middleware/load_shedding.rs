@@ -1,5 +1,5 @@
 //! A layer before every route: it counts requests, refuses them when there are too many, and counts
-//! the answers. The server has already checked whether the client may send the request
+//! the responses. The server has already checked whether the client may send the request
 //! (`request_guard`).
 
 use std::sync::Arc;
@@ -54,6 +54,6 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     };
     admission
         .series
-        .record_answer(method, response.status(), began.elapsed());
+        .record_response(method, response.status(), began.elapsed());
     response
 }

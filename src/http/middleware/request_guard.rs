@@ -1,4 +1,4 @@
-//! The checks that every request must pass before any route, and the headers of every answer.
+//! The checks that every request must pass before any route, and the headers of every response.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -75,7 +75,7 @@ impl RequestGuard {
             );
         }
         // A page of another site can send a GET without an `Origin`, for example as the address of
-        // an image. The page does not see the answer, but a request under `/admin` can make the
+        // an image. The page does not see the response, but a request under `/admin` can make the
         // node read all its data. `Sec-Fetch-Site` reveals such a request. Browsers send that
         // header only to loopback or over TLS, so other listeners are not protected. Such a
         // listener needs `http.insecure`, and an operator who sets it accepts this risk.
@@ -105,7 +105,7 @@ impl RequestGuard {
         Ok(())
     }
 
-    /// Sets the headers of every answer. They forbid caching, and guessing the content type. On a
+    /// Sets the headers of every response. They forbid caching, and guessing the content type. On a
     /// connection over the limit, they also close the connection.
     pub(crate) fn add_response_headers(&self, headers: &mut HeaderMap) {
         if self.over_the_limit {
@@ -118,7 +118,7 @@ impl RequestGuard {
 }
 
 /// Whether `aspenctl` asks about the cluster. It does so before a command, whatever its token, and
-/// goes on without the answer.
+/// goes on without the response.
 fn is_aspenctl_probe<B>(request: &Request<B>) -> bool {
     let agent = || request.headers().get(header::USER_AGENT);
     matches!(request.uri().path(), "/status" | "/admin/members")

@@ -17,7 +17,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use self::histogram::HistogramMetric;
 use self::recent_failures::RequestWindow;
-use crate::format::wire::api::answers::RecentRequests;
+use crate::format::wire::api::responses::RecentRequests;
 use crate::http::routes::legacy::paths as legacy_paths;
 use crate::telemetry::counters::DurationHistogram;
 
@@ -29,7 +29,7 @@ const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
 const KEYS: [&str; 2] = ["/api/kv", "/api/raw"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct AnswerLabels {
+struct ResponseLabels {
     method: &'static str,
     route: Arc<str>,
     status: u16,
@@ -47,7 +47,7 @@ type DurationsByRequest = Family<RequestLabels, DurationMetric>;
 /// All request metrics.
 pub(crate) struct RequestMetrics {
     pub(super) registry: Registry,
-    requests: Family<AnswerLabels, Counter>,
+    requests: Family<ResponseLabels, Counter>,
     seconds: DurationsByRequest,
     write_seconds: DurationMetric,
     pub(super) in_flight: Gauge,
@@ -58,7 +58,7 @@ pub(crate) struct RequestMetrics {
 impl RequestMetrics {
     /// Registers the metrics. `started` is in seconds since 1970.
     pub(crate) fn new(version: &'static str, started: f64) -> Self {
-        let requests = Family::<AnswerLabels, Counter>::default();
+        let requests = Family::<ResponseLabels, Counter>::default();
         let seconds = DurationsByRequest::default();
         let (write_seconds, in_flight) = (DurationMetric::default(), Gauge::default());
         let mut registry = Registry::default();
@@ -131,7 +131,7 @@ pub(crate) struct Series {
 /// cached.
 struct MethodSeries {
     labels: RequestLabels,
-    requests: Family<AnswerLabels, Counter>,
+    requests: Family<ResponseLabels, Counter>,
     seconds_family: DurationsByRequest,
     /// One counter for each status in [`STATUSES`].
     counters: Box<[OnceLock<Counter>]>,
@@ -139,8 +139,8 @@ struct MethodSeries {
 }
 
 impl Series {
-    /// Counts an answer. `method` is the [`method_index`] of the request's method.
-    pub(crate) fn record_answer(&self, method: usize, status: StatusCode, time: Duration) {
+    /// Counts a response. `method` is the [`method_index`] of the request's method.
+    pub(crate) fn record_response(&self, method: usize, status: StatusCode, time: Duration) {
         let Some(series) = self.methods.get(method) else {
             return;
         };
@@ -157,12 +157,13 @@ impl Series {
         let Some(counter) = offset.and_then(|offset| series.counters.get(offset)) else {
             return;
         };
-        let answer_labels = || AnswerLabels {
+        let response_labels = || ResponseLabels {
             method: series.labels.method,
             route: Arc::clone(&series.labels.route),
             status,
         };
-        let counter = counter.get_or_init(|| series.requests.get_or_create_owned(&answer_labels()));
+        let counter =
+            counter.get_or_init(|| series.requests.get_or_create_owned(&response_labels()));
         counter.inc();
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-use crate::format::wire::api::answers::RecentRequests;
+use crate::format::wire::api::responses::RecentRequests;
 
 /// Length of a time slot, in seconds.
 const SLOT_SECONDS: u64 = 10;
@@ -36,7 +36,7 @@ impl Default for RequestWindow {
 }
 
 impl RequestWindow {
-    /// Counts an answer.
+    /// Counts a response.
     pub(crate) fn count(&self, failed: bool) {
         self.count_at(self.current_slot(), failed);
     }

@@ -4,7 +4,7 @@
 //! backup slots and the disk space of the copy for ever. Normally the connection's stall limit
 //! disconnects it. [`STALL_TIMEOUT`] is longer, and ends the transfer if the connection stays open.
 //!
-//! The answer declares its length, so that clients notice a stream that breaks off.
+//! The response declares its length, so that clients notice a stream that breaks off.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 
 use super::openapi::{CommonErrors, StorageErrors};
 use crate::http::AppState;
-use crate::http::messages::build_answer::{self, Share};
+use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::ApiError;
 use crate::os::blocking_pool::{DropInBackground, blocking};
 use crate::raft::{RequestError, ServeError};
@@ -65,7 +65,7 @@ pub(crate) async fn backup(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(build_answer::without_body(SQLITE));
+        return Ok(build_response::without_body(SQLITE));
     }
     let slot = app.limits().backup_slot()?;
     let node_id = app.status().await?.node_id;
@@ -91,7 +91,7 @@ pub(crate) async fn backup(
         _slot: slot,
     };
     let body = Body::new(Stream::spawn(backup.file, backup.length, transfer));
-    let mut response = build_answer::with_type(StatusCode::OK, SQLITE, body);
+    let mut response = build_response::with_type(StatusCode::OK, SQLITE, body);
     let headers = response.headers_mut();
     let name = format!(
         "attachment; filename=\"aspen-node-{node_id}-{}.db\"",
@@ -122,7 +122,7 @@ pub(super) async fn kept(State(app): State<AppState>) -> Result<Response, ApiErr
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let kept_at = now.unwrap_or_default().as_secs();
     node.note_backup(kept_at).await;
-    Ok(build_answer::json(StatusCode::OK, &Kept { kept_at }))
+    Ok(build_response::json(StatusCode::OK, &Kept { kept_at }))
 }
 
 /// The chunks of a file, read only as fast as the client receives them.
@@ -222,7 +222,7 @@ impl HttpBody for Stream {
             }
             Some(Err(error)) => Some(Err(error)),
             None if self.left == 0 => None,
-            // The transfer was aborted: the connection must not be used for another answer.
+            // The transfer was aborted: the connection must not be used for another response.
             None => Some(Err(io::Error::other("the backup was given up"))),
         })
     }

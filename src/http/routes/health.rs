@@ -25,9 +25,9 @@ use utoipa::ToSchema;
 
 use super::openapi::{PublicErrors, PublicQueryErrors};
 use crate::format::limits::LARGE_WAL_BYTES;
-use crate::format::wire::api::answers::{Check, Checks, LiveMigration, Ready};
+use crate::format::wire::api::responses::{Check, Checks, LiveMigration, Ready};
 use crate::http::messages::error::{ApiError, RETRY_AFTER};
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::http::{AppState, KeptFile, NodePhase, Progress, Step};
 use crate::raft::{Node, RaftStatus, RequestError};
 
@@ -127,7 +127,7 @@ impl Standing {
 pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiError> {
     let mut health = match app.phase() {
         NodePhase::Serving(_) => {
-            // Read first, so that an answer never has redb without the migration.
+            // Read first, so that a response never has redb without the migration.
             let migration = app.live_migration();
             let mut status = app.status().await?;
             if let Some(applied) = &mut status.last_applied {
@@ -145,7 +145,7 @@ pub(crate) async fn health(State(app): State<AppState>) -> Result<Response, ApiE
     if health.migration.iter().any(|it| it.error.is_some()) {
         health.status = health.status.max(Standing::Degraded);
     }
-    Ok(probe_answer(is_ok, &health))
+    Ok(probe_response(is_ok, &health))
 }
 
 /// Whether the process answers at all.
@@ -170,7 +170,7 @@ pub(crate) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
         steps,
         files,
     };
-    Ok(build_answer::json(StatusCode::OK, &live))
+    Ok(build_response::json(StatusCode::OK, &live))
 }
 
 /// Whether the node serves linearizable requests, and knows of no corruption.
@@ -196,7 +196,7 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
             let restart_ok = restart.as_ref().is_none_or(|obstacle| obstacle.is_none());
             let restart = restart.map(restart_check);
             let may_be_ready = restart_ok && !node.is_corrupt();
-            // Only a verbose answer needs the status.
+            // Only a verbose response needs the status.
             if verbose {
                 let (status, ready) = tokio::join!(app.status(), readiness(&node));
                 let (_, mut checks) = checks(&status?, node.replication_stall(), Some(&ready));
@@ -210,7 +210,7 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
     };
     let status = if is_ready { "ready" } else { "not_ready" }.into();
     let checks = checks.filter(|_| verbose);
-    Ok(probe_answer(is_ready, &Ready { status, checks }))
+    Ok(probe_response(is_ready, &Ready { status, checks }))
 }
 
 /// Why the node must not restart now, or why that is unknown; `None` if it may restart.
@@ -234,11 +234,11 @@ async fn readiness(node: &Node) -> Result<(), RequestError> {
     ready.unwrap_or(Err(RequestError::Timeout))
 }
 
-fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
+fn probe_response<T: Serialize>(is_ok: bool, value: &T) -> Response {
     if is_ok {
-        return build_answer::json(StatusCode::OK, value);
+        return build_response::json(StatusCode::OK, value);
     }
-    let mut response = build_answer::json(StatusCode::SERVICE_UNAVAILABLE, value);
+    let mut response = build_response::json(StatusCode::SERVICE_UNAVAILABLE, value);
     let headers = response.headers_mut();
     headers.insert(header::RETRY_AFTER, RETRY_AFTER);
     response
@@ -378,12 +378,12 @@ mod tests {
     use crate::storage::StorageError;
 
     fn json(health: &Health) -> serde_json::Value {
-        serde_json::from_slice(&build_answer::encode(health)).unwrap()
+        serde_json::from_slice(&build_response::encode(health)).unwrap()
     }
 
     #[test]
     fn a_healthy_node_says_what_the_guide_shows_to_the_letter() {
-        let text = String::from_utf8(build_answer::encode(&serving(&status(), None))).unwrap();
+        let text = String::from_utf8(build_response::encode(&serving(&status(), None))).unwrap();
         assert_eq!(
             text,
             r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#

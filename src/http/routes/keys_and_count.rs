@@ -5,15 +5,15 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use tokio::time::timeout;
 
-use super::kv::{ASPEN_INDEX, budgeted_answer};
+use super::kv::{ASPEN_INDEX, budgeted_response};
 use super::openapi::{ConsistencyParams, ListErrors};
-use crate::format::wire::api::answers::{KeyCount, KeyPage};
+use crate::format::wire::api::responses::{KeyCount, KeyPage};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Need;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::limits::NODE_TIMEOUT;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::raft::RequestError;
 use crate::storage::QueryResult;
 
@@ -49,7 +49,7 @@ pub(super) async fn list_keys(
     };
     let bytes = keys.iter().map(String::len).sum();
     let page = KeyPage { keys, next, index };
-    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, page).await?;
+    let mut response = budgeted_response(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
     Ok(response)
 }
@@ -75,5 +75,5 @@ pub(super) async fn count_keys(
     caller.require(Need::Read(&prefix))?;
     let counted = timeout(NODE_TIMEOUT, node.count_keys(prefix, consistency)).await;
     let count = counted.unwrap_or(Err(RequestError::Timeout.into()))?;
-    Ok(build_answer::json(StatusCode::OK, &KeyCount { count }))
+    Ok(build_response::json(StatusCode::OK, &KeyCount { count }))
 }

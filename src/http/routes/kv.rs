@@ -12,21 +12,21 @@ use super::openapi::{
     ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
 };
 use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write, UnmetCondition};
-use crate::format::wire::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::wire::api::requests;
+use crate::format::wire::api::responses::{self, KeyValue, Reason, Removed};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Need;
 use crate::http::messages::error::{ApiError, Code, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::os::blocking_pool::compute;
 use crate::raft::{self, AppliedWrite, Consistency, KeyAt, Node, RequestError};
 
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Marks an answer that repeats the answer to an earlier request with the same idempotency key.
+/// Marks a response that repeats the response to an earlier request with the same idempotency key.
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The last entry that a read saw.
 pub(super) const ASPEN_INDEX: HeaderName = HeaderName::from_static("aspen-index");
@@ -57,7 +57,7 @@ pub(crate) async fn get(
         Some(value) => {
             let stored_bytes = key.len() + value.len();
             let (key, value) = (key.into(), value.into());
-            budgeted_answer(
+            budgeted_response(
                 &app,
                 StatusCode::OK,
                 stored_bytes,
@@ -89,7 +89,7 @@ pub(super) async fn read(
     ),
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
-        (status = 200, description = "The write is durable on a majority", body = answers::Written,
+        (status = 200, description = "The write is durable on a majority", body = responses::Written,
             headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
@@ -109,10 +109,10 @@ pub(crate) async fn post(
     let parsed = offload(bytes.len(), move || {
         let write = input::set(key, &bytes)?;
         drop(bytes);
-        let answer_body = AnswerBody::of(&write);
-        Ok((build_write(&writer, write, idempotency)?, answer_body))
+        let response_body = ResponseBody::of(&write);
+        Ok((build_write(&writer, write, idempotency)?, response_body))
     });
-    let (write, answer_body) = parsed.await?;
+    let (write, response_body) = parsed.await?;
     let written = submit(&app, &node, write).await?;
     let unmet = |current, is_large| {
         input::key(uri.path()).map(|key| UnmetCondition {
@@ -125,11 +125,11 @@ pub(crate) async fn post(
         Outcome::Conflict { current } => conflict(&app, &caller, unmet(current, false)?).await,
         Outcome::LargeConflict => conflict(&app, &caller, unmet(None, true)?).await,
         Outcome::Unmet(condition) => conflict(&app, &caller, condition).await,
-        // The answer repeats the key and the value, so it takes over the share of the request's
+        // The response repeats the key and the value, so it takes over the share of the request's
         // body.
-        _ => Ok(build_answer::with_share(
+        _ => Ok(build_response::with_share(
             StatusCode::OK,
-            answer_body.with_index(written.index),
+            response_body.with_index(written.index),
             share,
         )),
     };
@@ -144,7 +144,7 @@ pub(crate) async fn post(
     ),
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
-        (status = 200, description = "The write is durable on a majority", body = answers::Written,
+        (status = 200, description = "The write is durable on a majority", body = responses::Written,
             headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
@@ -195,12 +195,12 @@ pub(crate) async fn delete(
     };
     let result = match written.outcome {
         Outcome::Done { deleted: 0 } => Err(ApiError::no_key()),
-        _ => Ok(build_answer::json(StatusCode::OK, &removed)),
+        _ => Ok(build_response::json(StatusCode::OK, &removed)),
     };
     Ok(mark_if_replayed(result, written.replayed))
 }
 
-/// The answer to a write whose condition does not hold.
+/// The response to a write whose condition does not hold.
 pub(super) async fn conflict(
     app: &AppState,
     caller: &Caller,
@@ -224,7 +224,7 @@ pub(super) async fn conflict(
         message: message.into(),
     };
     let stored_bytes = current.as_ref().map_or(0, String::len);
-    let answer = budgeted_answer(
+    let response = budgeted_response(
         app,
         status,
         stored_bytes,
@@ -236,7 +236,7 @@ pub(super) async fn conflict(
     )
     .await?;
     code.count();
-    Ok(answer)
+    Ok(response)
 }
 
 /// The idempotency key, if there is one. Also refuses conditional headers such as `If-Match`: the
@@ -268,7 +268,7 @@ pub(super) fn idempotency_header(headers: &HeaderMap) -> Result<Option<String>, 
     }
 }
 
-/// Marks an answer that repeats the answer to an earlier request.
+/// Marks a response that repeats the response to an earlier request.
 pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: bool) -> Response {
     let mut response = result.into_response();
     if replayed {
@@ -326,33 +326,33 @@ pub(super) async fn submit(
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }
 
-/// Encodes an answer that holds `stored_bytes` of keys and values, within the budget for answers.
-pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
+/// Encodes a response that holds `stored_bytes` of keys and values, within the budget for responses.
+pub(super) async fn budgeted_response<T: Serialize + Send + 'static>(
     app: &AppState,
     status: StatusCode,
     stored_bytes: usize,
     value: T,
 ) -> Result<Response, ApiError> {
     // Reserve a share before encoding, because the encoded text is a second copy of the data.
-    let share = app.limits().answer_share(stored_bytes)?;
+    let share = app.limits().response_share(stored_bytes)?;
     let encoded = offload(stored_bytes, move || {
-        let bytes = build_answer::encode(&value);
+        let bytes = build_response::encode(&value);
         drop(share);
         Ok(bytes)
     });
     let bytes = encoded.await?;
     // Reserve a new share for the real length: JSON escapes can make the text up to six times as
     // long as the data.
-    let share = app.limits().answer_share(bytes.len())?;
-    Ok(build_answer::with_share(status, bytes, share))
+    let share = app.limits().response_share(bytes.len())?;
+    Ok(build_response::with_share(status, bytes, share))
 }
 
-/// The encoded answer to a write, still without the field `index`. It is encoded before the write,
+/// The encoded response to a write, still without the field `index`. It is encoded before the write,
 /// because the write consumes the key and the value. The index is known only afterwards. Clients
-/// read the complete answer as [`answers::Written`].
-struct AnswerBody(Vec<u8>);
+/// read the complete response as [`responses::Written`].
+struct ResponseBody(Vec<u8>);
 
-impl AnswerBody {
+impl ResponseBody {
     fn of(write: &Plain) -> Self {
         let (key, value) = match write {
             Plain::Set { key, value } | Plain::CompareAndSet { key, value, .. } => (key, value),
@@ -360,7 +360,7 @@ impl AnswerBody {
             _ => return Self(Vec::new()),
         };
         let (key, value) = (key.into(), value.into());
-        Self(build_answer::encode(&KeyValue {
+        Self(build_response::encode(&KeyValue {
             key,
             value,
             ttl: None,
@@ -386,10 +386,10 @@ mod tests {
     #[test]
     fn a_write_is_answered_with_key_value_and_index() {
         let (key, value) = ("k\"".to_owned(), "v\n".to_owned());
-        let body = AnswerBody::of(&Plain::Set { key, value });
-        let answer = String::from_utf8(body.with_index(u64::MAX)).unwrap();
+        let body = ResponseBody::of(&Plain::Set { key, value });
+        let response = String::from_utf8(body.with_index(u64::MAX)).unwrap();
         let expected = r#"{"key":"k\"","value":"v\n","index":18446744073709551615}"#;
-        assert_eq!(answer, expected);
+        assert_eq!(response, expected);
     }
 
     #[test]

@@ -6,19 +6,19 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::kv::{
-    ASPEN_INDEX, budgeted_answer, build_write, conflict, idempotency_key, json_body,
+    ASPEN_INDEX, budgeted_response, build_write, conflict, idempotency_key, json_body,
     mark_if_replayed, offload, submit,
 };
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
 use crate::format::entry::{Outcome, Plain};
-use crate::format::wire::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::wire::api::requests;
+use crate::format::wire::api::responses::{BatchDone, KeyValue, Page};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Need;
 use crate::http::messages::error::{ApiError, Conflict};
 use crate::http::messages::limits::{NODE_TIMEOUT, ReceivedBody};
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::raft::RequestError;
 use crate::storage::QueryResult;
 
@@ -63,7 +63,7 @@ pub(super) async fn list(
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
     let page = Page { pairs, next, index };
-    let mut response = budgeted_answer(&app, StatusCode::OK, bytes, page).await?;
+    let mut response = budgeted_response(&app, StatusCode::OK, bytes, page).await?;
     response.headers_mut().insert(ASPEN_INDEX, index.into());
     Ok(response)
 }
@@ -118,6 +118,6 @@ pub(crate) async fn batch(
         set: set_count,
         deleted,
     };
-    let result = Ok(build_answer::json(StatusCode::OK, &done));
+    let result = Ok(build_response::json(StatusCode::OK, &done));
     Ok(mark_if_replayed(result, written.replayed))
 }

@@ -1,7 +1,7 @@
 //! `/metrics`: the metrics for Prometheus, in the format that the client asks for.
 //!
 //! Counting must add almost no cost to a request: a series is looked up by its labels only once, at
-//! the first answer with that route, method and status. From then on, counting increments a cached
+//! the first response with that route, method and status. From then on, counting increments a cached
 //! counter. The node's status is queried only during a scrape. `recent_failures` serves operators
 //! who do not scrape: it counts the requests that failed in the last minutes.
 //!
@@ -25,7 +25,7 @@ use prometheus_client::encoding::text::{encode_eof, encode_registry};
 
 use super::legacy;
 use super::openapi::MetricsErrors;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::request_metrics::RequestMetrics;
 use crate::http::{AppState, NodePhase};
@@ -74,7 +74,7 @@ pub(crate) async fn metrics(
         true => (format::OPEN_METRICS, text),
         false => (format::TEXT, format::to_text(&text)),
     };
-    Ok(build_answer::with_type(
+    Ok(build_response::with_type(
         StatusCode::OK,
         kind,
         Body::from(text),
@@ -90,8 +90,8 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::format::wire::api::answers::LiveMigration;
     use crate::format::wire::api::corruption::{Repaired, Scrubbed};
+    use crate::format::wire::api::responses::LiveMigration;
     use crate::http::access::refusals;
     use crate::http::request_metrics::method_index;
     use crate::http::tests::status;
@@ -136,7 +136,7 @@ mod tests {
         CERTIFICATE_EXPIRY.set(1);
         refusals::register("client");
         let series = app.metrics().route("/");
-        series.record_answer(0, StatusCode::OK, Duration::ZERO);
+        series.record_response(0, StatusCode::OK, Duration::ZERO);
         let mut text = app.metrics().text(&app, Some(&status)).unwrap();
         let mut of_running_node = Registry::with_prefix("aspen");
         node::watch_and_expiry(&mut of_running_node, 0, 0);
@@ -176,21 +176,21 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_is_counted_by_route_method_and_status() {
+    fn every_response_is_counted_by_route_method_and_status() {
         let metrics = RequestMetrics::new("1.2.3", 1_700_000_000.5);
         let app = AppState::default();
         let _under_way = app.limits().enter();
         let series = metrics.route("/api/kv/{key}");
         let time = Duration::from_micros(300);
         for _ in 0..3 {
-            series.record_answer(method_index(&Method::GET), StatusCode::OK, time);
+            series.record_response(method_index(&Method::GET), StatusCode::OK, time);
         }
-        series.record_answer(
+        series.record_response(
             method_index(&Method::PUT),
             StatusCode::INSUFFICIENT_STORAGE,
             time,
         );
-        series.record_answer(
+        series.record_response(
             method_index(&Method::PATCH),
             StatusCode::METHOD_NOT_ALLOWED,
             time,
@@ -198,7 +198,7 @@ mod tests {
         metrics.record_write(time);
         metrics
             .route("/health")
-            .record_answer(0, StatusCode::SERVICE_UNAVAILABLE, time);
+            .record_response(0, StatusCode::SERVICE_UNAVAILABLE, time);
         let recent = metrics.recent();
         assert_eq!((recent.total, recent.failed), (5, 1));
         let text = metrics.text(&app, None).unwrap();

@@ -83,7 +83,7 @@ pub(super) fn router(app: AppState) -> Router {
         .with_state(app)
 }
 
-/// Adds the [`load_shedding`] layer to the methods of one path, and the API's error answer for all
+/// Adds the [`load_shedding`] layer to the methods of one path, and the API's error response for all
 /// other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,

@@ -17,9 +17,9 @@ use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 use crate::format::idempotency;
 use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
-use crate::format::wire::api::answers::Failure;
+use crate::format::wire::api::responses::Failure;
 use crate::http::AppState;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::limits::MAX_LAG_MS;
 use crate::http::middleware::version_prefix;
@@ -90,7 +90,7 @@ fn server() -> Server {
 pub(crate) fn finish(mut description: openapi::OpenApi) -> Bytes {
     let paths = std::mem::take(&mut description.paths.paths).into_iter();
     description.paths.paths = paths.map(|(path, item)| (template(&path), item)).collect();
-    Bytes::from(build_answer::encode(&description))
+    Bytes::from(build_response::encode(&description))
 }
 
 /// A path as OpenAPI writes it.
@@ -105,7 +105,7 @@ pub(crate) fn template(path: &str) -> String {
 ))]
 pub(super) async fn document(State(app): State<AppState>) -> Result<Response, ApiError> {
     app.node()?;
-    Ok(build_answer::encoded(StatusCode::OK, app.description()))
+    Ok(build_response::encoded(StatusCode::OK, app.description()))
 }
 
 /// The header that makes a write happen once.
@@ -303,7 +303,7 @@ failures! {
         CommandUnconfirmed;
 }
 
-/// Describes the error answers, one for each status. `B` is their body.
+/// Describes the error responses, one for each status. `B` is their body.
 pub(super) fn error_responses<B: ToSchema>(
     codes: &[Code],
     status_of: fn(Code) -> StatusCode,

@@ -9,11 +9,11 @@ use tokio::time::timeout;
 
 use super::openapi::StatusErrors;
 use crate::format::rfc3339;
-use crate::format::wire::api::answers;
+use crate::format::wire::api::responses;
 use crate::http::AppState;
 use crate::http::app_state::VERSION;
 use crate::http::messages::error::ApiError;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::migration::history::Record;
 use crate::os::own_unit;
 use crate::raft::{Consistency, RaftStatus, RecoveryRecord};
@@ -25,7 +25,7 @@ const COUNT_TIME: Duration = Duration::from_secs(3);
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
     params(("keys" = Option<bool>, Query, description = "Also counts the keys, which reads all of them; without a value it means `true`")),
-    responses((status = 200, description = "The state of this node", body = answers::Status), StatusErrors))]
+    responses((status = 200, description = "The state of this node", body = responses::Status), StatusErrors))]
 pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = app.node()?;
     // First, because the count may find corruption.
@@ -35,7 +35,7 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
         keys = timeout(COUNT_TIME, count).await.ok().and_then(Result::ok);
     }
     node.recheck_differences().await;
-    // In this order, an answer never has redb without the migration that is replacing it.
+    // In this order, a response never has redb without the migration that is replacing it.
     let (live_migration, status) = (app.live_migration(), app.status().await?);
     let seconds = app.uptime().as_secs_f64();
     let mut body = body(status, VERSION, seconds, app.migration());
@@ -56,19 +56,19 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
     body.signs_of_data = app.refresh_signs_of_data(&node).await;
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
-    Ok(build_answer::json(StatusCode::OK, &body))
+    Ok(build_response::json(StatusCode::OK, &body))
 }
 
-/// The answer, without the members' HTTP addresses, the events and the recent requests.
+/// The response, without the members' HTTP addresses, the events and the recent requests.
 fn body(
     status: RaftStatus,
     version: &str,
     uptime_seconds: f64,
     migration: Option<&Record>,
-) -> answers::Status {
+) -> responses::Status {
     let last_applied = status.last_applied.map(|id| id.index);
     let committed = status.committed.unwrap_or_default();
-    answers::Status {
+    responses::Status {
         version: version.to_owned(),
         uptime_seconds,
         node_id: status.node_id,
@@ -90,7 +90,7 @@ fn body(
         last_purged: status.last_purged,
         snapshot: status.snapshot,
         quorum_age_ms: status.quorum_age_ms,
-        storage: answers::Storage {
+        storage: responses::Storage {
             backend: status.backend.to_owned(),
             data_dir: None,
             keys: None,
@@ -117,20 +117,20 @@ fn body(
         signs_of_data: None,
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
-        requests: answers::RecentRequests::default(),
+        requests: responses::RecentRequests::default(),
     }
 }
 
-fn event(event: RecentEvent) -> answers::Event {
-    answers::Event {
+fn event(event: RecentEvent) -> responses::Event {
+    responses::Event {
         at: rfc3339(event.at.into()),
         level: event.level.as_str().to_lowercase(),
         message: event.message,
     }
 }
 
-fn recovery(recovery: RecoveryRecord) -> answers::Recovery {
-    answers::Recovery {
+fn recovery(recovery: RecoveryRecord) -> responses::Recovery {
+    responses::Recovery {
         command: recovery.command,
         program: recovery.program,
         uid: recovery.uid,
@@ -141,8 +141,8 @@ fn recovery(recovery: RecoveryRecord) -> answers::Recovery {
     }
 }
 
-fn migration(record: Record) -> answers::Migration {
-    answers::Migration {
+fn migration(record: Record) -> responses::Migration {
+    responses::Migration {
         id: record.id,
         program: record.program,
         started_at: record.started_at,
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn the_status_answer_has_every_field() {
-        let bytes = build_answer::encode(&body(status(), "1.2.3", 4.5, None));
+        let bytes = build_response::encode(&body(status(), "1.2.3", 4.5, None));
         let rendered: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let expected = serde_json::json!({
             "version": "1.2.3", "uptime_seconds": 4.5, "node_id": 1, "cluster_id": "c",

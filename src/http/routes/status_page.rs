@@ -22,9 +22,9 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::openapi::PublicErrors;
-use crate::format::wire::api::answers::Failure;
+use crate::format::wire::api::responses::Failure;
 use crate::http::AppState;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 
 const PAGE: &str = include_str!("status_page/page.html");
 const STYLE: &str = include_str!("status_page/page.css");
@@ -111,7 +111,7 @@ pub(crate) async fn page(State(app): State<AppState>, headers: HeaderMap) -> Res
             let retry_after = [(header::RETRY_AFTER, RETRY_AFTER)];
             (StatusCode::SERVICE_UNAVAILABLE, retry_after, html()).into_response()
         }
-        (false, Ok(_)) => build_answer::json(StatusCode::OK, &INDEX),
+        (false, Ok(_)) => build_response::json(StatusCode::OK, &INDEX),
         (false, Err(error)) => error.into_response(),
     };
     let accept = HeaderValue::from_static("accept");
@@ -121,7 +121,7 @@ pub(crate) async fn page(State(app): State<AppState>, headers: HeaderMap) -> Res
 
 fn html() -> Response {
     let RenderedPage { page, policy } = &*RENDERED_PAGE;
-    let mut response = build_answer::with_type(StatusCode::OK, HTML, Body::from(page.clone()));
+    let mut response = build_response::with_type(StatusCode::OK, HTML, Body::from(page.clone()));
     response.headers_mut().insert(POLICY, policy.clone());
     response
 }

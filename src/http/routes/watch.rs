@@ -18,7 +18,7 @@ use crate::http::access::authorization::Caller;
 use crate::http::access::rights::Need;
 use crate::http::messages::encode_changes::ChangePieces;
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::messages::{build_answer, event_stream, input};
+use crate::http::messages::{build_response, event_stream, input};
 use crate::raft::{ChangeBatch, KeyFilter, RequestError, Watch};
 use crate::telemetry::counters::CountGuard;
 
@@ -128,16 +128,16 @@ impl Watcher {
         let first =
             first.map_err(|_| ApiError::new(Code::HistoryGone, Code::HistoryGone.meaning()))?;
         if pieces.is_done() {
-            return Ok(build_answer::encoded(StatusCode::OK, first));
+            return Ok(build_response::encoded(StatusCode::OK, first));
         }
         let place = self.place;
         let pieces = std::iter::once(Ok(first)).chain(pieces).inspect(move |_| {
             let _until_sent = &place;
         });
         let body = Body::from_stream(stream::iter(pieces));
-        Ok(build_answer::with_type(
+        Ok(build_response::with_type(
             StatusCode::OK,
-            build_answer::JSON,
+            build_response::JSON,
             body,
         ))
     }

@@ -6,7 +6,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::{KnownLeader, LeaderClient};
-use crate::format::wire::api::answers::NEWCOMER_UNREACHABLE;
+use crate::format::wire::api::responses::NEWCOMER_UNREACHABLE;
 use crate::format::wire::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::identity::peer_identities::ProcessClass;
 use crate::raft::leader::{leadership_transfer, members, own_address};

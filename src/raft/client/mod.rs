@@ -9,7 +9,7 @@
 //! - *Majority* (ReadIndex): a majority has answered the leader since the read began. This relies
 //!   on no clock.
 //! - *Lease*: a majority has answered the leader within the last third of the election timeout.
-//!   After its answer, each of these voters elects no other leader for more than twice that time,
+//!   After its response, each of these voters elects no other leader for more than twice that time,
 //!   even if it restarts (`vote_lease`). This relies on two things: no monotonic clock runs twice
 //!   as fast as another, and no machine resumes from a suspend with its clock behind. A leader
 //!   serves no lease reads during a leadership transfer.
@@ -62,9 +62,9 @@ const MAX_SHARED_ROUNDS: usize = 16;
 /// How a read is confirmed; see the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Confirmation {
-    /// By an answer of a majority since the read began.
+    /// By a response of a majority since the read began.
     Majority,
-    /// By the lease that earlier answers gave.
+    /// By the lease that earlier responses gave.
     Lease,
 }
 

@@ -29,7 +29,7 @@ type ReadResult = Result<Option<KeyAt>, RequestError>;
 
 struct PendingRead {
     key: String,
-    answer: oneshot::Sender<ReadResult>,
+    response: oneshot::Sender<ReadResult>,
 }
 
 /// The state machine to read from, and the condition that tracks whether a read hangs.
@@ -71,14 +71,14 @@ impl Reads {
     }
 
     pub(crate) async fn get(&self, key: String, consistency: Consistency) -> ReadResult {
-        let (answer, answered) = oneshot::channel();
+        let (response, answered) = oneshot::channel();
         let queue = match self.leader.confirmation(consistency) {
             Some(Confirmation::Majority) => &self.linearizable,
             Some(Confirmation::Lease) => &self.lease,
             None => &self.stale,
         };
         queue
-            .send(PendingRead { key, answer })
+            .send(PendingRead { key, response })
             .map_err(|_| RequestError::Stopping)?;
         answered.await.map_err(|_| RequestError::Stopping)?
     }
@@ -108,11 +108,11 @@ async fn serve(
                 && let Err(error) = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await
             {
                 for read in round {
-                    let _ = read.answer.send(Err(error.clone()));
+                    let _ = read.response.send(Err(error.clone()));
                 }
                 return;
             }
-            answer(&store, round).await;
+            respond(&store, round).await;
             drop(permit);
         });
     }
@@ -137,15 +137,15 @@ async fn let_reads_arrive(
 
 /// Reads on a blocking thread, and answers from this task: waking many tasks from another thread
 /// costs more than the reads themselves.
-async fn answer(store: &Store, waiting: Vec<PendingRead>) {
-    let (mut keys, mut answers): (Vec<_>, Vec<_>) = waiting
+async fn respond(store: &Store, waiting: Vec<PendingRead>) {
+    let (mut keys, mut responses): (Vec<_>, Vec<_>) = waiting
         .into_iter()
-        .map(|read| (read.key, read.answer))
+        .map(|read| (read.key, read.response))
         .unzip();
     // A read stops after about 1 MiB of values. This loop passes those values on before it reads the
     // remaining keys.
     let mut most = usize::MAX;
-    while !answers.is_empty() {
+    while !responses.is_empty() {
         let asked = most.min(keys.len());
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
@@ -154,7 +154,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
             (keys, read)
         });
         let Ok((returned_keys, read)) = reading.await else {
-            // The thread ended unexpectedly, which the clients notice by the dropped answers.
+            // The thread ended unexpectedly, which the clients notice by the dropped responses.
             return;
         };
         keys = returned_keys;
@@ -167,14 +167,16 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
                 ..
             })) => {
                 keys.drain(..values.len());
-                for ((answer, value), ttl) in answers.drain(..values.len()).zip(values).zip(ttls) {
-                    let _ = answer.send(Ok(Some(KeyAt { index, value, ttl })));
+                for ((response, value), ttl) in
+                    responses.drain(..values.len()).zip(values).zip(ttls)
+                {
+                    let _ = response.send(Ok(Some(KeyAt { index, value, ttl })));
                 }
             }
             Ok(None) if asked > 1 => most = 1,
             Ok(None) => {
                 keys.remove(0);
-                let _ = answers.remove(0).send(Ok(None));
+                let _ = responses.remove(0).send(Ok(None));
             }
             // A corrupt page fails only the keys that it holds.
             Err(error)
@@ -187,8 +189,8 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
             Err(error) => {
                 keys.drain(..asked);
                 let error = report_storage_failure(error);
-                for answer in answers.drain(..asked) {
-                    let _ = answer.send(Err(error.clone()));
+                for response in responses.drain(..asked) {
+                    let _ = response.send(Err(error.clone()));
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Finds the read index: the entry that has to be applied before a read (Raft's ReadIndex).
 //!
 //! The read index is the last entry that the leader knows to be committed, provided that no later
-//! leader had been elected when the read began. The leader checks this with answers that a majority
+//! leader had been elected when the read began. The leader checks this with responses that a majority
 //! of the voters has sent since then, in one of three ways:
 //!
 //! - *Heartbeats.* openraft has at most one in flight to each voter. So a read that arrives while
@@ -40,7 +40,7 @@ use crate::raft::timing::{READERS_LEASE, REQUEST_TIME};
 use crate::raft::types::{to_log_id, to_vote};
 use crate::telemetry::Chain;
 
-/// How long a read on the leader waits for a heartbeat's answer before the voters are queried:
+/// How long a read on the leader waits for a heartbeat's response before the voters are queried:
 /// longer than a round trip in a local network, where heartbeats are enough, and much shorter than
 /// a long-distance round trip, where the queries save time.
 const HEAD_START: Duration = Duration::from_millis(5);
@@ -88,7 +88,7 @@ impl LeaderClient {
                 confirmed
             }
             // If the lease has expired, the leader sends heartbeats and waits for a majority's
-            // answers.
+            // responses.
             Confirmation::Lease => {
                 let lease = Some(READERS_LEASE.of(self.context.election_timeout));
                 self.confirm_by_heartbeats(LinearizerOption::new(lease, true))
@@ -141,10 +141,10 @@ impl LeaderClient {
         voters.remove(&self.context.id);
         let peers = &self.context.peers;
         let links = voters.into_iter().filter_map(|id| peers.existing_link(id));
-        let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
+        let mut responses: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
         let mut agreeing = BTreeSet::from([self.context.id]);
         while !leader_view.is_majority(&agreeing) {
-            if let Ok(Some((id, vote))) = answers.next().await?
+            if let Ok(Some((id, vote))) = responses.next().await?
                 && leader_view.is_not_superseded_by(vote)
             {
                 agreeing.insert(id);
@@ -228,12 +228,12 @@ fn ask_vote(link: Link) -> Option<VoteQuery> {
     let permit = link
         .vote_query_permit()
         .filter(|_| link.protocol() >= LAST_VOTE_PROTOCOL)?;
-    // A separate task, which continues when the read no longer needs the answer: a peer before 0.9.0
+    // A separate task, which continues when the read no longer needs the response: a peer before 0.9.0
     // closes a connection on which many requests are cancelled.
     Some(tokio::spawn(async move {
-        let answer = link.call(&Call::LastVote, REQUEST_TIME).await;
+        let response = link.call(&Call::LastVote, REQUEST_TIME).await;
         drop(permit);
-        match answer {
+        match response {
             Ok(Answer::LastVote(vote)) => Some((link.id(), vote)),
             _ => None,
         }

@@ -47,7 +47,7 @@ struct Responder {
 impl Responder {
     fn respond(&mut self, result: WriteResult) {
         if let Some(responder) = self.result.take() {
-            // A client that went away does not wait for its answer.
+            // A client that went away does not wait for its response.
             let _ = responder.send(result);
         }
     }

@@ -2,17 +2,17 @@
 //!
 //! - `state` knows whether the node is corrupt. [`Fault`](crate::storage::Fault) decides which errors
 //!   of an engine make it so, and `scrubber` looks for corruption that no request has met.
-//! - `answers` decides what a corrupt node may answer.
+//! - `serving_rules` decides what a corrupt node may answer.
 //! - `history` is the trace that stays, and `backup_reach` tells whether a repair would have a source.
 //! - `error` is the error of a request that is refused because of corruption.
 //! - `actions` has what ends corruption. It needs the running node, whose other parts use the rest.
 
 pub(super) mod actions;
-mod answers;
 pub(super) mod backup_reach;
 pub(super) mod error;
 mod history;
 pub(super) mod scrubber;
+mod serving_rules;
 pub(super) mod state;
 
 /// The wall clock, for what is kept across a restart.

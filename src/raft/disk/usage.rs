@@ -17,7 +17,7 @@ use crate::storage::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+const RESPONSE_TIME: Duration = Duration::from_millis(100);
 
 /// The sizes of the node's files, and the free space.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,7 +50,7 @@ impl DiskUsageReader {
         *self.last.lock()
     }
 
-    /// Asks the disk, and waits for [`ANSWER_TIME`] at most.
+    /// Asks the disk, and waits for [`RESPONSE_TIME`] at most.
     pub(crate) async fn refresh(&self) {
         let (own, last) = (self.clone(), Arc::clone(&self.last));
         let asked = SIZES.run(move || {
@@ -67,7 +67,7 @@ impl DiskUsageReader {
             let reclaimable = own.state_machine.reclaimable();
             last.lock().reclaimable = reclaimable;
         });
-        // A late answer is stored for the next caller.
-        let _ = timeout(ANSWER_TIME, asked).await;
+        // A late response is stored for the next caller.
+        let _ = timeout(RESPONSE_TIME, asked).await;
     }
 }

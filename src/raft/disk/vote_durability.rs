@@ -38,7 +38,7 @@ impl Votes {
     }
 
     /// Returns once all votes for other nodes are durable. If the log fails to save one of them,
-    /// this never returns. Answers to other nodes wait for this.
+    /// this never returns. Responses to other nodes wait for this.
     pub(crate) async fn wait_until_durable(&self) {
         if self.0.borrow().pending > 0 {
             // This cannot fail, because `self` holds the sender.

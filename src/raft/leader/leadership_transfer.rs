@@ -225,7 +225,7 @@ async fn wait_for_successor(
             return Ok((metrics.id, metrics));
         }
         match choose_successor(context, &metrics, to, &excluded) {
-            // Ask the successor first: it may have died since its last answer. A transfer to a dead
+            // Ask the successor first: it may have died since its last response. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) => {
                 let mut asked = addresses(&metrics.membership_config);

@@ -1,12 +1,12 @@
 //! The stream of appends, from both ends.
 //!
-//! The leader's end sends appends without waiting for their answers, until [`WINDOW_BYTES`] are
+//! The leader's end sends appends without waiting for their responses, until [`WINDOW_BYTES`] are
 //! unanswered. It does not wait for the peer to accept the stream, either. So a heartbeat, which
 //! opens a stream of its own, takes only one round trip.
 //!
 //! openraft makes an append of whatever entries are there when the stream asks for one. Under an
 //! even load that is one append for each write, but openraft's follower reads only 64 ahead of its
-//! answers: it would store 64 entries for each sync, however many wait. So the leader's end paces
+//! responses: it would store 64 entries for each sync, however many wait. So the leader's end paces
 //! the appends to a peer that answers slowly ([`AppendSender::pause`]), and they grow instead.
 //!
 //! The leader's end runs in openraft's task, not in a task of its own. So once openraft drops the
@@ -45,26 +45,26 @@ use crate::storage::disk_reserve::Demand;
 pub(crate) type Results<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
 /// So many unanswered appends are sent at once. Further ones are paced, to about as many in the time
-/// that an answer takes. An answer may take two syncs, and a backlog must clear: so this is well
+/// that a response takes. A response may take two syncs, and a backlog must clear: so this is well
 /// below the 64 that a follower reads ahead.
 const UNPACED_APPENDS: u32 = 16;
 
-/// The peer's answers.
-enum AppendAnswers {
+/// The peer's responses.
+enum AppendResponses {
     /// The peer has not accepted the stream yet; appends may already be in flight.
     Awaited(BoxFuture<'static, Result<Streaming<Bytes>, PeerError>>),
     Open(Box<Streaming<Bytes>>),
 }
 
-impl AppendAnswers {
-    /// The next answer. Cancel-safe, but must not be called again after an error.
+impl AppendResponses {
+    /// The next response. Cancel-safe, but must not be called again after an error.
     async fn next(&mut self, link: &Link) -> Result<Option<Bytes>, PeerError> {
         loop {
             match self {
                 Self::Awaited(opened) => *self = Self::Open(Box::new(opened.await?)),
-                Self::Open(answers) => {
-                    let answer = answers.message().await;
-                    return answer.map_err(|status| link.lost(status));
+                Self::Open(responses) => {
+                    let response = responses.message().await;
+                    return response.map_err(|status| link.lost(status));
                 }
             }
         }
@@ -93,10 +93,10 @@ struct AppendSender<S> {
     link: Link,
     /// The appends to send, and the channel to the peer; `None` when there is no more to send.
     input: Option<(S, mpsc::Sender<Bytes>)>,
-    answers: AppendAnswers,
+    responses: AppendResponses,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
-    /// The time of the last answer, or the last time at which no append was pending.
+    /// The time of the last response, or the last time at which no append was pending.
     last_progress: Instant,
 }
 
@@ -115,7 +115,7 @@ where
             .await
     };
     let sending = AppendSender {
-        answers: AppendAnswers::Awaited(Box::pin(opened)),
+        responses: AppendResponses::Awaited(Box::pin(opened)),
         peers,
         link,
         input: Some((input, sender)),
@@ -125,15 +125,15 @@ where
     };
     stream::unfold(Some(sending), |sending| async {
         let mut sending = sending?;
-        let answer = sending.next().await?;
-        let continues = matches!(answer, Ok(Ok(_)));
-        Some((answer.map_err(rpc_error), continues.then_some(sending)))
+        let response = sending.next().await?;
+        let continues = matches!(response, Ok(Ok(_)));
+        Some((response.map_err(rpc_error), continues.then_some(sending)))
     })
     .boxed()
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
-    /// Waits for the next answer, and sends further appends while it waits. Returns `None` when all
+    /// Waits for the next response, and sends further appends while it waits. Returns `None` when all
     /// appends are answered and the peer has ended the stream.
     async fn next(&mut self) -> Option<Result<AppendResult<Types>, PeerError>> {
         loop {
@@ -143,7 +143,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             let pause = self.pause();
             tokio::select! {
                 biased;
-                answer = self.answers.next(&self.link) => return self.handle_answer(answer).transpose(),
+                response = self.responses.next(&self.link) => return self.handle_response(response).transpose(),
                 next = next_append(&mut self.input, pause), if window_open && self.input.is_some() => {
                     if let Err(error) = self.send(next).await {
                         return Some(Err(error));
@@ -158,7 +158,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         }
     }
 
-    /// When the next answer is overdue, unless more data flows until then.
+    /// When the next response is overdue, unless more data flows until then.
     fn deadline(&self) -> Instant {
         let bytes = self.pending.front().map_or(0, |oldest| oldest.bytes);
         self.peers
@@ -166,7 +166,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             .deadline(self.last_progress, APPEND_TIME, bytes)
     }
 
-    /// Until when the next append waits, unless an answer comes first.
+    /// Until when the next append waits, unless a response comes first.
     ///
     /// A mere limit on their number would send the appends in a burst, and then make entries wait
     /// for a whole round trip. Pacing delays an entry by a small part of one.
@@ -213,20 +213,21 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         Ok(())
     }
 
-    fn handle_answer(
+    fn handle_response(
         &mut self,
-        answer: Result<Option<Bytes>, PeerError>,
+        response: Result<Option<Bytes>, PeerError>,
     ) -> Result<Option<AppendResult<Types>>, PeerError> {
-        let Some(answer) = answer? else {
+        let Some(response) = response? else {
             if self.pending.is_empty() && self.input.is_none() {
                 return Ok(None);
             }
             let status = Status::unavailable("the stream of appends ended");
             return Err(self.link.lost(status));
         };
-        let answer: Appended = decode(&answer).map_err(|error| self.link.invalid_answer(&error))?;
+        let response: Appended =
+            decode(&response).map_err(|error| self.link.invalid_response(&error))?;
         let Some(pending) = self.pending.pop_front() else {
-            return Err(self.link.invalid_answer(&"no append is pending"));
+            return Err(self.link.invalid_response(&"no append is pending"));
         };
         self.pending_bytes -= pending.bytes;
         self.last_progress = Instant::now();
@@ -236,7 +237,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             let latency = self.peers.append_latency();
             latency.record_response(id, pending.sent, more_are_pending);
         }
-        Ok(Some(match answer {
+        Ok(Some(match response {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {
                     self.peers.record_acknowledged(id, pending.vote, upto);
@@ -247,7 +248,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 // openraft assumes that a follower never loses acknowledged entries, and would
                 // keep sending the entries after the lost ones for ever.
                 self.peers.check_conflict(id, pending.vote, at)?;
-                // The answer carries no hint of where the logs part, so openraft searches.
+                // The response carries no hint of where the logs part, so openraft searches.
                 Err(AppendError::Conflict {
                     log_id: from_log_id(at),
                     hint: None,
@@ -257,7 +258,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 let vote = from_vote(adoptable_vote(vote, pending.vote));
                 Err(AppendError::HigherVote(vote))
             }
-            other => return Err(self.link.invalid_answer(&format!("{other:?}"))),
+            other => return Err(self.link.invalid_response(&format!("{other:?}"))),
         }))
     }
 }
@@ -295,7 +296,7 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     Some((input.next().await?, permit))
 }
 
-/// The follower's end: handles the stream of appends from node `from`, and returns the answers.
+/// The follower's end: handles the stream of appends from node `from`, and returns the responses.
 pub(crate) fn receive(
     raft: &Raft,
     local: &Arc<LocalNode>,
@@ -333,12 +334,12 @@ pub(crate) fn receive(
             }
         }
     });
-    let answers = raft.stream_append(appends).map(encode_answer);
+    let responses = raft.stream_append(appends).map(encode_response);
     let refusal = stream::poll_fn(move |_| {
         let why = refusal_reason.lock().take();
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
     });
-    answers.chain(refusal).boxed()
+    responses.chain(refusal).boxed()
 }
 
 /// The disk space that the writes in `append` may take.
@@ -353,7 +354,7 @@ fn demands(append: &AppendEntriesRequest<Types>) -> Vec<Demand> {
     writes.map(Demand::of).collect()
 }
 
-fn encode_answer(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
+fn encode_response(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
     let appended = match result {
         Ok(Ok(upto)) => Appended::Upto(upto.as_ref().map(to_log_id)),
         Ok(Err(AppendError::Conflict { log_id, .. })) => Appended::Conflict(to_log_id(&log_id)),

@@ -94,8 +94,8 @@ impl Peer {
             transfer: request.leadership_transfer_from.is_some(),
         };
         let link = self.link(option).await?;
-        let answer = link.call(&kind(candidacy), time_limit).await;
-        match answer.map_err(rpc_error)? {
+        let response = link.call(&kind(candidacy), time_limit).await;
+        match response.map_err(rpc_error)? {
             Answer::Voted {
                 vote,
                 granted,
@@ -111,14 +111,14 @@ impl Peer {
                     "this node is not a member",
                 )))
             }
-            other => Err(self.unexpected_answer(&other)),
+            other => Err(self.unexpected_response(&other)),
         }
     }
 
-    fn unexpected_answer(&self, answer: &Answer) -> RPCError<Types> {
-        rpc_error(PeerError::InvalidAnswer {
+    fn unexpected_response(&self, response: &Answer) -> RPCError<Types> {
+        rpc_error(PeerError::InvalidResponse {
             id: self.id,
-            what: format!("{answer:?}"),
+            what: format!("{response:?}"),
         })
     }
 }
@@ -133,9 +133,9 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let input = stream::iter([request]);
-        let mut answers = RaftNetworkV2::stream_append(self, input, option).await?;
-        match answers.next().await {
-            Some(answer) => answer,
+        let mut responses = RaftNetworkV2::stream_append(self, input, option).await?;
+        match responses.next().await {
+            Some(response) => response,
             None => Err(RPCError::Network(NetworkError::from_string("no answer"))),
         }
     }
@@ -243,8 +243,8 @@ impl RaftNetworkV2<Types> for Peer {
         // The successor answers only when it has this leader's last entry, and waits for that entry
         // for up to `hard_ttl`. So this call uses `hard_ttl`, not the shorter `soft_ttl`.
         let link = self.link(&option).await?;
-        let answer = link.call(&call, option.hard_ttl()).await;
-        Ok(match answer.map_err(rpc_error)? {
+        let response = link.call(&call, option.hard_ttl()).await;
+        Ok(match response.map_err(rpc_error)? {
             Answer::Transferred(Transferred::Accepted) => Ok(()),
             Answer::Transferred(Transferred::VoteChanged(vote)) => {
                 Err(TransferLeaderError::VoteChanged {
@@ -258,7 +258,7 @@ impl RaftNetworkV2<Types> for Peer {
                     actual: last.map(from_log_id),
                 })
             }
-            other => return Err(self.unexpected_answer(&other)),
+            other => return Err(self.unexpected_response(&other)),
         })
     }
 }

@@ -21,7 +21,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The flow-control window of HTTP/2, per stream and per connection.
 pub(crate) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Requests with one answer.
+/// Requests with one response.
 pub(crate) const CALL: &str = "/aspen.Peer/Call";
 /// The stream of appends.
 pub(crate) const APPEND: &str = "/aspen.Peer/Append";
@@ -29,12 +29,12 @@ pub(crate) const APPEND: &str = "/aspen.Peer/Append";
 pub(crate) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 /// The stream of a copy that a corrupt member asks for.
 pub(crate) const COPY: &str = "/aspen.Peer/Copy";
-/// A read of keys that a corrupt member forwards, with one answer.
+/// A read of keys that a corrupt member forwards, with one response.
 pub(crate) const READ: &str = "/aspen.Peer/Read";
-/// The question for a member's settings, with one answer. The member reads the whole message and ignores
+/// The question for a member's settings, with one response. The member reads the whole message and ignores
 /// it, which `probe` relies on.
 pub(crate) const SETTINGS: &str = "/aspen.Peer/Settings";
-/// The question for the fingerprints of a member's tokens: the key for them, with one answer.
+/// The question for the fingerprints of a member's tokens: the key for them, with one response.
 pub(crate) const TOKENS: &str = "/aspen.Peer/Tokens";
 /// The stream of empty messages with which both ends report that data arrives: see `keep_alive`.
 pub(crate) const RECEIPTS: &str = "/aspen.Peer/Receipts";
@@ -104,17 +104,17 @@ impl Http2 {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Sends one message, and returns its answer.
+    /// Sends one message, and returns its response.
     pub(crate) async fn unary(&self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
         let mut client = self.client();
         client.ready().await.map_err(closed)?;
         let request = tonic::Request::new(message);
         let path = PathAndQuery::from_static(path);
-        let answer = client.unary(request, path, BytesCodec).await?;
-        Ok(answer.into_inner())
+        let response = client.unary(request, path, BytesCodec).await?;
+        Ok(response.into_inner())
     }
 
-    /// Sends a stream of messages, and returns the stream of answers.
+    /// Sends a stream of messages, and returns the stream of responses.
     pub(crate) async fn stream<S>(
         &self,
         path: &'static str,
@@ -127,8 +127,8 @@ impl Http2 {
         client.ready().await.map_err(closed)?;
         let request = tonic::Request::new(messages);
         let path = PathAndQuery::from_static(path);
-        let answers = client.streaming(request, path, BytesCodec).await?;
-        Ok(answers.into_inner())
+        let responses = client.streaming(request, path, BytesCodec).await?;
+        Ok(responses.into_inner())
     }
 }
 

@@ -150,17 +150,17 @@ where
     let session_before = local.known.session(to);
     let hello = Introduced::by(local, hello(local, cluster, to, purpose));
     write_first(stream, &hello, local).await?;
-    let mut answer = read_introduced(stream).await?;
-    if matches!(answer, (Verdict::Again, _)) {
+    let mut response = read_introduced(stream).await?;
+    if matches!(response, (Verdict::Again, _)) {
         write(stream, &hello).await?;
-        answer = read_introduced(stream).await?;
+        response = read_introduced(stream).await?;
     }
     let (
         verdict,
         InVerdict {
             accepted: introduction,
         },
-    ) = answer;
+    ) = response;
     let (protocol, process, cluster, agreed, history) = match verdict {
         Verdict::Accepted {
             protocol,

@@ -13,8 +13,8 @@
 //! - A peer can speak only for itself: it must name itself as the candidate in a vote request, and
 //!   as the leader in an append or a snapshot. If a message breaks this rule, does not decode or
 //!   contradicts itself, it is logged and changes nothing, and its stream ends.
-//! - Answers come in the order of the appends, and each answer must match its append. Any other
-//!   answer ends the stream, and the append counts as unanswered.
+//! - Responses come in the order of the appends, and each response must match its append. Any other
+//!   response ends the stream, and the append counts as unanswered.
 //! - A forwarded write is sent again, to another leader, only if it certainly had no effect, or if
 //!   it is idempotent.
 //! - Everything is bounded: messages by [`grpc::MAX_MESSAGE_BYTES`], bytes in flight to a peer by
@@ -70,7 +70,7 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// How long connecting and the handshake may take.
 pub(super) const CONNECT_TIME: Duration = Duration::from_secs(2);
 
-/// How long an append may wait for its answer while no data flows: three syncs of a very slow disk.
+/// How long an append may wait for its response while no data flows: three syncs of a very slow disk.
 const APPEND_TIME: Duration = Duration::from_secs(10);
 
 /// Whether `members` contains a node other than `id`.

@@ -57,13 +57,13 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Sends a request, and returns its answer.
+    /// Sends a request, and returns its response.
     pub(crate) async fn call(&self, call: &Call, limit: Duration) -> Result<Answer, PeerError> {
         let message = encode_for(self.id, call)?;
         self.unary(grpc::CALL, message, limit).await
     }
 
-    /// Sends one message, and decodes its answer.
+    /// Sends one message, and decodes its response.
     pub(crate) async fn unary<T: serde::de::DeserializeOwned>(
         &self,
         path: &'static str,
@@ -73,13 +73,13 @@ impl Link {
         let bytes = message.len();
         // Boxed, or the futures of the callers would nest deeper than the compiler allows.
         let request = Box::pin(self.http.unary(path, message));
-        let answer = self.traffic.timeout(time_limit, bytes, request);
-        let answer = answer.await.ok_or_else(|| self.timeout())?;
-        let answer = answer.map_err(|status| self.lost(status))?;
-        decode(&answer).map_err(|error| self.invalid_answer(&error))
+        let response = self.traffic.timeout(time_limit, bytes, request);
+        let response = response.await.ok_or_else(|| self.timeout())?;
+        let response = response.map_err(|status| self.lost(status))?;
+        decode(&response).map_err(|error| self.invalid_response(&error))
     }
 
-    /// Sends a stream of messages, and returns the stream of answers. `time_limit` applies only
+    /// Sends a stream of messages, and returns the stream of responses. `time_limit` applies only
     /// until the peer accepts the stream.
     pub(crate) async fn stream<S>(
         &self,
@@ -90,9 +90,9 @@ impl Link {
     where
         S: futures_util::Stream<Item = Bytes> + Send + 'static,
     {
-        let answers = timeout(time_limit, self.http.stream(path, messages)).await;
-        let answers = answers.map_err(|_| self.timeout())?;
-        answers.map_err(|status| self.lost(status))
+        let responses = timeout(time_limit, self.http.stream(path, messages)).await;
+        let responses = responses.map_err(|_| self.timeout())?;
+        responses.map_err(|status| self.lost(status))
     }
 
     /// A permit for a vote query, if one is free.
@@ -128,8 +128,8 @@ impl Link {
         PeerError::Interrupted { id, source }
     }
 
-    pub(super) fn invalid_answer(&self, what: &dyn std::fmt::Display) -> PeerError {
-        PeerError::InvalidAnswer {
+    pub(super) fn invalid_response(&self, what: &dyn std::fmt::Display) -> PeerError {
+        PeerError::InvalidResponse {
             id: self.id,
             what: what.to_string(),
         }
@@ -297,7 +297,7 @@ impl Peers {
         acknowledged.insert(id, (vote, highest));
     }
 
-    /// Handles the answer of node `id` that it lacks the entry `at`. `vote` is this leader's vote.
+    /// Handles the response of node `id` that it lacks the entry `at`. `vote` is this leader's vote.
     /// If the node had acknowledged that entry under the same vote, it has lost data. Then this
     /// node stops all communication with it, and returns an error.
     pub(super) fn check_conflict(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {

@@ -41,7 +41,7 @@ pub(crate) enum PeerError {
     LostEntries { id: u64 },
     /// The peer may have processed the request.
     #[error("node {id} sent an invalid answer: {what}")]
-    InvalidAnswer { id: u64, what: String },
+    InvalidResponse { id: u64, what: String },
 }
 
 impl PeerError {
@@ -84,7 +84,7 @@ pub(crate) fn rpc_error(error: PeerError) -> RPCError<Types> {
         | PeerError::Unreached { .. }
         | PeerError::Timeout { .. }
         | PeerError::LostEntries { .. }
-        | PeerError::InvalidAnswer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        | PeerError::InvalidResponse { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         PeerError::Interrupted { .. } | PeerError::Closing { .. } => {
             RPCError::Network(NetworkError::new(&error))
         }
@@ -104,7 +104,7 @@ mod tests {
         }
     }
 
-    /// Regression: the error said that the peer had sent an invalid answer.
+    /// Regression: the error said that the peer had sent an invalid response.
     #[test]
     fn a_message_that_cannot_be_encoded_is_not_blamed_on_the_peer() {
         let error = encode_for(2, &Unencodable).unwrap_err();

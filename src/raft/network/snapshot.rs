@@ -152,18 +152,18 @@ pub(crate) fn internal_error(error: impl std::error::Error + 'static) -> Status 
     Status::internal(Chain(&error).to_string())
 }
 
-/// The receiving end: handles the snapshot stream from node `from`, and returns the answers.
+/// The receiving end: handles the snapshot stream from node `from`, and returns the responses.
 pub(crate) fn receive(
     receiver: &Arc<Receiver>,
     from: u64,
     messages: Streaming<Bytes>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
-    let (answers, mut outgoing) = mpsc::channel(2);
+    let (responses, mut outgoing) = mpsc::channel(2);
     let receiver = Arc::clone(receiver);
     // In a task of its own, so that a broken connection cannot cancel an installation that has
     // begun.
     tokio::spawn(async move {
-        if let Err(status) = receive_and_install(&receiver, from, messages, &answers).await {
+        if let Err(status) = receive_and_install(&receiver, from, messages, &responses).await {
             let subject = format!("snapshot of {from}");
             if let Some(why) = receiver.local.refusals.line_for(&subject, status.message()) {
                 tracing::warn!(
@@ -173,25 +173,25 @@ pub(crate) fn receive(
                     "The snapshot from node {from} was not installed: {why}"
                 );
             }
-            let _ = answers.send(Err(status)).await;
+            let _ = responses.send(Err(status)).await;
         }
     });
     Box::pin(stream::poll_fn(move |cx| outgoing.poll_recv(cx)))
 }
 
-type AnswerSender = mpsc::Sender<Result<Bytes, Status>>;
+type ResponseSender = mpsc::Sender<Result<Bytes, Status>>;
 
 async fn receive_and_install(
     receiver: &Receiver,
     from: u64,
     mut messages: Streaming<Bytes>,
-    answers: &AnswerSender,
+    responses: &ResponseSender,
 ) -> Result<(), Status> {
     let offer = next_message(&mut messages).await?;
     let head: SnapshotHead =
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
     if let Some(vote) = check_offer(receiver, from, &head)? {
-        return send_answer(answers, SnapshotAnswer::Done(vote)).await;
+        return send_response(responses, SnapshotAnswer::Done(vote)).await;
     }
     // openraft cannot be refused later: it would end the node.
     if receiver.state_machine.is_migrating() {
@@ -202,7 +202,7 @@ async fn receive_and_install(
         .try_lock_owned()
         .map_err(busy)?;
     let (mut guard, received) = receiver.open_partial(guard, &head).await?;
-    send_answer(answers, SnapshotAnswer::From(received)).await?;
+    send_response(responses, SnapshotAnswer::From(received)).await?;
     let Some(partial) = guard.as_mut() else {
         return Err(Status::internal("the file is gone"));
     };
@@ -216,7 +216,7 @@ async fn receive_and_install(
     let installed = install(receiver, from, head, partial).await;
     // The file is no longer needed, whether the installation succeeded or failed.
     receiver.discard_partial(guard).await;
-    send_answer(answers, SnapshotAnswer::Done(installed?)).await
+    send_response(responses, SnapshotAnswer::Done(installed?)).await
 }
 
 pub(crate) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
@@ -226,10 +226,10 @@ pub(crate) async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Byte
     message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
 }
 
-async fn send_answer(answers: &AnswerSender, answer: SnapshotAnswer) -> Result<(), Status> {
-    let answer = encode(&answer).map_err(internal_error)?;
+async fn send_response(responses: &ResponseSender, response: SnapshotAnswer) -> Result<(), Status> {
+    let response = encode(&response).map_err(internal_error)?;
     let gone = |_| Status::cancelled("the sender is gone");
-    answers.send(Ok(answer.into())).await.map_err(gone)
+    responses.send(Ok(response.into())).await.map_err(gone)
 }
 
 /// Checks an offer. Returns `None` if this node needs the snapshot, and otherwise the vote to

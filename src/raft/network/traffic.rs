@@ -106,8 +106,8 @@ mod tests {
                 std::future::pending::<()>().await;
             };
             let began = Instant::now();
-            let answer = traffic.timeout(Duration::from_secs(5), message, never_answered);
-            assert_eq!(answer.await, None);
+            let response = traffic.timeout(Duration::from_secs(5), message, never_answered);
+            assert_eq!(response.await, None);
             assert_eq!(began.elapsed().as_secs(), seconds, "{message}, {piece}");
         }
     }

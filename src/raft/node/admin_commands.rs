@@ -177,7 +177,7 @@ impl Node {
     /// Why this node must not restart now; `None` if the others can do without it.
     ///
     /// # Errors
-    /// See [`CommandError`]; without a leader there is no answer.
+    /// See [`CommandError`]; without a leader there is no response.
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
         match self.0.client.command(command, Duration::ZERO).await? {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::Node;
 use crate::format::sqlite::OpenError;
-use crate::format::wire::api::answers::Compacted;
+use crate::format::wire::api::responses::Compacted;
 use crate::fs::durable;
 use crate::os::blocking_pool::OPERATORS;
 use crate::raft::{CommandError, Consistency, RequestError, ServeError};

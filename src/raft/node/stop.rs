@@ -17,7 +17,7 @@ use crate::telemetry::events;
 
 /// How long a stopping node waits, after the hand-over, to answer the writes that other nodes
 /// forwarded to it. It must apply those writes first, so this time allows for a slow disk.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
 /// How much longer a stop waits for the files to close after it finds that the disk hangs.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ impl Node {
             let members = Arc::clone(&context.raft.metrics().borrow_watched().membership_config);
             let voters = Vec::from_iter(members.voter_ids());
             let others = voters.iter().filter(|id| **id != context.id);
-            let links = join_all(others.map(|id| context.peers.link(*id, "", ANSWER_TIME))).await;
+            let links = join_all(others.map(|id| context.peers.link(*id, "", RESPONSE_TIME))).await;
             let gone = links.iter().filter(|link| link.is_err()).count();
             if gone > 0 && 2 * gone >= voters.len() {
                 return;
@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Hands leadership over before a stop, if this node leads and another voter can lead. Requests
-    /// are still served, but the node no longer stands for election. Then waits, for `ANSWER_TIME`
+    /// are still served, but the node no longer stands for election. Then waits, for `RESPONSE_TIME`
     /// at most, until the writes that other nodes forwarded to this node are answered.
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
@@ -58,7 +58,7 @@ impl Node {
             |metrics| metrics.state != ServerState::Candidate,
             "no candidate any more",
         );
-        // A timeout is harmless: a candidate that got no answers in this time cannot win.
+        // A timeout is harmless: a candidate that got no responses in this time cannot win.
         let _ = decided.await;
         match leadership_transfer::transfer(&node.context, None).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
@@ -76,11 +76,11 @@ impl Node {
         // Wait even if this node does not lead now: it may have accepted forwarded writes while it
         // led.
         let answered = node.client.until_forwarded_writes_end();
-        if timeout(ANSWER_TIME, answered).await.is_err() {
+        if timeout(RESPONSE_TIME, answered).await.is_err() {
             tracing::warn!(
                 target: "aspen::raft::node::stop",
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
-                "Writes that other nodes forwarded were still under way after {ANSWER_TIME:?}"
+                "Writes that other nodes forwarded were still under way after {RESPONSE_TIME:?}"
             );
         }
     }

@@ -27,7 +27,7 @@ use crate::raft::tasks::accidental_cluster;
 const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
-pub(crate) async fn answer<S>(
+pub(crate) async fn respond<S>(
     stream: &mut S,
     peers: &Peers,
     certificates: Option<&PeerCertificates>,
@@ -114,9 +114,9 @@ where
         ProcessClass::Known => None,
         ProcessClass::Duplicate => return Ok(Verdict::Barred(duplicate_message(from))),
         ProcessClass::OtherData => {
-            let answering = identify(peers, from).await;
-            let in_use = answering.is_some_and(|answering| {
-                local.known.classify(from, answering, &[]) != ProcessClass::OtherData
+            let responding = identify(peers, from).await;
+            let in_use = responding.is_some_and(|responding| {
+                local.known.classify(from, responding, &[]) != ProcessClass::OtherData
             });
             return Ok(Verdict::Barred(match in_use {
                 true => id_in_use_message(from),
@@ -126,10 +126,10 @@ where
         // A later process has replaced the connecting one, which still runs. So two processes run.
         ProcessClass::Replaced => current_session,
         ProcessClass::Restarted | ProcessClass::OlderCopy => {
-            let answering = identify(peers, from).await;
-            let answering =
-                answering.filter(|answering| answering.incarnation == process.incarnation);
-            answering.map(|answering| answering.session)
+            let responding = identify(peers, from).await;
+            let responding =
+                responding.filter(|responding| responding.incarnation == process.incarnation);
+            responding.map(|responding| responding.session)
         }
     };
     let is_other_session = current_session.is_some_and(|current| current != process.session);
@@ -181,8 +181,8 @@ where
 
 /// The process that answers at the address of node `id`, if any.
 async fn identify(peers: &Peers, id: u64) -> Option<Process> {
-    let answering = timeout(IDENTIFY_TIME, peers.handshake_only(id, Purpose::Identify)).await;
-    answering.ok()?.ok()
+    let responding = timeout(IDENTIFY_TIME, peers.handshake_only(id, Purpose::Identify)).await;
+    responding.ok()?.ok()
 }
 
 /// Tells a process of node `id` that it is barred, if it listens at that node's address.

@@ -144,8 +144,8 @@ async fn run_handshake(
             return None;
         }
     };
-    let answering = accept_handshake::answer(&mut stream, &service.peers, certificates.as_ref());
-    let answered = timeout_at(deadline, answering).await;
+    let responding = accept_handshake::respond(&mut stream, &service.peers, certificates.as_ref());
+    let answered = timeout_at(deadline, responding).await;
     match answered.unwrap_or_else(|_| Err(timed_out())) {
         Ok(Some((
             id,

@@ -2,14 +2,14 @@
 //! It uses `tasks` and the modules before that.
 //!
 //! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
-//! accepted. `service`: handles the calls. `answer_while_migrating`: answers peers while the node
+//! accepted. `service`: handles the calls. `respond_while_migrating`: answers peers while the node
 //! migrates its data, before the server starts.
 //!
 //! Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
 
 pub(super) mod accept_handshake;
-pub(super) mod answer_while_migrating;
 mod handshake_queue;
+pub(super) mod respond_while_migrating;
 mod service;
 
 use std::net::SocketAddr;
@@ -159,8 +159,8 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         closing.send_replace(true);
     };
     let stream = service.peers.traffic().observe(peer.stream);
-    let answer = service_fn(move |request| {
-        Arc::clone(&service).answer(from, is_closing.clone(), peer.receipts.clone(), request)
+    let response = service_fn(move |request| {
+        Arc::clone(&service).respond(from, is_closing.clone(), peer.receipts.clone(), request)
     });
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
@@ -175,7 +175,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         .max_local_error_reset_streams(None)
         .auto_date_header(false);
     let mut serving =
-        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(stream)), answer));
+        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(stream)), response));
     let served = tokio::select! {
         served = &mut serving => served,
         () = must_close => {

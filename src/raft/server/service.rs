@@ -95,7 +95,7 @@ impl StreamingService<Bytes> for Rpc {
                 return Err(Status::failed_precondition(why));
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
-            let answers = match path.as_str() {
+            let responses = match path.as_str() {
                 CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 SETTINGS => return Ok(tonic::Response::new(service.settings(messages).await?)),
                 TOKENS => return Ok(tonic::Response::new(service.tokens(messages).await?)),
@@ -112,9 +112,9 @@ impl StreamingService<Bytes> for Rpc {
                     return Err(Status::failed_precondition("only a member gets a copy"));
                 }
                 READ => {
-                    let answer = forwarded_read::answer(&service.leader, messages).await?;
+                    let response = forwarded_read::respond(&service.leader, messages).await?;
                     return Ok(tonic::Response::new(
-                        futures_util::stream::iter([Ok(answer)]).boxed(),
+                        futures_util::stream::iter([Ok(response)]).boxed(),
                     ));
                 }
                 COPY => {
@@ -123,24 +123,24 @@ impl StreamingService<Bytes> for Rpc {
                         Arc::clone(&context.state_machine),
                         &context.condition.corruption,
                     );
-                    repair_snapshot::answer(machine, corruption, &service.snapshot_files, messages)
+                    repair_snapshot::respond(machine, corruption, &service.snapshot_files, messages)
                         .await?
                 }
                 _ => return Err(Status::unimplemented("no such request")),
             };
-            // An append or a snapshot may change this node's vote. Hold each answer back until that
+            // An append or a snapshot may change this node's vote. Hold each response back until that
             // vote is durable.
             let votes = service.votes.clone();
-            let answers = answers.then(move |answer| {
+            let responses = responses.then(move |response| {
                 let votes = votes.clone();
                 async move {
                     votes.wait_until_durable().await;
-                    answer
+                    response
                 }
             });
             // The stream must end with the connection, even if the other node keeps sending.
-            let answers: MessageStream = answers.take_until(Box::pin(closing)).boxed();
-            Ok(tonic::Response::new(answers))
+            let responses: MessageStream = responses.take_until(Box::pin(closing)).boxed();
+            Ok(tonic::Response::new(responses))
         })
     }
 }
@@ -164,7 +164,7 @@ impl Service {
         self.peers.local()
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         self: Arc<Self>,
         from: u64,
         closing: watch::Receiver<bool>,
@@ -200,31 +200,31 @@ impl Service {
         // Free the encoded message now. Otherwise a write of several megabytes would be in memory
         // twice until it is answered.
         drop(message);
-        let answer = self.execute(from, call).await?;
-        let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
-        let answer = futures_util::future::ready(Ok(answer.into()));
-        Ok(Box::pin(futures_util::stream::once(answer)))
+        let response = self.execute(from, call).await?;
+        let response = encode(&response).map_err(|error| Status::internal(error.to_string()))?;
+        let response = futures_util::future::ready(Ok(response.into()));
+        Ok(Box::pin(futures_util::stream::once(response)))
     }
 
     /// Answers a node that is no member, too: a new member is asked before it knows the others.
     async fn settings(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
-        // An answer that overtook the question would reset the stream.
+        // A response that overtook the question would reset the stream.
         messages.message().await?;
         let Some(settings) = self.settings.own_settings() else {
             return Err(Status::unimplemented("this node has no API"));
         };
-        let answer = encode(&settings).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(futures_util::stream::iter([Ok(answer.into())]).boxed())
+        let response = encode(&settings).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
     }
 
     async fn tokens(&self, mut messages: Streaming<Bytes>) -> Result<MessageStream, Status> {
         let key = messages.message().await?.unwrap_or_default();
-        let answer = encode(&self.settings.own_tokens(&key))
+        let response = encode(&self.settings.own_tokens(&key))
             .map_err(|error| Status::internal(error.to_string()))?;
-        Ok(futures_util::stream::iter([Ok(answer.into())]).boxed())
+        Ok(futures_util::stream::iter([Ok(response.into())]).boxed())
     }
 
-    /// Refuses the call if node `from` is not a member. The answer has the log index of the
+    /// Refuses the call if node `from` is not a member. The response has the log index of the
     /// membership that this node knows. There are two exceptions: a leadership transfer, and a vote
     /// request from a candidate whose log reaches that index. Such a candidate may have been added
     /// by a later entry that this node does not have yet. A node that knows no membership refuses
@@ -251,8 +251,8 @@ impl Service {
     }
 
     async fn execute(&self, from: u64, call: Call) -> Result<Answer, Status> {
-        if let Some(answer) = self.refuse_non_member(from, &call) {
-            return Ok(answer);
+        if let Some(response) = self.refuse_non_member(from, &call) {
+            return Ok(response);
         }
         match call {
             Call::Vote(Candidacy {
@@ -268,9 +268,9 @@ impl Service {
                 if candidacy.transfer {
                     asked.leadership_transfer_from = self.transferring_leader(&candidacy).await?;
                 }
-                let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
+                let response = voted(&self.raft.vote(asked).await.map_err(stopped)?);
                 self.votes.wait_until_durable().await;
-                Ok(answer)
+                Ok(response)
             }
             Call::PreVote(candidacy) => {
                 let asked = self.vote_request(&candidacy, from)?;
@@ -347,7 +347,7 @@ impl Service {
         }
     }
 
-    /// The answer of a restarted voter that its `vote_lease` still binds.
+    /// The response of a restarted voter that its `vote_lease` still binds.
     fn deny_vote(&self) -> Answer {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         Answer::Voted {

@@ -17,7 +17,7 @@ use crate::storage::log::{Log, LogError};
 
 /// Key of the [`ExpiryClock`] in the log's metadata table: JSON.
 const CLOCK: &str = "expiry_clock";
-/// Added to each ttl, for a client that counts from the arrival of its answer.
+/// Added to each ttl, for a client that counts from the arrival of its response.
 const GRACE_MS: u64 = 100;
 /// After an outage, clients have so many seconds to renew, or their ttl if that is shorter.
 const RENEWAL_SECONDS: u32 = 5;

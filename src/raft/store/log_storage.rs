@@ -7,13 +7,13 @@
 //! learn of a new leader nor report its own state. So there are three cases:
 //!
 //! - A vote for this node itself counts at once. `save_vote` waits until it is durable.
-//! - A vote for another node counts only when that node receives the answer. `save_vote` returns at
-//!   once, and all answers to other nodes wait until the vote is durable ([`Votes`]).
+//! - A vote for another node counts only when that node receives the response. `save_vote` returns at
+//!   once, and all responses to other nodes wait until the vote is durable ([`Votes`]).
 //! - openraft saves a vote again to mark that its candidate has won. Raft's safety does not depend on that
 //!   mark, so nothing waits for it: the winner's first heartbeats would come a whole sync late.
 //!
 //! When `save_vote` returns, openraft assumes that all earlier writes are durable, too. The log is
-//! written in order, so this is true before any answer is sent.
+//! written in order, so this is true before any response is sent.
 
 use std::fmt::Debug;
 use std::io;
@@ -226,7 +226,7 @@ impl RaftLogStorage<Types> for LogStore {
             return Ok(());
         }
         let done = move |saved: io::Result<()>| {
-            // After an error the vote stays pending, so no answer is sent. A failed log accepts no
+            // After an error the vote stays pending, so no response is sent. A failed log accepts no
             // more writes, so the next append stops the node.
             if saved.is_ok() {
                 on_durable();
@@ -320,7 +320,7 @@ mod tests {
     use super::*;
     use crate::storage::log::{Disk, DiskFile, ManualWriter};
 
-    /// A disk that hangs until `answer` is called.
+    /// A disk that hangs until `respond` is called.
     #[derive(Default)]
     struct Hanging(Mutex<Vec<ManualWriter>>);
 
@@ -341,7 +341,7 @@ mod tests {
     }
 
     impl Hanging {
-        fn answer(&self) {
+        fn respond(&self) {
             let writers = std::mem::take(&mut *self.0.lock().unwrap());
             for writer in writers {
                 while writer.write() {}
@@ -383,7 +383,7 @@ mod tests {
         assert!(votes.wait_until_durable().now_or_never().is_some());
         store.save_vote(&vote(2)).now_or_never().unwrap().unwrap();
         assert!(votes.wait_until_durable().now_or_never().is_none());
-        disk.answer();
+        disk.respond();
         assert!(votes.wait_until_durable().now_or_never().is_some());
         // A vote for this node itself counts at once, so saving it waits for the disk.
         assert!(store.save_vote(&vote(1)).now_or_never().is_none());

@@ -58,7 +58,7 @@ impl LastRound {
 
 /// The result of asking the members once.
 #[derive(Default)]
-struct Answers {
+struct Responses {
     /// Includes this node's own.
     settings: BTreeMap<u64, MemberSettings>,
     /// All under the same key.
@@ -66,7 +66,7 @@ struct Answers {
     unreached: BTreeMap<u64, String>,
 }
 
-impl Answers {
+impl Responses {
     fn in_protection(&self) -> BTreeSet<Difference> {
         &differences::in_protection(&self.settings) | &differences::in_tokens(&self.tokens)
     }
@@ -156,8 +156,8 @@ impl SettingsComparison {
         &self,
         members: BTreeMap<u64, String>,
     ) -> BTreeMap<u64, Vec<String>> {
-        let answers = self.ask(&members).await;
-        let found = answers.in_protection();
+        let responses = self.ask(&members).await;
+        let found = responses.in_protection();
         let ids = members.into_keys();
         ids.map(|id| (id, differences::texts_of(&found, id)))
             .collect()
@@ -172,21 +172,21 @@ impl SettingsComparison {
         };
         let mut members = self.members();
         members.retain(|id, _| !unreached.contains_key(id));
-        if let Ok(answers) = timeout(RECHECK_TIME, self.ask(&members)).await {
-            let found = answers.in_protection();
+        if let Ok(responses) = timeout(RECHECK_TIME, self.ask(&members)).await {
+            let found = responses.in_protection();
             let mut last_round = self.last_round.lock();
             last_round.in_protection.retain(|it| found.contains(it));
         }
     }
 
     async fn run_round(&self, addresses: &mut UnreachedAddresses) {
-        let answers = self.ask(&self.members()).await;
+        let responses = self.ask(&self.members()).await;
         let mut last_round = self.last_round.lock();
         let round = LastRound {
             number: last_round.number + 1,
-            in_protection: answers.in_protection(),
-            in_addresses: BTreeSet::from_iter(addresses.confirm(&answers.settings)),
-            unreached: answers.unreached,
+            in_protection: responses.in_protection(),
+            in_addresses: BTreeSet::from_iter(addresses.confirm(&responses.settings)),
+            unreached: responses.unreached,
         };
         for Difference { member, text } in &round.differences() - &last_round.differences() {
             tracing::warn!(
@@ -210,22 +210,22 @@ impl SettingsComparison {
         ids.map(|id| (id, cluster.address_of(id))).collect()
     }
 
-    async fn ask(&self, members: &BTreeMap<u64, String>) -> Answers {
-        let mut answers = Answers::default();
+    async fn ask(&self, members: &BTreeMap<u64, String>) -> Responses {
+        let mut responses = Responses::default();
         let Some(own_settings) = self.own_settings() else {
-            return answers;
+            return responses;
         };
         let own_id = self.peers.local().id();
         let key = &Bytes::copy_from_slice(&rand::random::<[u8; 32]>());
         let own_tokens = self.own_tokens(key);
         let has_tokens = !own_tokens.is_empty();
         if members.contains_key(&own_id) {
-            answers.tokens.insert(own_id, own_tokens);
-            answers.settings.insert(own_id, own_settings);
+            responses.tokens.insert(own_id, own_tokens);
+            responses.settings.insert(own_id, own_settings);
         }
         let others = members.iter().filter(|(id, _)| **id != own_id);
         let asked = others.map(|(id, address)| async move {
-            let answer = async {
+            let response = async {
                 let link = self.peers.link(*id, address, CONNECT_TIME).await?;
                 let settings = link
                     .unary(grpc::SETTINGS, Bytes::new(), CONNECT_TIME)
@@ -239,20 +239,20 @@ impl SettingsComparison {
                 }
                 Ok((settings, tokens))
             };
-            (*id, self.peers.address(*id, address), answer.await)
+            (*id, self.peers.address(*id, address), response.await)
         });
-        for (id, address, answer) in join_all(asked).await {
-            match answer {
+        for (id, address, response) in join_all(asked).await {
+            match response {
                 Ok((settings, tokens)) => {
-                    answers.tokens.extend(tokens.map(|tokens| (id, tokens)));
-                    answers.settings.insert(id, settings);
+                    responses.tokens.extend(tokens.map(|tokens| (id, tokens)));
+                    responses.settings.insert(id, settings);
                 }
                 Err(PeerError::Unreached { .. }) => {
-                    answers.unreached.insert(id, address);
+                    responses.unreached.insert(id, address);
                 }
                 Err(_) => {}
             }
         }
-        answers
+        responses
     }
 }

@@ -151,8 +151,8 @@ async fn notice_removal(leader: &LeaderClient) {
         }
         let voters = metrics.membership_config.voter_ids();
         for id in voters.filter(|id| *id != local.id()).collect::<Vec<_>>() {
-            let answer = context.peers.call(id, "", &Call::Disk, CONNECT_TIME);
-            if let Ok(Answer::NoMember(at)) = answer.await {
+            let response = context.peers.call(id, "", &Call::Disk, CONNECT_TIME);
+            if let Ok(Answer::NoMember(at)) = response.await {
                 local.cluster.record_removal(at);
             }
         }

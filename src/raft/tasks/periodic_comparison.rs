@@ -45,7 +45,7 @@ const LEADERSHIP_POLL: Duration = Duration::from_secs(60);
 const LOOKAHEAD: Duration = Duration::from_millis(250);
 /// The first and the longest interval at which members are polled for their digests.
 const DIGEST_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// How long a member may take to answer a poll. The answer does not wait for the digests: a member
+/// How long a member may take to answer a poll. The response does not wait for the digests: a member
 /// that still reads its data says so.
 const CALL_TIME: Duration = Duration::from_secs(5);
 /// How many attempts a comparison makes, each at a new entry, if a member misses the requested
@@ -171,10 +171,10 @@ impl ComparisonTask {
                     _ => None,
                 }
             });
-            let answers = join_all(asked).await;
+            let responses = join_all(asked).await;
             // A member that has sent its digests is not asked again: it would read its data again.
-            for (member, answer) in std::mem::take(&mut pending).into_iter().zip(answers) {
-                match answer {
+            for (member, response) in std::mem::take(&mut pending).into_iter().zip(responses) {
+                match response {
                     Some(DigestReply::Reading) => pending.push(member),
                     Some(DigestReply::NotThere) if fail_if_entry_missed => return None,
                     Some(reply) => replies.push((member.0, reply)),
@@ -193,8 +193,8 @@ impl ComparisonTask {
     }
 
     async fn ask(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
-        let answer = self.context.peers.call(id, address, call, CALL_TIME);
-        answer.await.ok()
+        let response = self.context.peers.call(id, address, call, CALL_TIME);
+        response.await.ok()
     }
 
     /// Sends the result to all members, this node included.

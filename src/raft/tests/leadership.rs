@@ -369,10 +369,10 @@ async fn a_restarted_voter_honours_its_vote_lease() {
     candidacy.last_log_id = cluster.node(other).status().last_applied;
     candidacy.transfer = false;
     for call in [Call::PreVote(candidacy), Call::Vote(candidacy)] {
-        let answer = send_call(&candidate, voter, &call).await.unwrap();
+        let response = send_call(&candidate, voter, &call).await.unwrap();
         assert!(
-            matches!(answer, Answer::Voted { granted: false, vote, .. } if vote.term < TERM),
-            "{answer:?}"
+            matches!(response, Answer::Voted { granted: false, vote, .. } if vote.term < TERM),
+            "{response:?}"
         );
     }
     // After the lease has expired, it votes again.

@@ -1,4 +1,4 @@
-//! Clusters whose network delays the answers.
+//! Clusters whose network delays the responses.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -7,10 +7,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::*;
 
-/// How much later answers come.
+/// How much later responses come.
 const DELAY: Duration = Duration::from_millis(400);
 
-/// A relay to `address` that delays the answers by `delay`.
+/// A relay to `address` that delays the responses by `delay`.
 async fn delaying_relay(address: String, delay: watch::Receiver<Duration>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = listener.local_addr().unwrap().to_string();
@@ -54,7 +54,7 @@ async fn pass(mut near: TcpStream, mut far: TcpStream, delay: watch::Receiver<Du
     }
 }
 
-/// Three nodes whose answers to each other take as long as the sender says.
+/// Three nodes whose responses to each other take as long as the sender says.
 async fn distant() -> (Cluster, watch::Sender<Duration>) {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     for id in 1..=3 {
@@ -85,8 +85,8 @@ async fn a_cluster_of_distant_members_takes_writes_after_a_quiet_time() {
     set(cluster.node(1), "key", "later").await.unwrap();
 }
 
-/// Regression test: a leader counted the answer to one append for the next append, too, if that one
-/// only carried the commit index. So delayed answers seemed fresh, and the leader served reads
+/// Regression test: a leader counted the response to one append for the next append, too, if that one
+/// only carried the commit index. So delayed responses seemed fresh, and the leader served reads
 /// under an expired lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_answer_is_not_attributed_to_a_later_request() {

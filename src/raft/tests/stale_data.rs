@@ -150,8 +150,8 @@ async fn send_heartbeat(leader: &Peers, to: u64, term: u64) -> bool {
         entries: Vec::new(),
     };
     let link = leader.link(to, "", TIMEOUT).await.unwrap();
-    let mut answers = append::stream(leader.clone(), link, stream::iter([heartbeat]));
-    answers.next().await.unwrap().unwrap().is_ok()
+    let mut responses = append::stream(leader.clone(), link, stream::iter([heartbeat]));
+    responses.next().await.unwrap().unwrap().is_ok()
 }
 
 /// Regression test: any append exempted an older copy from being barred, even one from a deposed
@@ -249,8 +249,8 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
         .raft()
         .with_raft_state(|state| *state.vote_ref());
     request.leadership_transfer_from = Some(followed.await.unwrap());
-    let answer = cluster.node(follower).raft().vote(request).await.unwrap();
-    assert!(answer.vote_granted);
+    let response = cluster.node(follower).raft().vote(request).await.unwrap();
+    assert!(response.vote_granted);
     eventually("a leader in a later term", || {
         let mut all = cluster.nodes().map(Node::status);
         all.all(|it| it.term > term && it.leader.is_some())

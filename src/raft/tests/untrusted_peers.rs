@@ -113,9 +113,9 @@ async fn malformed_input_on_the_listener_closes_only_its_connection() {
         // The node may close the connection before all bytes are written.
         let _ = stream.write_all(nonsense).await;
         let _ = stream.shutdown().await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        assert!(answer.len() < 1024);
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
+        assert!(response.len() < 1024);
     }
     set(cluster.node(1), "key", "value").await.unwrap();
     assert_eq!(get(cluster.node(2), "key").await.as_deref(), Some("value"));
@@ -291,14 +291,14 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     let before = cluster.node(leader).status().last_applied;
     for key in ["", "a\0b", &"k".repeat(MAX_KEY_BYTES + 1)] {
         for refused in write(key) {
-            let answer = send_call(&member, leader, &Call::Write(vec![refused])).await;
-            assert!(answer.is_err(), "{answer:?}");
+            let response = send_call(&member, leader, &Call::Write(vec![refused])).await;
+            assert!(response.is_err(), "{response:?}");
         }
     }
     assert_eq!(cluster.node(leader).status().last_applied, before);
     let [taken, _] = write("a key");
-    let answer = send_call(&member, leader, &Call::Write(vec![taken])).await;
-    assert!(matches!(answer, Ok(Answer::Written(_))), "{answer:?}");
+    let response = send_call(&member, leader, &Call::Write(vec![taken])).await;
+    assert!(matches!(response, Ok(Answer::Written(_))), "{response:?}");
 }
 
 /// If a node adopted the largest term, no later election would be possible.

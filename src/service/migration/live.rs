@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::advice;
 use super::reporter::Reporter;
-use crate::format::wire::api::answers::LiveMigration;
+use crate::format::wire::api::responses::LiveMigration;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::http::AppState;

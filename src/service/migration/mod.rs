@@ -142,7 +142,7 @@ impl Lifecycle {
         let app_state = self.app_state.clone();
         // Answers other nodes on the peer address with the progress. It is dropped when this
         // function returns, which frees the address for the node's own listener.
-        let mut announcing = std::pin::pin!(raft::answer_while_migrating(
+        let mut announcing = std::pin::pin!(raft::respond_while_migrating(
             node_options(&self.configuration.loaded),
             move || for_peers(&app_state)
         ));

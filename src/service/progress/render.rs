@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::{StartProgress, StartStage};
-use crate::format::wire::api::answers::LiveMigration;
+use crate::format::wire::api::responses::LiveMigration;
 use crate::http::{self, AppState, NodePhase};
 use crate::migration::progress::{Phase, Unit};
 use crate::os::systemd_notify::Notify;

@@ -218,12 +218,12 @@ macro_rules! forward_close_and_locks {
             lock_range -> (), lock_shared_range -> (), unlock_range -> (),
         }
     };
-    ($($method:ident -> $answer:ty,)+) => {$(
+    ($($method:ident -> $respond:ty,)+) => {$(
         fn $method(
             &self,
             start: std::ops::Bound<u64>,
             end: std::ops::Bound<u64>,
-        ) -> Result<$answer, ::redb::BackendError> {
+        ) -> Result<$respond, ::redb::BackendError> {
             self.file.$method(start, end)
         }
     )+};

@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use super::retry::assert_handed_over;
 use super::{offline, printed, text};
 
-/// Starts a server. `answer` gets the target of each request, and returns the whole answer.
+/// Starts a server. `respond` gets the target of each request, and returns the whole response.
 /// Returns the option that names the server to `aspenctl`.
-pub(super) fn fake_node(mut answer: impl FnMut(&str) -> String + Send + 'static) -> String {
+pub(super) fn fake_node(mut respond: impl FnMut(&str) -> String + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let mut client = client.unwrap();
             let target = read_request(&client);
-            client.write_all(answer(&target).as_bytes()).unwrap();
+            client.write_all(respond(&target).as_bytes()).unwrap();
         }
     });
     format!("--endpoint=http://{address}")
@@ -39,7 +39,7 @@ pub(super) fn read_request(client: &TcpStream) -> String {
     head[0].split(' ').nth(1).unwrap().to_owned()
 }
 
-pub(super) fn http_answer(status: &str, body: &Value) -> String {
+pub(super) fn http_response(status: &str, body: &Value) -> String {
     let body = body.to_string();
     let length = body.len();
     format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
@@ -56,8 +56,8 @@ fn a_request_is_repeated_during_an_election_in_any_order_of_the_endpoints() {
     let node = fake_node(move |_| {
         has_leader = !has_leader;
         match has_leader {
-            true => http_answer("200 OK", &json!({ "key": "key", "value": "value" })),
-            false => http_answer("503 Service Unavailable", &json!({})),
+            true => http_response("200 OK", &json!({ "key": "key", "value": "value" })),
+            false => http_response("503 Service Unavailable", &json!({})),
         }
     });
     for [first, second] in [[&broken, &node], [&node, &broken]] {
@@ -72,7 +72,7 @@ fn a_read_is_repeated_after_a_dropped_connection() {
     let pair = json!({ "key": "key", "value": "value" });
     let page = json!({ "pairs": [pair], "next": null, "index": 1 });
     for (command, body) in [("get", pair), ("list", page)] {
-        let whole = http_answer("200 OK", &body);
+        let whole = http_response("200 OK", &body);
         let mut responses = [0, whole.len() - 1].into_iter();
         let balancer =
             fake_node(move |_| whole[..responses.next().unwrap_or(whole.len())].to_owned());
@@ -107,7 +107,7 @@ fn a_node_that_is_elected_just_before_its_restart_hands_leadership_over() {
             }
             _ => json!({}),
         };
-        http_answer("200 OK", &body)
+        http_response("200 OK", &body)
     });
     let output = offline(&[&node, "rolling-restart", "--restart", "true"]);
     let report = printed(&output, 0);
@@ -141,7 +141,7 @@ fn a_refused_write_is_in_doubt_only_after_an_unconfirmed_attempt() {
         ("503 Service Unavailable", "507 Insufficient Storage", false),
     ] {
         let mut statuses = std::iter::once(first).chain(std::iter::repeat(later));
-        let node = fake_node(move |_| http_answer(statuses.next().unwrap(), &json!({})));
+        let node = fake_node(move |_| http_response(statuses.next().unwrap(), &json!({})));
         let said = text(&offline(&[&node, "--timeout=2", "put", "key", "value"]));
         let last = said.lines().last().unwrap();
         assert!(

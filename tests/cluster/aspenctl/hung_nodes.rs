@@ -17,7 +17,7 @@ use common::fixture::scratch;
 use common::listing;
 use common::paths::ctl_program;
 
-use super::elections::{http_answer, read_request};
+use super::elections::{http_response, read_request};
 use super::{ctl, printed, ready_cluster, run_with_input, text};
 
 /// Runs `aspenctl`. The limit only turns a hang into a failure.
@@ -87,13 +87,13 @@ fn a_long_operation_may_go_on_while_its_node_answers_probes() {
         let mut clients = listener.incoming().map(Result::unwrap);
         let mut operation = clients.next().unwrap();
         assert_eq!(read_request(&operation), "/admin/snapshot");
-        let answer = http_answer("200 OK", &json!({ "term": 7 }));
-        // A client that ignores the answers to its probes gives up before the third one.
+        let response = http_response("200 OK", &json!({ "term": 7 }));
+        // A client that ignores the responses to its probes gives up before the third one.
         for mut probe in clients.take(3) {
             assert_eq!(read_request(&probe), "/livez");
-            probe.write_all(answer.as_bytes()).unwrap();
+            probe.write_all(response.as_bytes()).unwrap();
         }
-        operation.write_all(answer.as_bytes()).unwrap();
+        operation.write_all(response.as_bytes()).unwrap();
     });
     let report = printed(&bounded(&[&endpoint, "snapshot"], ""), 0);
     assert!(report.ends_with(" 7\n"), "{report}");
@@ -110,7 +110,7 @@ fn stuck_backup(dir: &Path) -> Child {
                 held.push(client);
                 asked.send(()).unwrap();
             } else {
-                let _ = client.write_all(http_answer("200 OK", &json!({})).as_bytes());
+                let _ = client.write_all(http_response("200 OK", &json!({})).as_bytes());
             }
         }
     });

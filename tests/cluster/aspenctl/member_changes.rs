@@ -67,7 +67,7 @@ impl Machines {
     #[track_caller]
     fn assert_unhealthy(&self, machine: u64, why: &str) {
         let health = || ask(self.api(machine), "GET", "/health", None);
-        let health = until(health, |answer| answer.status == 503).json();
+        let health = until(health, |response| response.status == 503).json();
         assert_eq!(health["status"], "unhealthy");
         let message = health["checks"]["membership"]["message"].as_str().unwrap();
         assert!(message.contains(why), "{message}");

@@ -72,7 +72,7 @@ fn without_a_majority_stale_reads_work_and_the_status_names_the_recovery() {
     let address = cluster.address(left);
     until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["leader"].is_null(),
+        |response| response.json()["leader"].is_null(),
     );
     let members = ask(address, "GET", "/admin/members", None).json();
     assert!(members["leader"].is_null(), "{members}");

@@ -111,7 +111,7 @@ fn write_and_read_on_all(cluster: &Cluster) -> String {
         let mut served = |method: &str, body: Option<&serde_json::Value>| {
             until(
                 || client.ask_with(method, &target, &headers, body).unwrap(),
-                |answer| ![503, 504].contains(&answer.status),
+                |response| ![503, 504].contains(&response.status),
             )
         };
         assert_eq!(served("PUT", Some(&body)).status, 200);
@@ -121,7 +121,7 @@ fn write_and_read_on_all(cluster: &Cluster) -> String {
     let mut client = Client::new(cluster.address(1));
     let status = until(
         || client.ask_with("GET", "/status", &headers, None).unwrap(),
-        |answer| answer.json()["cluster_id"].is_string(),
+        |response| response.json()["cluster_id"].is_string(),
     );
     status.json()["cluster_id"].as_str().unwrap().to_owned()
 }
@@ -172,8 +172,8 @@ fn tampering_with_peer_traffic_only_breaks_connections() {
     for n in 0.. {
         let (key, body) = (format!("key-{n}"), json!({ "value": n.to_string() }));
         let client = &mut clients[n % 3];
-        let answer = client.ask("PUT", &format!("/api/kv/{key}"), Some(&body));
-        if answer.is_ok_and(|answer| answer.status == 200) {
+        let response = client.ask("PUT", &format!("/api/kv/{key}"), Some(&body));
+        if response.is_ok_and(|response| response.status == 200) {
             written.push((key, n.to_string()));
         }
         if attacker.attack_count.load(Ordering::Relaxed) >= 60 {

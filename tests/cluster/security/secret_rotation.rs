@@ -257,7 +257,7 @@ fn an_authority_is_rotated_and_a_certificate_can_be_revoked() {
     let revoked = cluster.address(3);
     until(
         || ask(revoked, "GET", "/readyz", None),
-        |answer| answer.status == 503,
+        |response| response.status == 503,
     );
     put(cluster.address(1), "without-it", "value");
     assert_eq!(

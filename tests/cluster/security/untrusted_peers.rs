@@ -180,9 +180,9 @@ fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
             // The node may close the connection before everything is sent.
             let _ = stream.write_all(bytes);
             let _ = stream.shutdown(Shutdown::Write);
-            let mut answer = Vec::new();
-            let _ = stream.read_to_end(&mut answer);
-            assert!(answer.len() < 1024, "{answer:?}");
+            let mut response = Vec::new();
+            let _ = stream.read_to_end(&mut response);
+            assert!(response.len() < 1024, "{response:?}");
         }
     }
     until_logged(&cluster, 1, "was refused");
@@ -194,9 +194,9 @@ fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     assert_eq!(value(cluster.address(2), "late").as_deref(), Some("value"));
 }
 
-/// Node 1's answer to a peer that claims to be node `from` and presents `certificate`. Retries,
+/// Node 1's response to a peer that claims to be node `from` and presents `certificate`. Retries,
 /// because the handshake can time out on a busy machine.
-fn answer_to(
+fn response_to(
     (cluster, id): (&Cluster, &str),
     authority: &Authority,
     certificate: &[PathBuf; 2],
@@ -227,9 +227,9 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
         ("node-4.aspen", &uses),
     ] {
         let shown = authority.sign_for("other", vec![host.to_owned()], uses, 4000);
-        let answer = answer_to((&cluster, &id), &authority, &shown, 3);
-        let Verdict::Refused(why) = answer else {
-            panic!("{host}: {answer:?}");
+        let response = response_to((&cluster, &id), &authority, &shown, 3);
+        let Verdict::Refused(why) = response else {
+            panic!("{host}: {response:?}");
         };
         assert!(why.contains("certificate of node 3 must"), "{host}: {why}");
     }
@@ -254,10 +254,10 @@ fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
     let id = cluster.cluster_id(1);
     let shown = authority.sign("invented", &invented, 4000);
     for from in &invented {
-        let answer = answer_to((&cluster, &id), &authority, &shown, *from);
+        let response = response_to((&cluster, &id), &authority, &shown, *from);
         // The handshake must succeed, or the rest of the test would prove nothing.
-        let accepted = matches!(answer, Verdict::Accepted { .. });
-        assert!(accepted, "{from}: {answer:?}");
+        let accepted = matches!(response, Verdict::Accepted { .. });
+        assert!(accepted, "{from}: {response:?}");
     }
     cluster.stop(1);
     let (copy, log) = (scratch(), "raft-log.redb");

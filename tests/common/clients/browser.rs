@@ -106,8 +106,8 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        let answer = self.ask(method, parameters);
-        answer.unwrap_or_else(|error| panic!("{method}: {error}"))
+        let response = self.ask(method, parameters);
+        response.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
     /// The result, or else the error.
@@ -121,15 +121,15 @@ impl Browser {
         self.to.write_all(message.to_string().as_bytes()).unwrap();
         self.to.write_all(&[0]).unwrap();
         loop {
-            let answer = self.from.recv_timeout(TIMEOUT);
-            let mut answer = answer.unwrap_or_else(|error| panic!("{method}: {error}"));
-            if answer["id"] == id {
-                return match answer["error"].is_null() {
-                    true => Ok(answer["result"].take()),
-                    false => Err(answer["error"].take()),
+            let response = self.from.recv_timeout(TIMEOUT);
+            let mut response = response.unwrap_or_else(|error| panic!("{method}: {error}"));
+            if response["id"] == id {
+                return match response["error"].is_null() {
+                    true => Ok(response["result"].take()),
+                    false => Err(response["error"].take()),
                 };
             }
-            self.handle_event(&answer);
+            self.handle_event(&response);
         }
     }
 

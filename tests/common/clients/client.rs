@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::node::Answer;
+use crate::node::Response;
 
 /// A node that does not answer for this long counts as hung: its own timeouts are much shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,12 @@ impl Client {
     }
 
     /// Sends one request. After an error it is unknown whether the node carried it out.
-    pub fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> io::Result<Answer> {
+    pub fn ask(
+        &mut self,
+        method: &str,
+        target: &str,
+        body: Option<&Value>,
+    ) -> io::Result<Response> {
         self.ask_with(method, target, "", body)
     }
 
@@ -60,12 +65,12 @@ impl Client {
         target: &str,
         headers: &str,
         body: Option<&Value>,
-    ) -> io::Result<Answer> {
-        let answer = self.exchange(method, target, headers, body);
-        if answer.is_err() {
+    ) -> io::Result<Response> {
+        let response = self.exchange(method, target, headers, body);
+        if response.is_err() {
             self.connection = None;
         }
-        answer
+        response
     }
 
     fn exchange(
@@ -74,7 +79,7 @@ impl Client {
         target: &str,
         headers: &str,
         body: Option<&Value>,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<Response> {
         self.connect()?;
         let mut connection = self.connection.take().unwrap();
         let body = body.map(Value::to_string).unwrap_or_default();
@@ -87,9 +92,9 @@ impl Client {
         if method == "HEAD" {
             return receive_head(&mut connection);
         }
-        let (answer, open) = receive(&mut connection)?;
+        let (response, open) = receive(&mut connection)?;
         self.connection = open.then_some(connection);
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -111,23 +116,23 @@ fn enable_keepalive(stream: &TcpStream) {
     setsockopt(stream, sockopt::TcpUserTimeout, &4000).unwrap();
 }
 
-/// An answer, and whether the connection can be used again.
-fn receive(from: &mut impl io::BufRead) -> io::Result<(Answer, bool)> {
-    let mut answer = receive_head(from)?;
+/// A response, and whether the connection can be used again.
+fn receive(from: &mut impl io::BufRead) -> io::Result<(Response, bool)> {
+    let mut response = receive_head(from)?;
     let mut body = Vec::new();
-    match answer.header("content-length") {
+    match response.header("content-length") {
         Some(length) => {
             body.resize(length.parse().unwrap(), 0);
             from.read_exact(&mut body)?;
         }
         None => while receive_chunk(from, &mut body)? {},
     }
-    answer.body = String::from_utf8(body).map_err(io::Error::other)?;
-    let open = answer.header("connection") != Some("close");
-    Ok((answer, open))
+    response.body = String::from_utf8(body).map_err(io::Error::other)?;
+    let open = response.header("connection") != Some("close");
+    Ok((response, open))
 }
 
-pub(crate) fn receive_head(from: &mut impl io::BufRead) -> io::Result<Answer> {
+pub(crate) fn receive_head(from: &mut impl io::BufRead) -> io::Result<Response> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if from.read_line(&mut head)? == 0 {
@@ -149,30 +154,30 @@ pub(crate) fn receive_chunk(from: &mut impl io::BufRead, body: &mut Vec<u8>) -> 
 }
 
 /// Asks on a connection of its own; the node must answer.
-pub fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Answer {
+pub fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Response {
     Client::new(address).ask(method, target, body).unwrap()
 }
 
-/// Repeats a request while the answer is 503 or 504, as real clients do: on a busy machine leaders
+/// Repeats a request while the response is 503 or 504, as real clients do: on a busy machine leaders
 /// change and a sync can take seconds. Only for requests that may be carried out twice.
 pub fn ask_with_retry(
     address: SocketAddr,
     method: &str,
     target: &str,
     body: Option<&Value>,
-) -> Answer {
+) -> Response {
     until(
         || ask(address, method, target, body),
-        |answer| ![503, 504].contains(&answer.status),
+        |response| ![503, 504].contains(&response.status),
     )
 }
 
 /// Polls `/health` until it answers 200. After a sync that took a second, the node reports a slow
 /// disk for some more seconds.
-pub fn healthy(address: SocketAddr) -> Answer {
+pub fn healthy(address: SocketAddr) -> Response {
     until(
         || ask(address, "GET", "/health", None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     )
 }
 
@@ -180,26 +185,26 @@ pub fn healthy(address: SocketAddr) -> Answer {
 pub fn wait_until_ready(address: SocketAddr) {
     until(
         || ask(address, "GET", "/readyz", None),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
 }
 
 /// Sets `key`, which must succeed, and returns the entry's index.
 pub fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });
-    let answer = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.json()["index"].as_u64().unwrap()
+    let response = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()["index"].as_u64().unwrap()
 }
 
 /// The value of `key`, if it is there.
 pub fn value(address: SocketAddr, key: &str) -> Option<String> {
-    let answer = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
-    if answer.status == 404 {
+    let response = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
+    if response.status == 404 {
         return None;
     }
-    assert_eq!(answer.status, 200, "{answer:?}");
-    Some(answer.json()["value"].as_str().unwrap().to_owned())
+    assert_eq!(response.status, 200, "{response:?}");
+    Some(response.json()["value"].as_str().unwrap().to_owned())
 }
 
 /// The last applied entry that `/health` reports once the node is healthy; 0 if there is none.
@@ -209,16 +214,16 @@ pub fn last_applied(address: SocketAddr) -> u64 {
         .unwrap_or(0)
 }
 
-/// Asks until `wanted` is true of the answer. Nothing is measured: the bound
+/// Asks until `wanted` is true of the response. Nothing is measured: the bound
 /// only turns a hang into a failure.
-pub fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
+pub fn until(mut ask: impl FnMut() -> Response, wanted: impl Fn(&Response) -> bool) -> Response {
     let since = Instant::now();
     loop {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
+        let response = ask();
+        if wanted(&response) {
+            return response;
         }
-        assert!(since.elapsed() < TIMEOUT, "never came true: {answer:?}");
+        assert!(since.elapsed() < TIMEOUT, "never came true: {response:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

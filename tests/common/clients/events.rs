@@ -16,7 +16,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// Returns once the head of the answer has come. Each line of `headers` must end in CRLF.
+    /// Returns once the head of the response has come. Each line of `headers` must end in CRLF.
     pub fn open(address: SocketAddr, query: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         stream

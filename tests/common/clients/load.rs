@@ -1,4 +1,4 @@
-//! Clients that write all the time, and know from the answers what must be stored afterwards: every
+//! Clients that write all the time, and know from the responses what must be stored afterwards: every
 //! acknowledged write, no refused write, and each unanswered write completely or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use serde_json::{Value, json};
 
 use crate::client::{Client, ask_with_retry};
-use crate::node::Answer;
+use crate::node::Response;
 use crate::seed::rng;
 
 /// Keys of one writer: few, so that each is written again and again.
@@ -24,7 +24,7 @@ type Pairs = BTreeMap<String, String>;
 /// A client that writes keys of its own, one request at a time.
 pub struct Writer {
     prefix: String,
-    /// Every content that the answers so far allow; one, unless some answer is missing.
+    /// Every content that the responses so far allow; one, unless some answer is missing.
     possible: BTreeSet<Pairs>,
     /// Requests so far, so that no two values are the same.
     requests: u64,
@@ -149,7 +149,7 @@ impl Writer {
             let write = self.next();
             let (method, target, body) = write.request();
             match client.ask(method, &target, body.as_ref()) {
-                Ok(answer) => self.record_answer(&write, &answer),
+                Ok(response) => self.record_response(&write, &response),
                 Err(_) => {
                     self.record_unknown(&write);
                     return;
@@ -182,26 +182,26 @@ impl Writer {
         }
     }
 
-    /// Narrows the possible contents to those that agree with an answer.
-    fn record_answer(&mut self, write: &Write, answer: &Answer) {
+    /// Narrows the possible contents to those that agree with a response.
+    fn record_response(&mut self, write: &Write, response: &Response) {
         let possible = std::mem::take(&mut self.possible);
-        match answer.status {
+        match response.status {
             200 | 404 | 409 => {
                 let results = possible.iter().map(|pairs| (pairs, write.applied(pairs)));
                 let fitting = results.filter(|(pairs, (_, status))| {
-                    *status == answer.status && conflict_matches(write, pairs, answer)
+                    *status == response.status && conflict_matches(write, pairs, response)
                 });
                 self.possible = fitting.map(|(_, (after, _))| after).collect();
                 assert!(
                     !self.possible.is_empty(),
-                    "{write:?} on one of {possible:#?} was answered with {answer:?}"
+                    "{write:?} on one of {possible:#?} was answered with {response:?}"
                 );
                 self.acknowledged += 1;
-                if let Some(index) = answer.json()["index"].as_u64() {
+                if let Some(index) = response.json()["index"].as_u64() {
                     assert!(index > self.index, "{index} after {}", self.index);
                     self.index = index;
                 }
-                assert!(answer.status != 200 || answer.json()["index"].is_u64());
+                assert!(response.status != 200 || response.json()["index"].is_u64());
             }
             // The write may have entered the log: its outcome is unknown.
             500 | 504 => {
@@ -210,15 +210,18 @@ impl Writer {
             }
             400 | 503 | 507 => {
                 let expected = matches!(write, Write::Invalid(..));
-                assert!(answer.status != 400 || expected, "{write:?}: {answer:?}");
+                assert!(
+                    response.status != 400 || expected,
+                    "{write:?}: {response:?}"
+                );
                 self.possible = possible;
-                self.codes.insert(answer.error_code());
+                self.codes.insert(response.error_code());
                 self.refused += 1;
-                if answer.status != 400 {
+                if response.status != 400 {
                     std::thread::sleep(PAUSE);
                 }
             }
-            _ => panic!("{write:?} was answered with {answer:?}"),
+            _ => panic!("{write:?} was answered with {response:?}"),
         }
     }
 
@@ -239,20 +242,20 @@ impl Writer {
         let write = Write::Set(format!("{}0", self.prefix), format!("{}", self.requests));
         let (method, target, body) = write.request();
         let mut client = Client::new(address);
-        let answer = crate::client::until(
+        let response = crate::client::until(
             || client.ask(method, &target, body.as_ref()).unwrap(),
-            |answer| ![503, 504, 507].contains(&answer.status),
+            |response| ![503, 504, 507].contains(&response.status),
         );
-        assert_eq!(answer.status, 200, "{answer:?}");
-        self.record_answer(&write, &answer);
+        assert_eq!(response.status, 200, "{response:?}");
+        self.record_response(&write, &response);
     }
 
     /// Reads all keys of this writer; they must be one of the possible contents.
     pub fn check(&mut self, address: SocketAddr) {
         let target = format!("/api/kv?prefix={}&limit=1000", self.prefix);
-        let answer = ask_with_retry(address, "GET", &target, None);
-        assert_eq!(answer.status, 200, "{answer:?}");
-        let pairs = answer.json()["pairs"].as_array().unwrap().clone();
+        let response = ask_with_retry(address, "GET", &target, None);
+        assert_eq!(response.status, 200, "{response:?}");
+        let pairs = response.json()["pairs"].as_array().unwrap().clone();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
         let pairs = pairs
             .iter()
@@ -267,11 +270,11 @@ impl Writer {
     }
 }
 
-/// Whether the answer to a conflict reports the value that `pairs` has. True of other answers.
-fn conflict_matches(write: &Write, pairs: &Pairs, answer: &Answer) -> bool {
+/// Whether the response to a conflict reports the value that `pairs` has. True of other responses.
+fn conflict_matches(write: &Write, pairs: &Pairs, response: &Response) -> bool {
     match write {
-        Write::Compare(key, ..) if answer.status == 409 => {
-            answer.json()["current"].as_str() == pairs.get(key).map(String::as_str)
+        Write::Compare(key, ..) if response.status == 409 => {
+            response.json()["current"].as_str() == pairs.get(key).map(String::as_str)
         }
         _ => true,
     }

@@ -1,7 +1,7 @@
 //! Asks a node for `/livez` all the time, and fails the test if the node does not answer.
 //!
 //! It measures no time. A test holds its fault (a frozen disk, a lock, a stopped thread) for as long
-//! as it likes, so an answer that depends on the fault never comes. How quick the answers are is a
+//! as it likes, so a response that depends on the fault never comes. How quick the responses are is a
 //! figure of the serving benchmark.
 
 use std::fs::File;
@@ -20,7 +20,7 @@ use nix::unistd::Pid;
 const INTERVAL: Duration = Duration::from_millis(50);
 /// After this long without a connection the node is out of reach.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check whether the process is stopped, while an answer is outstanding.
+/// How often to check whether the process is stopped, while a response is outstanding.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After so many checks the node counts as hung. A pause of the whole machine counts as one.
 const POLLS: u32 = 1000;
@@ -72,10 +72,10 @@ fn ask(pid: Pid, address: SocketAddr) {
     if asked.and_then(|()| stream.write_all(request)).is_err() {
         return;
     }
-    let mut answer = [0; 12];
+    let mut response = [0; 12];
     let mut read = 0;
     for _ in 0..POLLS {
-        match stream.read(&mut answer[read..]) {
+        match stream.read(&mut response[read..]) {
             Ok(0) => return,
             Ok(more) => read += more,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -86,8 +86,8 @@ fn ask(pid: Pid, address: SocketAddr) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(_) => return,
         }
-        if read == answer.len() {
-            return assert_eq!(&answer, b"HTTP/1.1 200");
+        if read == response.len() {
+            return assert_eq!(&response, b"HTTP/1.1 200");
         }
     }
     panic!("the node at {address} runs, but does not answer /livez");
@@ -111,7 +111,7 @@ fn enter_network(pid: Pid) {
     };
     let inode = |about: io::Result<std::fs::Metadata>| about.ok().map(|about| about.ino());
     if inode(theirs.metadata()) != inode(std::fs::metadata("/proc/thread-self/ns/net")) {
-        // Without it, the answers take longer.
+        // Without it, the responses take longer.
         let _ = setns(theirs, CloneFlags::CLONE_NEWNET);
     }
 }

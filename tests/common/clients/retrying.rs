@@ -9,7 +9,7 @@ use rand::RngExt as _;
 use serde_json::{Value, json};
 
 use crate::client::{Client, eventually};
-use crate::node::Answer;
+use crate::node::Response;
 use crate::seed::rng;
 
 /// A client that does one thing at a time.
@@ -51,7 +51,7 @@ pub fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
 /// Runs the clients while `disturb` runs.
 ///
 /// # Panics
-/// When a request fails on all nodes that it may try, or gets an impossible answer.
+/// When a request fails on all nodes that it may try, or gets an impossible response.
 pub fn while_counting<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -79,8 +79,8 @@ impl Retrying {
         let (prefix, count) = (self.prefix.clone(), self.count);
         self.write(&format!("{prefix}/count"), before);
         self.write(&format!("{prefix}/each/{count:06}"), Value::Null);
-        let answer = self.ask("GET", &format!("{prefix}/count"), None);
-        assert_eq!(answer.json()["value"], count.to_string(), "{answer:?}");
+        let response = self.ask("GET", &format!("{prefix}/count"), None);
+        assert_eq!(response.json()["value"], count.to_string(), "{response:?}");
         // The next request may go to another node first.
         if rng().random() {
             self.nodes.rotate_left(1);
@@ -90,15 +90,18 @@ impl Retrying {
     /// Sets `key` to the count, exactly once. The key must hold `expect`.
     fn write(&mut self, key: &str, expect: Value) {
         let body = json!({ "value": self.count.to_string(), "expect": expect });
-        let answer = self.ask("PUT", key, Some(&body));
-        assert_eq!(answer.status, 200, "{key}: {body} was answered {answer:?}");
-        let index = answer.json()["index"].as_u64().unwrap();
+        let response = self.ask("PUT", key, Some(&body));
+        assert_eq!(
+            response.status, 200,
+            "{key}: {body} was answered {response:?}"
+        );
+        let index = response.json()["index"].as_u64().unwrap();
         assert!(index > self.index, "{index} after {}", self.index);
         self.index = index;
     }
 
     /// Asks one node, and the next if that does not answer.
-    fn ask(&mut self, method: &str, key: &str, body: Option<&Value>) -> Answer {
+    fn ask(&mut self, method: &str, key: &str, body: Option<&Value>) -> Response {
         let target = format!("/api/kv/{key}");
         // The first node may have applied the write without answering. The idempotency key keeps
         // the second from applying it again.
@@ -109,9 +112,9 @@ impl Retrying {
         let mut failed = Vec::new();
         for (address, client) in self.nodes.iter_mut().take(self.tries) {
             match client.ask_with(method, &target, &headers, body) {
-                Ok(answer) if answer.status < 500 => {
+                Ok(response) if response.status < 500 => {
                     self.retried += u64::from(!failed.is_empty());
-                    return answer;
+                    return response;
                 }
                 otherwise => failed.push(format!("{address}: {otherwise:?}")),
             }
@@ -151,15 +154,15 @@ fn pairs_for(token: Option<&str>, node: SocketAddr, prefix: &str) -> Vec<(String
     let (mut client, headers) = (Client::new(node), authorization(token));
     // A follower may be behind. After a linearizable read, it has applied all confirmed writes.
     eventually("a linearizable read", || {
-        let answer = client.ask_with("GET", "/api/kv?limit=1", &headers, None);
-        answer.is_ok_and(|answer| answer.status == 200)
+        let response = client.ask_with("GET", "/api/kv?limit=1", &headers, None);
+        response.is_ok_and(|response| response.status == 200)
     });
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let target = format!("/api/kv?prefix={prefix}&limit=1000&consistency=stale{after}");
-        let answer = client.ask_with("GET", &target, &headers, None).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
-        let page = answer.json();
+        let response = client.ask_with("GET", &target, &headers, None).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        let page = response.json();
         for pair in page["pairs"].as_array().unwrap() {
             let text = |name: &str| pair[name].as_str().unwrap().to_owned();
             found.push((text("key"), text("value")));

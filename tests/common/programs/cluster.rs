@@ -264,7 +264,7 @@ impl Cluster {
     pub fn cluster_id(&self, id: u64) -> String {
         let status = until(
             || ask(self.address(id), "GET", "/status", None),
-            |answer| answer.json()["cluster_id"].is_string(),
+            |response| response.json()["cluster_id"].is_string(),
         );
         status.json()["cluster_id"].as_str().unwrap().to_owned()
     }

@@ -385,16 +385,16 @@ pub fn until_listening(address: SocketAddr) {
     }
 }
 
-/// An answer of the API.
+/// A response of the API.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     /// Names in lower case.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.headers.iter();
         headers
@@ -406,7 +406,7 @@ impl Answer {
         serde_json::from_str(&self.body).unwrap()
     }
 
-    /// The code in an answer that is an error.
+    /// The code in a response that is an error.
     pub fn error_code(&self) -> String {
         let body = self.json();
         assert!(body["error"]["message"].is_string(), "{self:?}");
@@ -415,17 +415,17 @@ impl Answer {
 }
 
 /// Asks for `target` (a path as it stands in the request line).
-pub fn get(address: SocketAddr, target: &str) -> Answer {
+pub fn get(address: SocketAddr, target: &str) -> Response {
     request(address, "GET", target, &[("Host", "localhost")])
 }
 
-/// Asks with a method and headers; one answer, then the connection is closed.
+/// Asks with a method and headers; one response, then the connection is closed.
 pub fn request(
     address: SocketAddr,
     method: &str,
     target: &str,
     headers: &[(&str, &str)],
-) -> Answer {
+) -> Response {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers: String = headers
@@ -437,20 +437,20 @@ pub fn request(
         "{method} {target} HTTP/1.1\r\n{headers}Connection: close\r\n\r\n"
     )
     .unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    parse(&answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    parse(&response)
 }
 
-/// Sends JSON; one answer, then the connection is closed.
-pub fn send(address: SocketAddr, method: &str, target: &str, body: &str) -> Answer {
+/// Sends JSON; one response, then the connection is closed.
+pub fn send(address: SocketAddr, method: &str, target: &str, body: &str) -> Response {
     let json = "application/json";
     let (head, bytes) = exchange(address, method, target, &[("Content-Type", json)], body);
-    let answer = format!("{head}\r\n\r\n{}", String::from_utf8(bytes).unwrap());
-    parse(&answer)
+    let response = format!("{head}\r\n\r\n{}", String::from_utf8(bytes).unwrap());
+    parse(&response)
 }
 
-/// Sends a body with headers of choice; the answer's head, and its body whatever it is.
+/// Sends a body with headers of choice; the response's head, and its body whatever it is.
 pub fn exchange(
     address: SocketAddr,
     method: &str,
@@ -469,27 +469,27 @@ pub fn exchange(
     stream.write_all(head.as_bytes()).unwrap();
     // A request that is refused by its head may be answered and closed before this.
     let _ = stream.write_all(body.as_bytes());
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let end = answer
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let end = response
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
         .unwrap();
-    let body = answer.split_off(end + 4);
-    answer.truncate(end);
-    (String::from_utf8(answer).unwrap(), body)
+    let body = response.split_off(end + 4);
+    response.truncate(end);
+    (String::from_utf8(response).unwrap(), body)
 }
 
-/// Parses an answer that is complete.
-pub fn parse(answer: &str) -> Answer {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+/// Parses a response that is complete.
+pub fn parse(response: &str) -> Response {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap();
     let headers = lines.map(|line| {
         let (name, value) = line.split_once(": ").unwrap();
         (name.to_ascii_lowercase(), value.to_owned())
     });
-    Answer {
+    Response {
         status: status.parse().unwrap(),
         headers: headers.collect(),
         body: body.to_owned(),

@@ -155,7 +155,7 @@ impl Operator {
     }
 }
 
-/// A printed `command`, with the answer to its question if it asks one.
+/// A printed `command`, with the response to its question if it asks one.
 pub fn confirmed(command: &str) -> String {
     let command = command.trim();
     if command.starts_with("aspenctl repair ") || command.contains(" --replace") {

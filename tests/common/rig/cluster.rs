@@ -153,9 +153,9 @@ impl Cluster {
 
     /// Waits until node `id` knows the leader, and returns the leader's id.
     pub fn leader(&self, id: u64) -> u64 {
-        let knows = |answer: &crate::node::Answer| answer.json()["leader"].is_u64();
-        let answer = until(|| ask(api(id), "GET", "/status", None), knows);
-        answer.json()["leader"].as_u64().unwrap()
+        let knows = |response: &crate::node::Response| response.json()["leader"].is_u64();
+        let response = until(|| ask(api(id), "GET", "/status", None), knows);
+        response.json()["leader"].as_u64().unwrap()
     }
 
     /// Waits until the node serves and has all that was committed when this was asked.
@@ -164,7 +164,7 @@ impl Cluster {
         let committed = self.status(self.leader(id))["committed"].as_u64();
         until(
             || ask(api(id), "GET", "/status", None),
-            |answer| answer.json()["last_applied"].as_u64() >= committed,
+            |response| response.json()["last_applied"].as_u64() >= committed,
         );
     }
 }

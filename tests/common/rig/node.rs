@@ -65,7 +65,7 @@ pub(super) fn provision(machine: &Machine, config: &str, data: &str) {
 
 impl Machine {
     /// Runs `script` while a client opens one connection after another to the API. In the script,
-    /// `served` waits for the next answer with keys.
+    /// `served` waits for the next response with keys.
     pub fn assert_no_refusal_during(&self, script: &str) {
         let results = self.ok(&format!(
             "served() {{ tail -n0 -s0.01 -f /run/results | grep -q ' 200'; }}

@@ -178,8 +178,8 @@ pub(crate) const SPLIT: Fault = Fault {
     },
 };
 
-/// Random links are slow. Most delays are below the election timeout; some are so long that an
-/// answer arrives after the lease that it grants has expired.
+/// Random links are slow. Most delays are below the election timeout; some are so long that a
+/// response arrives after the lease that it grants has expired.
 pub(crate) const SLOW: Fault = Fault {
     name: "slow",
     inject: |testbed, rng| {
@@ -460,9 +460,9 @@ fn wait_for_writes(testbed: &Testbed, victim: u64, fault: &str) {
     // The leader may have taken the first before it noticed.
     for _ in 0..3 {
         wait_for("no write is acknowledged while a disk is in fault", || {
-            let answer = client.ask("PUT", "/api/kv/filler/0", Some(&body));
-            answer
-                .is_ok_and(|answer| answer.status == 200)
+            let response = client.ask("PUT", "/api/kv/filler/0", Some(&body));
+            response
+                .is_ok_and(|response| response.status == 200)
                 .then_some(())
         });
     }

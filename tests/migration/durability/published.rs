@@ -144,12 +144,12 @@ fn a_compaction_publishes_its_copy_durably() {
         let mut node = traced(launch, &trace).start();
         let address = node.ready();
         put(address, "key", "value");
-        let answer = ask(address, "POST", "/admin/compact", None);
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = ask(address, "POST", "/admin/compact", None);
+        assert_eq!(response.status, 200, "{response:?}");
         node.stop().with(0);
         let mut calls = calls(&trace);
-        let is_answer = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
-        let serving = ready(&calls)..calls.iter().rfind(is_answer).unwrap().began;
+        let is_response = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
+        let serving = ready(&calls)..calls.iter().rfind(is_response).unwrap().began;
         calls.retain(|call| serving.contains(&call.began));
         assert_published_durably(&calls, &[file]);
     }
@@ -175,7 +175,7 @@ fn a_member_publishes_a_received_snapshot_durably() {
         let mut node = traced(cluster.launch(2, &cluster.members()), &trace).start();
         let address = node.ready();
         let read = || get(address, "/api/kv/after?consistency=stale");
-        until(read, |answer| answer.status == 200);
+        until(read, |response| response.status == 200);
         node.stop().with(0);
         assert_published_durably(&calls(&trace), &[file]);
     }

@@ -91,7 +91,7 @@ fn after_a_full_disk_in_any_phase_the_next_attempt_succeeds() {
 }
 
 #[test(slow)]
-fn a_corrupt_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_nothing() {
+fn a_corrupt_page_gives_no_wrong_response_and_a_good_source_in_its_place_loses_nothing() {
     let (dir, good) = (legacy().unpack(), legacy().unpack());
     let rows = read::legacy_tables(&legacy().unpack().join(R)).0;
     let (key, old) = rows.iter().filter(|row| row.1.len() > 20).nth(500).unwrap();
@@ -107,8 +107,8 @@ fn a_corrupt_page_gives_no_wrong_answer_and_a_good_source_in_its_place_loses_not
     change(address);
     assert_fails(address, "is corrupt");
     for target in [&path, &format!("/api/kv?prefix={key}")] {
-        let answer = common::client::ask_with_retry(address, "GET", target, None);
-        assert_eq!(answer.error_code(), "data_corrupt");
+        let response = common::client::ask_with_retry(address, "GET", target, None);
+        assert_eq!(response.error_code(), "data_corrupt");
     }
     let export = ctl_at(address, &format!("export {}", good.join("all").display()));
     assert!(

@@ -177,10 +177,10 @@ fn the_progress_is_reported_and_work_on_the_whole_data_waits() {
         ("POST", "/admin/snapshot"),
     ];
     for (method, path) in whole {
-        let answer = ask(address, method, path, None);
+        let response = ask(address, method, path, None);
         assert!(
-            answer.status == 503 && answer.body.contains("wait-migration"),
-            "{answer:?}"
+            response.status == 503 && response.body.contains("wait-migration"),
+            "{response:?}"
         );
     }
     hold.release();
@@ -198,7 +198,7 @@ fn a_killed_node_on_redb_migrates_live_and_remembers_its_idempotent_writes() {
         let (mut client, body) = (common::client::Client::new(address), json!({"value": "1"}));
         let mut ask =
             || client.ask_with("PUT", "/api/kv/once", "Idempotency-Key: k\r\n", Some(&body));
-        until(|| ask().unwrap(), |answer| answer.status == 200).json()
+        until(|| ask().unwrap(), |response| response.status == 200).json()
     };
     let mut node = launch(&dir, &hold)
         .env("ASPEN_STORAGE_BACKEND", "redb")

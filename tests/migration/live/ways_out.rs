@@ -198,7 +198,7 @@ fn the_advice_leads_out_of_every_mishap_in_every_state() {
             assert_eq!(value(address, "later").unwrap().len(), 500_000);
             site.disk.free_up();
             let write = || ask(address, "PUT", "/api/kv/last", Some(&json!({"value": ""})));
-            until(write, |answer| answer.status == 200);
+            until(write, |response| response.status == 200);
             node.stop().with(0);
             assert!(!site.dir.join(MARKER).exists());
         },

@@ -82,15 +82,15 @@ fn an_index_above_the_largest_signed_integer_serves_for_retries_and_ttls() {
         edit::set_back(&installation.data(1), [257, 256, 0x9b9b_9b9b_9b9b_8800]);
         let launch = || installation.node(1).env("ASPEN_MIGRATION__MODE", mode);
         assert_serves(launch, installation.expected());
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for _ in 0..2 {
             let mut node = launch().start();
             let address = node.ready();
             for key in ["a", "b"] {
                 let (target, body) = (format!("/api/kv/{key}"), json!({"value": "1", "ttl": 1}));
                 let header = format!("Idempotency-Key: {key}\r\n");
-                let answer = Client::new(address).ask_with("PUT", &target, &header, Some(&body));
-                answers.push(answer.unwrap().json()["index"].as_u64().unwrap());
+                let response = Client::new(address).ask_with("PUT", &target, &header, Some(&body));
+                responses.push(response.unwrap().json()["index"].as_u64().unwrap());
             }
             eventually("the expiry", || value(address, "b").is_none());
             installation.shell(&format!(
@@ -99,7 +99,7 @@ fn an_index_above_the_largest_signed_integer_serves_for_retries_and_ttls() {
             ));
             node.stop().with(0);
         }
-        assert_eq!(answers[..2], answers[2..]);
+        assert_eq!(responses[..2], responses[2..]);
     }
 }
 

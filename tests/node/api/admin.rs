@@ -10,13 +10,13 @@ use common::seed::one_of;
 
 fn fill(address: SocketAddr, keys: usize) {
     for n in 0..keys {
-        let answer = send(
+        let response = send(
             address,
             "PUT",
             &format!("/api/kv/key-{n}"),
             r#"{"value":"v"}"#,
         );
-        assert_eq!(answer.status, 200, "{answer:?}");
+        assert_eq!(response.status, 200, "{response:?}");
     }
 }
 
@@ -24,9 +24,9 @@ fn fill(address: SocketAddr, keys: usize) {
 fn a_shutdown_request_stops_the_node_as_sigterm_does() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
-    let answer = send(node.ready(), "POST", "/admin/shutdown", "");
+    let response = send(node.ready(), "POST", "/admin/shutdown", "");
     assert_eq!(
-        (answer.status, answer.body.as_str()),
+        (response.status, response.body.as_str()),
         (202, r#"{"status":"stopping"}"#)
     );
     let ended = node.end().with(0);
@@ -46,9 +46,9 @@ fn a_checkpoint_empties_the_write_ahead_log_and_reports_pages_and_sizes() {
     let address = node.ready();
     for path in ["/admin/checkpoint", "/admin/checkpoint-wal"] {
         fill(address, 20);
-        let answer = send(address, "POST", path, "");
-        assert_eq!(answer.status, 200, "{answer:?}");
-        let done = answer.json();
+        let response = send(address, "POST", path, "");
+        assert_eq!(response.status, 200, "{response:?}");
+        let done = response.json();
         assert_eq!(done["checkpointed"], true);
         assert_eq!(done["wal_bytes_after"], 0, "{done}");
         assert!(done["wal_bytes_before"].as_u64() > Some(0), "{done}");
@@ -64,9 +64,9 @@ fn an_engine_without_a_write_ahead_log_has_nothing_to_checkpoint() {
     for backend in ["redb", "memory"] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
-        let answer = send(node.ready(), "POST", "/admin/checkpoint", "");
+        let response = send(node.ready(), "POST", "/admin/checkpoint", "");
         assert_eq!(
-            (answer.status, &answer.json()["checkpointed"]),
+            (response.status, &response.json()["checkpointed"]),
             (200, &false.into())
         );
         node.stop().with(0);
@@ -155,9 +155,9 @@ fn a_snapshot_covers_all_writes() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     fill(address, 30);
-    let answer = send(address, "POST", "/admin/snapshot", "");
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let last = answer.json()["last_log_index"].as_u64().unwrap();
+    let response = send(address, "POST", "/admin/snapshot", "");
+    assert_eq!(response.status, 200, "{response:?}");
+    let last = response.json()["last_log_index"].as_u64().unwrap();
     assert!(last >= 30);
     assert_eq!(get(address, "/status").json()["snapshot"], last);
     node.stop().with(0);
@@ -191,7 +191,7 @@ fn the_status_and_the_probes_report_the_state_of_the_node() {
     // A briefly slow disk is reported for some seconds.
     let ready = until(
         || get(address, "/readyz?verbose"),
-        |answer| answer.json()["checks"]["disk"]["status"] == "healthy",
+        |response| response.json()["checks"]["disk"]["status"] == "healthy",
     );
     let ready = ready.json();
     assert_eq!(ready["status"], "ready");
@@ -210,9 +210,9 @@ fn metrics_count_requests() {
     fill(address, 5);
     get(address, "/api/kv/nothing");
     get(address, "/no/such/route");
-    let answer = get(address, "/metrics");
-    assert_eq!(answer.status, 200);
-    let content_type = answer.header("content-type").unwrap();
+    let response = get(address, "/metrics");
+    assert_eq!(response.status, 200);
+    let content_type = response.header("content-type").unwrap();
     assert!(content_type.starts_with("text/plain"), "{content_type}");
     for line in [
         r#"aspen_http_requests_total{method="PUT",route="/api/kv/{key}",status="200"} 5"#,
@@ -222,9 +222,9 @@ fn metrics_count_requests() {
         "aspen_raft_is_leader 1",
     ] {
         assert!(
-            answer.body.lines().any(|found| found == line),
+            response.body.lines().any(|found| found == line),
             "{line}\n{}",
-            answer.body
+            response.body
         );
     }
     node.stop().with(0);

@@ -7,14 +7,14 @@ use common::client::{Client, ask_with_retry, eventually, put, value};
 use common::events::Events;
 use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
-use common::node::{Answer, get, node_on};
+use common::node::{Response, get, node_on};
 use common::paths::ctl_program;
 use common::seed::one_of;
 use common::{Run, convert, finished};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-fn post(address: SocketAddr, path: &str, body: &Value) -> Answer {
+fn post(address: SocketAddr, path: &str, body: &Value) -> Response {
     ask_with_retry(address, "POST", &format!("/api/kv{path}"), Some(body))
 }
 
@@ -30,7 +30,7 @@ fn put_for(address: SocketAddr, key: &str, ttl: u32) -> u64 {
 }
 
 #[test]
-fn a_batch_is_written_only_if_all_conditions_hold_and_a_retry_gets_the_first_answer() {
+fn a_batch_is_written_only_if_all_conditions_hold_and_a_retry_gets_the_first_response() {
     let dir = quick_scratch();
     let mut node = node_on(&dir).start();
     let (address, long) = (node.ready(), "x".repeat(5000));
@@ -40,11 +40,16 @@ fn a_batch_is_written_only_if_all_conditions_hold_and_a_retry_gets_the_first_ans
     });
     let send = |name: &str| {
         let header = format!("Idempotency-Key: {name}\r\n");
-        let answer = Client::new(address)
+        let response = Client::new(address)
             .ask_with("POST", "/api/kv", &header, Some(&batch))
             .unwrap();
-        let body = answer.json();
-        json!([answer.status, body["key"], body["current"], body["deleted"]])
+        let body = response.json();
+        json!([
+            response.status,
+            body["key"],
+            body["current"],
+            body["deleted"]
+        ])
     };
     assert_eq!(send("1"), json!([409, "b", null, null]));
     put(address, "b", "1");
@@ -67,10 +72,10 @@ fn a_bad_ttl_or_condition_is_named_and_only_a_good_one_raises_the_feature_level(
     let mut node = node_on(&dir).start();
     let address = node.ready();
     let refused = |path, body, field| {
-        let answer = post(address, path, &body);
+        let response = post(address, path, &body);
         assert!(
-            answer.status == 400 && answer.body.contains(field),
-            "{body}: {answer:?}"
+            response.status == 400 && response.body.contains(field),
+            "{body}: {response:?}"
         );
     };
     for ttl in json!([0, -1, 1.5, "10", true, [], 1_800_000_000, 1e30])

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use common::fixture::{self, scratch};
-use common::node::{Answer, Node, exchange, get, node_on, parse, request};
+use common::node::{Node, Response, exchange, get, node_on, parse, request};
 use common::scenario::{Scenario, ScenarioCopy};
 use common::seed::one_of;
 use common::{client, each, read};
@@ -25,47 +25,47 @@ fn encoded(key: &str) -> String {
     key.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// Asserts the headers that every answer has.
-fn assert_common_headers(answer: &Answer) {
+/// Asserts the headers that every response has.
+fn assert_common_headers(response: &Response) {
     assert_eq!(
-        answer.header("x-content-type-options"),
+        response.header("x-content-type-options"),
         Some("nosniff"),
-        "{answer:?}"
+        "{response:?}"
     );
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         Some("application/json"),
-        "{answer:?}"
+        "{response:?}"
     );
     assert_eq!(
-        answer.header("cache-control"),
+        response.header("cache-control"),
         Some("no-store"),
-        "{answer:?}"
+        "{response:?}"
     );
 }
 
 /// A request that is refused with `status` and an error of `code`.
-fn assert_refused(answer: &Answer, status: u16, code: &str) {
-    assert_eq!(answer.status, status, "{answer:?}");
-    assert_eq!(answer.error_code(), code, "{answer:?}");
-    assert_common_headers(answer);
+fn assert_refused(response: &Response, status: u16, code: &str) {
+    assert_eq!(response.status, status, "{response:?}");
+    assert_eq!(response.error_code(), code, "{response:?}");
+    assert_common_headers(response);
 }
 
 #[test]
-fn the_health_answer_is_exactly_as_the_guide_shows() {
+fn the_health_response_is_exactly_as_the_guide_shows() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let (node, address) = serving(&copy);
-    let answer = client::healthy(address);
+    let response = client::healthy(address);
     assert_eq!(
-        answer.body,
+        response.body,
         r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#
     );
-    assert_common_headers(&answer);
+    assert_common_headers(&response);
     for path in ["/livez", "/readyz"] {
-        let answer = get(address, path);
-        assert_eq!(answer.status, 200, "{path}");
-        assert_common_headers(&answer);
+        let response = get(address, path);
+        assert_eq!(response.status, 200, "{path}");
+        assert_common_headers(&response);
     }
     node.stop().with(0);
 }
@@ -149,9 +149,9 @@ fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     let states = ["check", "copy", "verify"].map(state);
     assert_eq!(states, ["done", "under_way", "to_come"]);
     for path in ["/api/kv/test_key", "/api/kv/a/b", "/no/such/route"] {
-        let answer = get(address, path);
-        assert_refused(&answer, 503, "unavailable");
-        assert_eq!(answer.header("retry-after"), Some("1"));
+        let response = get(address, path);
+        assert_refused(&response, 503, "unavailable");
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
     assert_eq!(get(address, "/livez").status, 200);
     assert_eq!(get(address, "/readyz").status, 503);
@@ -177,14 +177,14 @@ fn keys_with_any_characters_can_be_read() {
                 .filter(|(key, _)| !key.is_empty());
             let mut found = 0;
             for (key, value) in rows {
-                let answer = get(
+                let response = get(
                     address,
                     &format!("/api/kv/{}?consistency=stale", encoded(key)),
                 );
-                assert_eq!(answer.status, 200, "{key:?}: {answer:?}");
-                assert_eq!(answer.json()["key"], *key);
-                assert_eq!(answer.json()["value"], *value);
-                assert_common_headers(&answer);
+                assert_eq!(response.status, 200, "{key:?}: {response:?}");
+                assert_eq!(response.json()["key"], *key);
+                assert_eq!(response.json()["value"], *value);
+                assert_common_headers(&response);
                 found += 1;
             }
             assert!(found > 20 || set == "legacy", "{found}");
@@ -223,10 +223,10 @@ fn a_key_in_a_path_is_percent_decoded_once_and_not_normalized() {
         ("nul%00nul", "nul\0nul"),
         ("a/b?consistency=stale", "a/b"),
     ] {
-        let answer = get(address, &format!("/api/kv/{target}"));
-        assert_eq!(answer.status, 200, "{target}: {answer:?}");
-        assert_eq!(answer.json()["key"], key, "{target}");
-        assert_eq!(answer.json()["value"], format!("value of {key}"));
+        let response = get(address, &format!("/api/kv/{target}"));
+        assert_eq!(response.status, 200, "{target}: {response:?}");
+        assert_eq!(response.json()["key"], key, "{target}");
+        assert_eq!(response.json()["value"], format!("value of {key}"));
     }
     for target in ["a", "a/", "a/b/", "A/b", "a%252Fb", "%61%00", "b"] {
         assert_refused(
@@ -267,9 +267,9 @@ fn unknown_paths_and_methods_get_json_errors() {
         ("PUT", "/readyz", "GET,HEAD"),
         ("BREW", "/health", "GET,HEAD"),
     ] {
-        let answer = request(address, method, path, &[("Host", "localhost")]);
-        assert_refused(&answer, 405, "method_not_allowed");
-        assert_eq!(answer.header("allow"), Some(allowed), "{method} {path}");
+        let response = request(address, method, path, &[("Host", "localhost")]);
+        assert_refused(&response, 405, "method_not_allowed");
+        assert_eq!(response.header("allow"), Some(allowed), "{method} {path}");
     }
     let head = request(address, "HEAD", "/livez", &[("Host", "localhost")]);
     assert_eq!((head.status, head.body.as_str()), (200, ""));
@@ -288,8 +288,11 @@ fn a_foreign_host_is_refused_on_loopback() {
         "[::1]:1".to_owned(),
     ];
     for host in local {
-        let answer = request(address, "GET", "/health", &[("Host", &host)]);
-        assert!([200, 503].contains(&answer.status), "{host}: {answer:?}");
+        let response = request(address, "GET", "/health", &[("Host", &host)]);
+        assert!(
+            [200, 503].contains(&response.status),
+            "{host}: {response:?}"
+        );
     }
     for host in [
         "evil.example",
@@ -299,17 +302,17 @@ fn a_foreign_host_is_refused_on_loopback() {
         "0.0.0.0",
     ] {
         for path in ["/health", "/api/kv/x", "/nothing"] {
-            let answer = request(address, "GET", path, &[("Host", host)]);
-            assert_refused(&answer, 403, "host_not_allowed");
+            let response = request(address, "GET", path, &[("Host", host)]);
+            assert_refused(&response, 403, "host_not_allowed");
         }
         // An absolute target, as proxies send it, overrides `Host` (RFC 9112, 3.2.2).
         let target = format!("http://{host}/health");
-        let answer = request(address, "GET", &target, &[("Host", "localhost")]);
-        assert_refused(&answer, 403, "host_not_allowed");
+        let response = request(address, "GET", &target, &[("Host", "localhost")]);
+        assert_refused(&response, 403, "host_not_allowed");
     }
     let two = [("Host", "localhost"), ("Host", "evil.example")];
-    let answer = request(address, "GET", "/health", &two);
-    assert!([400, 403].contains(&answer.status), "{answer:?}");
+    let response = request(address, "GET", "/health", &two);
+    assert!([400, 403].contains(&response.status), "{response:?}");
     node.stop().with(0);
 }
 
@@ -327,9 +330,9 @@ fn one_connection_serves_many_requests_and_malformed_requests_do_not_harm_the_no
         )
         .unwrap();
     }
-    let mut answers = String::new();
-    stream.read_to_string(&mut answers).unwrap();
-    assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 50);
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses).unwrap();
+    assert_eq!(responses.matches("HTTP/1.1 200 OK").count(), 50);
     for rubbish in [
         "\0\0\0\0\r\n\r\n",
         "GET\r\n\r\n",
@@ -339,11 +342,11 @@ fn one_connection_serves_many_requests_and_malformed_requests_do_not_harm_the_no
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(rubbish.as_bytes()).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer);
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response);
         assert!(
-            answer.is_empty() || parse(&answer).status == 400,
-            "{answer}"
+            response.is_empty() || parse(&response).status == 400,
+            "{response}"
         );
     }
     client::healthy(address);
@@ -369,8 +372,8 @@ fn many_readers_share_a_small_pool() {
                 let rows = &rows;
                 scope.spawn(move || {
                     for (key, value) in rows {
-                        let answer = get(address, &format!("/api/kv/{key}{query}"));
-                        assert_eq!(answer.json()["value"], *value, "{answer:?}");
+                        let response = get(address, &format!("/api/kv/{key}{query}"));
+                        assert_eq!(response.json()["value"], *value, "{response:?}");
                     }
                 });
             }
@@ -391,7 +394,7 @@ fn many_readers_share_a_small_pool() {
 }
 
 /// Regression: Python's http.client and many others send the whole body before they read. They got
-/// a broken pipe instead of an answer.
+/// a broken pipe instead of a response.
 #[test]
 fn a_client_that_sends_too_large_a_body_before_it_reads_still_gets_413() {
     const MEGABYTES: usize = 20;
@@ -408,11 +411,11 @@ fn a_client_that_sends_too_large_a_body_before_it_reads_still_gets_413() {
     for _ in 0..MEGABYTES {
         stream.write_all(&vec![b' '; 1 << 20]).unwrap();
     }
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let answer = parse(&answer);
-    let code = answer.error_code();
-    assert_eq!((answer.status, &*code), (413, "body_too_large"));
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let response = parse(&response);
+    let code = response.error_code();
+    assert_eq!((response.status, &*code), (413, "body_too_large"));
     node.stop().with(0);
 }
 
@@ -441,7 +444,7 @@ fn a_reader_in_another_process_does_not_remove_the_nodes_write_ahead_log() {
 
 /// The prefix `/v1` is for clients that want a stable API. Both forms pass the same checks.
 #[test]
-fn the_prefix_v1_changes_no_answer_and_a_head_request_gets_no_body() {
+fn the_prefix_v1_changes_no_response_and_a_head_request_gets_no_body() {
     let dir = scratch();
     let token = "a-token-of-some-length";
     let mut node = node_on(&dir).env("ASPEN_HTTP__TOKEN", token).start();
@@ -458,7 +461,7 @@ fn the_prefix_v1_changes_no_answer_and_a_head_request_gets_no_body() {
         for headers in [&known[..1], &known] {
             let plain = request(address, "GET", path, headers);
             let prefixed = request(address, "GET", &format!("/v1{path}"), headers);
-            let content = |answer: &Answer| (answer.status, answer.body.clone());
+            let content = |response: &Response| (response.status, response.body.clone());
             assert_eq!(content(&prefixed), content(&plain), "{path}");
             let head = request(address, "HEAD", &format!("/v1{path}"), headers);
             assert_eq!((head.status, &*head.body), (plain.status, ""), "{path}");
@@ -469,9 +472,9 @@ fn the_prefix_v1_changes_no_answer_and_a_head_request_gets_no_body() {
     node.stop().with(0);
 }
 
-/// Regression: the answer was a JSON syntax error at the first byte.
+/// Regression: the response was a JSON syntax error at the first byte.
 #[test]
-fn a_compressed_body_gets_415_and_the_answer_names_the_accepted_encoding() {
+fn a_compressed_body_gets_415_and_the_response_names_the_accepted_encoding() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -10,7 +10,7 @@ use common::client::{put, until, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::{sleep_up_to, times};
-use common::node::{Answer, Launch, exchange, get, node_on, parse};
+use common::node::{Launch, Response, exchange, get, node_on, parse};
 use common::seed::one_of;
 use common::{convert, read};
 use nix::sys::signal::Signal;
@@ -19,7 +19,7 @@ use serde_json::json;
 const SET: &str = r#"{"value":"1"}"#;
 
 /// Sends one request with an idempotency key.
-fn send_keyed(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) -> Answer {
+fn send_keyed(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) -> Response {
     let headers = [
         ("Content-Type", "application/json"),
         ("Idempotency-Key", key),
@@ -31,11 +31,11 @@ fn send_keyed(address: SocketAddr, key: &str, method: &str, target: &str, body: 
     ))
 }
 
-/// The status, the body, and whether the answer is marked as replayed.
-fn essentials(answer: &Answer) -> (u16, &str, bool) {
-    let marked = answer.header("idempotent-replayed");
-    assert!(matches!(marked, None | Some("true")), "{answer:?}");
-    (answer.status, &answer.body, marked.is_some())
+/// The status, the body, and whether the response is marked as replayed.
+fn essentials(response: &Response) -> (u16, &str, bool) {
+    let marked = response.header("idempotent-replayed");
+    assert!(matches!(marked, None | Some("true")), "{response:?}");
+    (response.status, &response.body, marked.is_some())
 }
 
 fn launch_on(dir: &Path, backend: &str) -> Launch {
@@ -71,19 +71,19 @@ const REQUESTS: [(&str, &str, &str, &str, u16); 6] = [
     ("none", "DELETE", "/api/kv/b", "", 404),
 ];
 
-/// Sends all `REQUESTS`. Returns the status and body of each answer.
+/// Sends all `REQUESTS`. Returns the status and body of each response.
 fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
-    let answers = REQUESTS.map(|(key, method, target, body, status)| {
-        let answer = send_keyed(address, key, method, target, body);
-        let (found, body, marked) = essentials(&answer);
-        assert_eq!((found, marked), (status, repeated), "{key}: {answer:?}");
+    let responses = REQUESTS.map(|(key, method, target, body, status)| {
+        let response = send_keyed(address, key, method, target, body);
+        let (found, body, marked) = essentials(&response);
+        assert_eq!((found, marked), (status, repeated), "{key}: {response:?}");
         (status, body.to_owned())
     });
-    answers.into()
+    responses.into()
 }
 
 #[test]
-fn a_repeated_write_gets_its_first_answer_on_every_backend_and_after_a_kill() {
+fn a_repeated_write_gets_its_first_response_on_every_backend_and_after_a_kill() {
     for backend in one_of(["sqlite", "redb", "memory"]) {
         let dir = scratch();
         let mut node = launch_on(&dir, backend).start();
@@ -151,7 +151,7 @@ fn an_invalid_key_is_refused_before_the_log_and_a_reused_key_changes_nothing() {
     node.stop().with(0);
 }
 
-/// The answer of `/admin/digest`, without the log position.
+/// The response of `/admin/digest`, without the log position.
 fn digest(address: SocketAddr) -> serde_json::Value {
     let mut digest = get(address, "/admin/digest").json();
     assert!(digest["last_applied"].take()["index"].is_u64(), "{digest}");
@@ -265,7 +265,7 @@ fn a_write_that_is_retried_after_the_leader_dies_is_applied_once() {
     let leader = cluster.leader();
     let body = r#"{"value":"1","expect":null}"#;
     let target = "/api/kv/counter";
-    let served = |answer: &Answer| ![503, 504].contains(&answer.status);
+    let served = |response: &Response| ![503, 504].contains(&response.status);
     let first = until(
         || send_keyed(cluster.address(leader), "k", "PUT", target, body),
         served,
@@ -274,18 +274,18 @@ fn a_write_that_is_retried_after_the_leader_dies_is_applied_once() {
     cluster.kill(leader);
     for id in cluster.ids() {
         // Without the key this would be a conflict, because the write was applied.
-        let answer = until(
+        let response = until(
             || send_keyed(cluster.address(id), "k", "PUT", target, body),
             served,
         );
-        assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
+        assert_eq!(essentials(&response), (200, first.body.as_str(), true));
     }
     cluster.start(leader);
-    let answer = until(
+    let response = until(
         || send_keyed(cluster.address(leader), "k", "PUT", target, body),
         served,
     );
-    assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
+    assert_eq!(essentials(&response), (200, first.body.as_str(), true));
 }
 
 /// Counts up by compare-and-set. A step that is applied twice, or lost, causes a conflict.
@@ -302,12 +302,12 @@ impl Counter {
         let body = json!({ "value": next.to_string(), "expect": expect }).to_string();
         let (key, target) = (format!("{name}-{next}"), format!("/api/kv/{name}"));
         loop {
-            let answer = send_keyed(address, &key, "PUT", &target, &body);
-            match answer.status {
+            let response = send_keyed(address, &key, "PUT", &target, &body);
+            match response.status {
                 200 => break,
                 503 => {}
                 504 => drop(unconfirmed.fetch_add(1, Ordering::Relaxed)),
-                _ => panic!("{key}: {answer:?}"),
+                _ => panic!("{key}: {response:?}"),
             }
         }
         self.steps = next;

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use common::fixture::{Scratch, scratch};
-use common::node::{Answer, Node, exchange, get, node_on, send};
+use common::node::{Node, Response, exchange, get, node_on, send};
 use common::seed::one_of;
 use serde_json::{Value, json};
 
@@ -17,14 +17,14 @@ fn start_on(backend: &str) -> (Node, SocketAddr, Scratch) {
     (node, address, dir)
 }
 
-fn put(address: SocketAddr, key: &str, body: &Value) -> Answer {
+fn put(address: SocketAddr, key: &str, body: &Value) -> Response {
     send(address, "PUT", &format!("/api/kv/{key}"), &body.to_string())
 }
 
 #[track_caller]
-fn assert_refused(answer: &Answer, status: u16, code: &str) {
-    assert_eq!(answer.status, status, "{answer:?}");
-    assert_eq!(answer.error_code(), code);
+fn assert_refused(response: &Response, status: u16, code: &str) {
+    assert_eq!(response.status, status, "{response:?}");
+    assert_eq!(response.error_code(), code);
 }
 
 /// The last index of the log. A refused request must not change it.
@@ -38,16 +38,16 @@ fn last_log_index(address: SocketAddr) -> u64 {
 fn the_guides_write_can_be_read_on_every_backend() {
     for backend in one_of(BACKENDS) {
         let (node, address, _dir) = start_on(backend);
-        let answer = send(
+        let response = send(
             address,
             "POST",
             "/api/kv/test_key",
             r#"{"value":"test_value"}"#,
         );
-        assert_eq!(answer.status, 200, "{answer:?}");
-        let index = answer.json()["index"].as_u64().unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        let index = response.json()["index"].as_u64().unwrap();
         let expected = format!(r#"{{"key":"test_key","value":"test_value","index":{index}}}"#);
-        assert_eq!(answer.body, expected);
+        assert_eq!(response.body, expected);
         for target in ["/api/kv/test_key", "/api/kv/test_key?consistency=stale"] {
             assert_eq!(
                 get(address, target).body,
@@ -67,10 +67,10 @@ fn a_conditional_write_is_applied_only_if_the_key_has_the_expected_value() {
         let (node, address, _dir) = start_on(backend);
         let write = |body: Value| put(address, "a/b", &body);
         let conflict = |body: Value, current: Value| {
-            let answer = write(body);
-            assert_refused(&answer, 409, "conflict");
-            assert_eq!(answer.json()["current"], current);
-            assert!(answer.json().as_object().unwrap().contains_key("current"));
+            let response = write(body);
+            assert_refused(&response, 409, "conflict");
+            assert_eq!(response.json()["current"], current);
+            assert!(response.json().as_object().unwrap().contains_key("current"));
         };
         conflict(json!({"value": "1", "expect": "0"}), Value::Null);
         assert_eq!(write(json!({"value": "1", "expect": null})).status, 200);
@@ -145,8 +145,8 @@ fn all_keys_of_a_prefix_are_listed_page_by_page_in_order() {
         assert_eq!(send(address, "POST", "/api/kv", &body).status, 200);
         let (mut found, mut after) = (Vec::new(), String::new());
         for page in 0.. {
-            let answer = get(address, &format!("/api/kv?prefix=p/&limit=10{after}"));
-            let body = answer.json();
+            let response = get(address, &format!("/api/kv?prefix=p/&limit=10{after}"));
+            let body = response.json();
             let pairs = body["pairs"].as_array().unwrap();
             assert_eq!(pairs.len(), [10, 10, 5][page]);
             found.extend(

@@ -6,15 +6,15 @@ use common::client::{ask, ask_with_retry, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
-use common::node::{Answer, get, node_on, request, send};
+use common::node::{Response, get, node_on, request, send};
 use common::recorded;
 use serde_json::{Value, json};
 
 #[track_caller]
-pub(super) fn assert_refused(answer: &Answer, status: u16, words: &str) {
-    let body = answer.json();
+pub(super) fn assert_refused(response: &Response, status: u16, words: &str) {
+    let body = response.json();
     let says_why = body["error"].as_str().is_some_and(|it| it.contains(words));
-    assert!(answer.status == status && says_why, "{answer:?}");
+    assert!(response.status == status && says_why, "{response:?}");
 }
 
 fn exchanges() -> Vec<Value> {
@@ -37,8 +37,8 @@ fn has_fields_of(ours: &Value, theirs: &Value) -> bool {
 fn replay(address: SocketAddr, exchange: &Value) {
     let [method, path] = ["method", "path"].map(|name| exchange[name].as_str().unwrap());
     let body = Some(&exchange["body"]).filter(|body| !body.is_null());
-    let answer = ask_with_retry(address, method, path, body);
-    let (ours, theirs) = (answer.json(), &exchange["response"]);
+    let response = ask_with_retry(address, method, path, body);
+    let (ours, theirs) = (response.json(), &exchange["response"]);
     let status = exchange["status"].as_u64().unwrap();
     let (status, fits) = match path {
         "/init" => (200, ours["members"] == json!([1])),
@@ -52,8 +52,8 @@ fn replay(address: SocketAddr, exchange: &Value) {
         _ if status >= 400 => (status, ours["error"].is_string()),
         _ => (status, ours == *theirs),
     };
-    let has_status = u64::from(answer.status) == status;
-    assert!(has_status && fits, "{exchange}\n{answer:?}");
+    let has_status = u64::from(response.status) == status;
+    assert!(has_status && fits, "{exchange}\n{response:?}");
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn a_node_that_cannot_read_does_not_call_the_key_absent() {
     let launch = node_on(&dir).env("ASPEN_CLUSTER__PEER_LISTEN", peer);
     let mut node = launch.env("ASPEN_CLUSTER__JOIN", "true").start();
     let address = node.ready();
-    let answer = send(address, "POST", "/read", r#"{"key":"k"}"#);
-    assert_refused(&answer, 502, "waits to be added");
+    let response = send(address, "POST", "/read", r#"{"key":"k"}"#);
+    assert_refused(&response, 502, "waits to be added");
     assert_eq!(get(address, "/leader").json(), json!({"leader": null}));
     assert!(!get(address, "/metrics").body.contains("current_leader"));
     assert_eq!(get(address, "/status").json()["requests"]["failed"], 1);
@@ -132,10 +132,10 @@ fn a_write_that_a_proxy_repeats_happens_once() {
     let mut client = common::client::Client::new(node.ready());
     let body = json!({"command": {"Set": {"key": "a\0b", "value": "v"}}});
     for replayed in [None, Some("true")] {
-        let answer = client.ask_with("POST", "/write", "Idempotency-Key: once\r\n", Some(&body));
-        let answer = answer.unwrap();
-        assert_eq!(answer.json(), body);
-        assert_eq!(answer.header("idempotent-replayed"), replayed);
+        let response = client.ask_with("POST", "/write", "Idempotency-Key: once\r\n", Some(&body));
+        let response = response.unwrap();
+        assert_eq!(response.json(), body);
+        assert_eq!(response.header("idempotent-replayed"), replayed);
     }
 }
 

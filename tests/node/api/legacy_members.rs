@@ -21,9 +21,9 @@ fn the_member_routes_change_a_cluster_through_any_member() {
     let [first, second, _, fourth] = nodes.each_mut().map(|node| node.ready());
     let post = |to, path: &str, body: Value| ask_with_retry(to, "POST", path, Some(&body));
     let done = |to, path: &str, body: Value| {
-        let answer = post(to, path, body);
-        assert_eq!(answer.status, 200, "{path}: {answer:?}");
-        answer.json()
+        let response = post(to, path, body);
+        assert_eq!(response.status, 200, "{path}: {response:?}");
+        response.json()
     };
     let member = |id| json!({"id": id, "addr": "a label", "raft_addr": places.peer_address(id)});
     let (change, promote) = ("/change-membership", "/admin/promote-learner");

@@ -90,7 +90,7 @@ impl Proxy {
         // The client may use any host name for the proxy.
         let host = [("Host", "aspen.example.org")];
         let through = || request(self.address, "GET", "/readyz", &host);
-        until(through, |answer| answer.status == 200);
+        until(through, |response| response.status == 200);
     }
 }
 
@@ -236,7 +236,7 @@ fn check_with_tls_and_tokens(example: &Example) {
 pub(super) fn start_again(cluster: &mut Cluster, id: u64) {
     let node = cluster.start(id);
     let ready = || request(node, "GET", "/readyz", &[("Host", "localhost")]);
-    until(ready, |answer| answer.status == 200);
+    until(ready, |response| response.status == 200);
 }
 
 fn no_client_notices_a_rolling_restart(cluster: &mut Cluster, proxy: SocketAddr) {
@@ -285,9 +285,9 @@ fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
                 return;
             }
             match connection.ask(method, &key, body) {
-                Ok(answer) if answer.status == 200 => {}
-                Ok(answer) if answer.status < 500 => {
-                    panic!("{method} {key} was answered {answer:?}")
+                Ok(response) if response.status == 200 => {}
+                Ok(response) if response.status < 500 => {
+                    panic!("{method} {key} was answered {response:?}")
                 }
                 // The outcome is unknown: pause, then continue with the next key.
                 _ => {
@@ -313,8 +313,8 @@ fn a_watch_gets_each_change_as_it_happens(cluster: &mut Cluster, proxy: SocketAd
         )
     });
     put(cluster.address(1), "k", "second");
-    for answer in [events.next().unwrap(), poll.join().unwrap().json()] {
-        assert_eq!(answer["changes"][0]["value"], "second");
+    for response in [events.next().unwrap(), poll.join().unwrap().json()] {
+        assert_eq!(response["changes"][0]["value"], "second");
     }
 }
 

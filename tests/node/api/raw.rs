@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use common::client::{ask, put, until, value};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
-use common::node::{Answer, exchange, get, node_on, parse};
+use common::node::{Response, exchange, get, node_on, parse};
 use common::paths::node_program;
 use common::previous_release::previous_release;
 use serde_json::json;
@@ -18,7 +18,7 @@ pub(super) fn raw(
     request: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> Answer {
+) -> Response {
     let (method, key) = request.split_once(' ').unwrap();
     let once = || {
         let (head, body) = exchange(address, method, &format!("/api/raw/{key}"), headers, body);
@@ -27,11 +27,11 @@ pub(super) fn raw(
             String::from_utf8(body).unwrap()
         ))
     };
-    until(once, |answer| ![503, 504].contains(&answer.status))
+    until(once, |response| ![503, 504].contains(&response.status))
 }
 
-fn tag(answer: &Answer) -> &str {
-    answer.header("etag").expect(&answer.body)
+fn tag(response: &Response) -> &str {
+    response.header("etag").expect(&response.body)
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn a_request_changes_the_key_only_if_it_is_valid_and_its_conditions_hold() {
     for (n, (request, header, status)) in cases.into_iter().enumerate() {
         for second in [none, ("Idempotency-Key", &n.to_string())] {
             put(address, "k", "old");
-            let answer = raw(address, request, &[header, second], "new");
-            assert_eq!(answer.status, status, "{request} {header:?}");
+            let response = raw(address, request, &[header, second], "new");
+            assert_eq!(response.status, status, "{request} {header:?}");
             let expected = match (request, status) {
                 ("DELETE k", 200) => None,
                 (_, 200) => Some("new"),
@@ -177,7 +177,7 @@ fn a_retry_on_another_node_gets_the_first_result_under_a_leader_of_the_previous_
     let [first, second] = [2, 3].map(|id| cluster.start(id));
     until(
         || ask(first, "POST", "/admin/leader", Some(&json!({"id": 1}))),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     for (request, bytes) in [
         ("PUT k", MAX_VALUE_BYTES),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use common::client::{ask, eventually, put, until, value};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
-use common::node::{Answer, node_on};
+use common::node::{Response, node_on};
 use serde_json::json;
 
 use super::raw::raw;
@@ -18,11 +18,11 @@ fn run(id: &str) -> String {
     json!({"ID": id, "Operation": "OperationTypeApply", "Who": "me@host"}).to_string()
 }
 
-fn lock(address: SocketAddr, body: &str) -> Answer {
+fn lock(address: SocketAddr, body: &str) -> Response {
     raw(address, "PUT lock?lock=true", &[], body)
 }
 
-fn unlock(address: SocketAddr, body: &str) -> Answer {
+fn unlock(address: SocketAddr, body: &str) -> Response {
     raw(address, "DELETE lock?lock=true", &[], body)
 }
 
@@ -34,16 +34,16 @@ fn check(steps: &[(&str, &str, u16, Option<&str>)]) {
     for (n, &(method, body, status, holder)) in steps.iter().enumerate() {
         // As from a proxy, which gives each repetition a new key.
         let header = ("Idempotency-Key", &*n.to_string());
-        let answer = raw(
+        let response = raw(
             address,
             &format!("{method} lock?lock=true"),
             &[header],
             body,
         );
-        assert_eq!(answer.status, status, "step {n}: {answer:?}");
+        assert_eq!(response.status, status, "step {n}: {response:?}");
         assert_eq!(value(address, "lock").as_deref(), holder, "step {n}");
         if status == 409 {
-            assert_eq!(Some(&*answer.body), holder, "step {n}");
+            assert_eq!(Some(&*response.body), holder, "step {n}");
         }
     }
 }
@@ -159,8 +159,8 @@ fn a_result_belongs_to_one_client_and_one_key() {
         let header = super::rights::header(who);
         let header = header.trim_end().split_once(": ").unwrap();
         let request = format!("{method} {key}?lock=true");
-        let answer = raw(cluster.address(1), &request, &[header], &body);
-        assert_eq!(answer.status, status, "{who}: {request}");
+        let response = raw(cluster.address(1), &request, &[header], &body);
+        assert_eq!(response.status, status, "{who}: {request}");
     }
 }
 
@@ -189,7 +189,7 @@ pub(super) fn while_the_leader_hangs<T: Send>(
     let transfer = json!({"id": LEADER});
     until(
         || ask(follower, "POST", "/admin/leader", Some(&transfer)),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     put(leader, "applied", "");
     let before = value(follower, key);
@@ -225,7 +225,7 @@ fn a_lock_and_an_unlock_happen_once_if_the_leader_hangs_before_it_responds() {
             // The second run takes the lock while the first may still wait for its response.
             scope.spawn(|| {
                 let read = || raw(other, "GET lock?consistency=stale", &[], "");
-                until(read, |answer| answer.status == 404);
+                until(read, |response| response.status == 404);
                 assert_eq!(lock(other, &b).status, 200);
             });
             unlock(follower, &a)

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use common::client::{ask, ask_with_retry, put, until, value};
 use common::cluster::Cluster;
-use common::node::{Answer, parse};
+use common::node::{Response, parse};
 
-fn read(address: SocketAddr, query: &str) -> Answer {
+fn read(address: SocketAddr, query: &str) -> Response {
     ask(address, "GET", &format!("/api/kv/key?{query}"), None)
 }
 
 #[track_caller]
 fn assert_reads(address: SocketAddr, query: &str, wanted: &str) {
     for target in ["/api/kv/key?", "/api/kv?prefix=key&"] {
-        let answer = ask_with_retry(address, "GET", &format!("{target}{query}"), None);
-        assert_eq!(answer.status, 200, "{target}{query}: {answer:?}");
-        let found = answer.json();
+        let response = ask_with_retry(address, "GET", &format!("{target}{query}"), None);
+        assert_eq!(response.status, 200, "{target}{query}: {response:?}");
+        let found = response.json();
         let pair = found["pairs"].get(0).unwrap_or(&found);
         assert_eq!(pair["value"], wanted, "{target}{query}");
     }
@@ -66,14 +66,14 @@ fn an_isolated_node_serves_a_bounded_stale_read_only_within_the_bound() {
         assert_eq!(refused.error_code(), "no_leader");
     }
     cluster.start(leader);
-    let answer = until(
+    let response = until(
         || read(address, "consistency=stale&max_lag=50"),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
-    assert_eq!(answer.json()["value"], "v");
+    assert_eq!(response.json()["value"], "v");
 }
 
-/// A request that is sent while the node is paused, and whose answer is read later.
+/// A request that is sent while the node is paused, and whose response is read later.
 struct PendingRead(TcpStream);
 
 impl PendingRead {
@@ -87,10 +87,10 @@ impl PendingRead {
         Self(stream)
     }
 
-    fn answer(mut self) -> Answer {
-        let mut answer = String::new();
-        self.0.read_to_string(&mut answer).unwrap();
-        parse(&answer)
+    fn response(mut self) -> Response {
+        let mut response = String::new();
+        self.0.read_to_string(&mut response).unwrap();
+        parse(&response)
     }
 }
 
@@ -112,9 +112,9 @@ fn a_follower_that_was_paused_does_not_treat_its_data_as_recent() {
         std::thread::sleep(Duration::from_millis(200));
         cluster.resume(follower);
         for pending in pending {
-            let answer = pending.answer();
-            assert_eq!(answer.status, 200, "{answer:?}");
-            assert_eq!(answer.json()["value"], format!("new {n}"));
+            let response = pending.response();
+            assert_eq!(response.status, 200, "{response:?}");
+            assert_eq!(response.json()["value"], format!("new {n}"));
         }
     }
 }
@@ -130,21 +130,21 @@ fn a_deposed_leader_answers_no_read_by_its_lease() {
     cluster.pause(old);
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();
     let one = cluster.address(others[0]);
-    let answer = until(
+    let response = until(
         || {
             let body = serde_json::json!({ "value": "new" });
             ask(one, "PUT", "/api/kv/key", Some(&body))
         },
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
-    assert_eq!(answer.json()["value"], "new");
+    assert_eq!(response.json()["value"], "new");
     let pending: Vec<_> = (0..8)
         .map(|_| PendingRead::send(address, "consistency=lease"))
         .collect();
     cluster.resume(old);
     for pending in pending {
-        let answer = pending.answer();
-        assert_eq!(answer.status, 200, "{answer:?}");
-        assert_eq!(answer.json()["value"], "new");
+        let response = pending.response();
+        assert_eq!(response.status, 200, "{response:?}");
+        assert_eq!(response.json()["value"], "new");
     }
 }

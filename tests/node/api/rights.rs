@@ -9,7 +9,7 @@ use common::client::{Client, eventually, until};
 use common::cluster::Cluster;
 use common::events::Events;
 use common::fixture::scratch;
-use common::node::Answer;
+use common::node::Response;
 use common::paths::ctl_program;
 use common::{Run, finished};
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ fn basic_header(who: &str) -> String {
 }
 
 /// `request` is a method and a target.
-fn ask(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Answer {
+fn ask(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Response {
     let ((method, target), body) = (
         request.split_once(' ').unwrap(),
         Some(body).filter(|it| !it.is_null()),
@@ -54,7 +54,7 @@ fn ask(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Answe
             .ask_with(method, target, headers, body)
             .unwrap()
     };
-    until(once, |answer| answer.status != 503)
+    until(once, |response| response.status != 503)
 }
 
 fn metrics(address: SocketAddr) -> String {
@@ -211,13 +211,13 @@ fn each_client_has_its_own_idempotency_keys() {
     let cluster = started(2);
     let index = |id, who| {
         let headers = format!("{}Idempotency-Key: {}\r\n", header(who), "k".repeat(255));
-        let answer = ask(
+        let response = ask(
             cluster.address(id),
             &headers,
             "PUT /api/kv/shop/k",
             &json!({"value": "v"}),
         );
-        answer.json()["index"].as_u64().unwrap()
+        response.json()["index"].as_u64().unwrap()
     };
     let [first, again] = [1, 2].map(|id| ["shop", "twin", "all"].map(|who| index(id, who)));
     assert!(
@@ -347,11 +347,11 @@ fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
     let before = last_log_index(address);
     let assert_refused = |request: &str, body: &Value, key: &str| {
         for more in ["", "Idempotency-Key: once\r\n"] {
-            let answer = ask(address, &(header("shop") + more), request, body);
-            let is_named = answer.body.contains(&format!("the key \\\"{key}\\\""));
+            let response = ask(address, &(header("shop") + more), request, body);
+            let is_named = response.body.contains(&format!("the key \\\"{key}\\\""));
             assert!(
-                answer.status == 403 && is_named,
-                "{request} {body}: {answer:?}"
+                response.status == 403 && is_named,
+                "{request} {body}: {response:?}"
             );
         }
     };
@@ -381,8 +381,11 @@ fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
     assert_refused("POST /write", &set, "common/k");
     assert_eq!(last_log_index(address), before);
     for (request, body) in writes_of_several(&["shop/a", "shop/b", "store/a"]) {
-        let answer = ask(address, &header("shop"), request, &body);
-        assert!([200, 409].contains(&answer.status), "{body}: {answer:?}");
+        let response = ask(address, &header("shop"), request, &body);
+        assert!(
+            [200, 409].contains(&response.status),
+            "{body}: {response:?}"
+        );
     }
 }
 
@@ -405,13 +408,13 @@ fn a_client_that_may_only_read_cannot_write_even_without_keys() {
         ),
     ];
     for (request, body) in &writes {
-        let answer = ask(address, &header("reader"), request, body);
-        assert_eq!(answer.status, 403, "{body}: {answer:?}");
+        let response = ask(address, &header("reader"), request, body);
+        assert_eq!(response.status, 403, "{body}: {response:?}");
     }
     assert_eq!(last_log_index(address), before);
     for (request, body) in &writes {
-        let answer = ask(address, &header("shop"), request, body);
-        assert_eq!(answer.status, 200, "{body}: {answer:?}");
+        let response = ask(address, &header("shop"), request, body);
+        assert_eq!(response.status, 200, "{body}: {response:?}");
     }
 }
 

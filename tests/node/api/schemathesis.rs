@@ -1,4 +1,4 @@
-//! Schemathesis generates valid and invalid requests from `/openapi.json`. Every answer must be
+//! Schemathesis generates valid and invalid requests from `/openapi.json`. Every response must be
 //! documented, and none may be 5xx.
 //!
 //! The tool is <https://schemathesis.io>, from PyPI:
@@ -27,7 +27,7 @@ fn tool() -> Option<PathBuf> {
 }
 
 #[test(slow)]
-fn every_answer_matches_the_openapi_description() {
+fn every_response_matches_the_openapi_description() {
     let Some(tool) = tool() else {
         common::skip("tools from PyPI and npm");
         return;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use common::client::until;
 use common::cluster::Cluster;
 use common::fixture::scratch;
-use common::node::{Answer, Launch, Node, get, node_on, parse, request};
+use common::node::{Launch, Node, Response, get, node_on, parse, request};
 use common::paths::ctl_program;
 use common::tls::secured;
 use nix::sys::signal::Signal;
@@ -49,13 +49,13 @@ fn ask(
     root: &CertificateDer<'static>,
     path: &str,
     token: &str,
-) -> Option<Answer> {
+) -> Option<Response> {
     let mut stream = secured(address, root);
     let head = format!("GET {path} HTTP/1.1\r\nHost: any.example\r\nConnection: close\r\n");
     write!(stream, "{head}Authorization: Bearer {token}\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    Some(parse(&answer))
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    Some(parse(&response))
 }
 
 fn ready(mut node: Node) -> (Node, SocketAddr) {
@@ -82,19 +82,19 @@ fn a_node_with_tls_and_tokens_listens_on_all_addresses_and_requires_both() {
         }
     }
     for path in ["/api/kv/x", "/metrics", "/nothing", "/admin/shutdown"] {
-        let answer = ask(address, &root, path, "wrong").unwrap();
+        let response = ask(address, &root, path, "wrong").unwrap();
         assert_eq!(
-            (answer.status, answer.error_code()),
+            (response.status, response.error_code()),
             (401, "unauthorized".into())
         );
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
-        assert_eq!(answer.header("x-content-type-options"), Some("nosniff"));
+        assert_eq!(response.header("www-authenticate"), Some("Bearer"));
+        assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
     }
     assert_eq!(status("/api/kv/x", TOKEN), 404);
     assert_eq!(status("/api/kv/x", ADMIN), 404);
     assert_eq!(status("/admin/nothing", TOKEN), 403);
     assert_eq!(status("/admin/nothing", ADMIN), 404);
-    // A client without TLS gets no HTTP answer.
+    // A client without TLS gets no HTTP response.
     let mut plain = TcpStream::connect(address).unwrap();
     plain.write_all(b"GET /livez HTTP/1.1\r\n\r\n").unwrap();
     let mut bytes = Vec::new();
@@ -109,7 +109,7 @@ fn a_reload_uses_a_new_certificate_but_keeps_the_old_one_if_the_new_one_is_inval
     let dir = scratch();
     let old = write_certificate(&dir);
     let (mut node, address) = ready(protected(&dir, "127.0.0.1:0").start());
-    let trusted = |root: &_| ask(address, root, "/livez", "").map(|answer| answer.status);
+    let trusted = |root: &_| ask(address, root, "/livez", "").map(|response| response.status);
     assert_eq!(trusted(&old), Some(200));
     let mut reload = || {
         node.signal(Signal::SIGHUP);
@@ -238,10 +238,10 @@ fn slow_huge_and_malformed_clients_are_ended_while_others_are_served() {
     ] {
         let mut stream = send(text.as_bytes());
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        let answer = String::from_utf8(read_until_closed(&mut stream)).unwrap();
+        let response = String::from_utf8(read_until_closed(&mut stream)).unwrap();
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{response}"
         );
         assert_eq!(get(address, "/livez").status, 200);
     }
@@ -262,16 +262,19 @@ fn connections_over_the_limit_are_refused_and_logged_but_probes_are_answered() {
         .collect();
     // Probes are still answered, or a supervisor would kill the node.
     for probe in ["/livez", "/v1/readyz", "/health", "/metrics"] {
-        until(|| get(address, probe), |answer| answer.status == 200);
+        until(|| get(address, probe), |response| response.status == 200);
     }
-    let answer = get(address, "/status");
+    let response = get(address, "/status");
     assert_eq!(
-        (answer.status, answer.error_code()),
+        (response.status, response.error_code()),
         (503, "too_many_connections".into())
     );
     held.clear();
     // The node needs a moment to notice the closed connections.
-    until(|| get(address, "/status"), |answer| answer.status == 200);
+    until(
+        || get(address, "/status"),
+        |response| response.status == 200,
+    );
     let ended = node.stop().with(0);
     assert!(
         ended

@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use common::client::{ask, ask_with_retry, put, until};
 use common::events::Events;
 use common::fixture::quick_scratch;
-use common::node::{Answer, get, node_on};
+use common::node::{Response, get, node_on};
 use common::seed::one_of;
 use serde_json::json;
 
-fn watch(address: SocketAddr, query: &str) -> Answer {
+fn watch(address: SocketAddr, query: &str) -> Response {
     ask_with_retry(address, "GET", &format!("/api/watch?{query}"), None)
 }
 
@@ -98,10 +98,10 @@ fn a_bad_parameter_is_named() {
         "key=",
         "key=a&prefix=a",
     ] {
-        let (answer, name) = (watch(address, query), query.split('=').next().unwrap());
+        let (response, name) = (watch(address, query), query.split('=').next().unwrap());
         assert!(
-            answer.status == 400 && answer.body.contains(name),
-            "{answer:?}"
+            response.status == 400 && response.body.contains(name),
+            "{response:?}"
         );
     }
     assert_eq!(

@@ -27,7 +27,7 @@ fn start(dir: &Path, backend: &str) -> Node {
     launch.env("ASPEN_LOG__FILTER", LOG_FILTER).start()
 }
 
-/// Asserts that the data matches the answers that the writers got, and that `last_applied` has not
+/// Asserts that the data matches the responses that the writers got, and that `last_applied` has not
 /// gone backwards.
 fn check(writers: &mut [Writer], address: SocketAddr, highest_applied: &mut u64) {
     let now = last_applied(address);

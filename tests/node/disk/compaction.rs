@@ -28,8 +28,8 @@ fn launch(dir: &Path, backend: &str) -> Launch {
 /// Writes [`KEYS`] keys, and deletes nine of ten. The values say which they are.
 fn write_and_delete(address: SocketAddr) {
     let batch = |body: Value| {
-        let answer = ask(address, "POST", "/api/kv", Some(&body));
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = ask(address, "POST", "/api/kv", Some(&body));
+        assert_eq!(response.status, 200, "{response:?}");
     };
     let keys: Vec<_> = (0..KEYS).collect();
     let is_kept = |n: &u64| n.is_multiple_of(10);
@@ -182,8 +182,8 @@ fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_fil
             let address = node.ready();
             put(address, "point", &point);
             let before = digest(address);
-            let answer = Client::new(address).ask("POST", "/admin/compact", None);
-            kills += usize::from(answer.is_err());
+            let response = Client::new(address).ask("POST", "/admin/compact", None);
+            kills += usize::from(response.is_err());
             drop(node);
             let mut node = launch(&dir, backend).start();
             let address = node.ready();

@@ -70,8 +70,8 @@ fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
         let mut node = node_on(&dir).wrapped_in(&strace).start();
         let address = node.ready();
         put(address, "k", "v");
-        let answer = Client::new(address).ask("POST", "/admin/checkpoint", None);
-        let is_done = answer.is_ok_and(|answer| answer.status == 200);
+        let response = Client::new(address).ask("POST", "/admin/checkpoint", None);
+        let is_done = response.is_ok_and(|response| response.status == 200);
         assert_eq!(is_done, !is_lost, "{error}");
         if is_lost {
             let ended = node.end().with(74);
@@ -93,8 +93,8 @@ fn a_write_to_redb_that_the_disk_fails_is_not_acknowledged() {
     let address = node.ready();
     put(address, "k", "v");
     let _failing = inject_fault(node.pid(), &["apply"], "fsync,fdatasync", "error=EIO", None);
-    let answer =
+    let response =
         Client::new(address).ask("PUT", "/api/kv/k", Some(&serde_json::json!({"value": "w"})));
-    assert!(answer.map_or(true, |answer| answer.status != 200));
+    assert!(response.map_or(true, |response| response.status != 200));
     node.end().with(74);
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use common::cluster::Cluster;
 use common::fixture::scratch;
-use common::node::{Answer, bare_node, get, node_on, reserved_address, send, until_listening};
+use common::node::{Response, bare_node, get, node_on, reserved_address, send, until_listening};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Less than writes and reads wait for a lock that the node has noticed.
 const SHORT: Duration = Duration::from_secs(4);
 
-fn put(address: SocketAddr, key: &str) -> Answer {
+fn put(address: SocketAddr, key: &str) -> Response {
     send(
         address,
         "PUT",
@@ -142,12 +142,12 @@ fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
     let wait = waiting.iter().all(|read| !read.is_finished());
     assert!(wait || since.elapsed() > SHORT, "they do not wait");
     for read in waiting {
-        let answer = read.join().unwrap();
-        let code = answer.error_code();
+        let response = read.join().unwrap();
+        let code = response.error_code();
         assert_eq!(
-            (answer.status, &*code),
+            (response.status, &*code),
             (503, "storage_locked"),
-            "{answer:?}"
+            "{response:?}"
         );
     }
     drop(lock);
@@ -173,14 +173,14 @@ fn no_write_fails_because_of_a_brief_lock() {
         metrics.contains("\naspen_http_requests_in_flight 3\n") || first.is_finished()
     });
     lock.execute_batch("COMMIT").unwrap();
-    let answers = [first, second].map(|write| write.join().unwrap());
+    let responses = [first, second].map(|write| write.join().unwrap());
     wait_for("healthy", || get(address, "/health").status == 200);
     let log = node.stop().with(0).log;
     let (_, rest) = log.split_once("The lock is gone after ").unwrap();
     let lasted = Duration::from_millis(rest.split(' ').next().unwrap().parse().unwrap());
     println!("the lock lasted {lasted:?}");
-    for answer in answers {
-        assert!(answer.status == 200 || lasted > SHORT, "{answer:?}");
+    for response in responses {
+        assert!(response.status == 200 || lasted > SHORT, "{response:?}");
     }
 }
 

@@ -12,7 +12,7 @@ use common::client::{ask, put, until, value};
 use common::disk::{Disk, is_root};
 use common::has;
 use common::load::{Writer, under_load, writers};
-use common::node::{Answer, Node, get, node_on};
+use common::node::{Node, Response, get, node_on};
 use common::seed::one_of;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -61,12 +61,12 @@ fn last_log_index(address: SocketAddr) -> Value {
     get(address, "/status").json()["last_log_index"].clone()
 }
 
-fn is_healthy(answer: &Answer) -> bool {
-    answer.status == 200
+fn is_healthy(response: &Response) -> bool {
+    response.status == 200
 }
 
-/// Asserts that the health answer reports a full disk.
-fn assert_degraded(health: &Answer, backend: &str) {
+/// Asserts that the health response reports a full disk.
+fn assert_degraded(health: &Response, backend: &str) {
     assert_eq!(health.status, 503, "{health:?}");
     let report = health.json();
     assert_eq!(report["status"], "degraded", "{report}");
@@ -96,7 +96,7 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     disk.leave_free(NEARLY_FULL);
     let write = || ask(address, "PUT", "/api/kv/k", Some(&json!({ "value": "v" })));
     // The result of the last disk check is cached briefly.
-    until(write, |answer| answer.status == 507);
+    until(write, |response| response.status == 507);
     let (last, old_value) = (last_log_index(address), value(address, "k"));
     for (method, target, body) in every_write("k") {
         let refused = ask(address, method, &target, body.as_ref());
@@ -164,7 +164,7 @@ fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_rest
                 fill_up(&disk, address);
                 let body = json!({ "value": "v" });
                 let write = || ask(address, "PUT", "/api/kv/k", Some(&body));
-                let refused = until(write, |answer| answer.status != 200);
+                let refused = until(write, |response| response.status != 200);
                 assert_eq!((refused.status, &*refused.error_code()), (507, "disk_full"));
                 for _ in 0..20 {
                     let read = get(address, "/api/kv/before?consistency=stale");
@@ -294,7 +294,7 @@ fn write_until_refused(address: SocketAddr) -> String {
         let key = format!("/api/kv/large-{}", writes.get());
         ask(address, "PUT", &key, Some(&body))
     };
-    let refused = until(write, |answer| answer.status == 507);
+    let refused = until(write, |response| response.status == 507);
     assert_eq!(refused.error_code(), "disk_full");
     let message = &refused.json()["error"]["message"];
     message.as_str().unwrap().to_owned()
@@ -340,7 +340,7 @@ fn a_file_size_limit_is_treated_as_a_full_disk_and_the_error_names_the_limit() {
     assert_eq!(read.status, 200, "{read:?}");
 }
 
-fn assert_degraded_by(health: &Answer, part: &str) {
+fn assert_degraded_by(health: &Response, part: &str) {
     let report = health.json();
     assert_eq!(report["status"], "degraded", "{report}");
     let message = report["checks"]["disk"]["message"].as_str().unwrap();

@@ -46,11 +46,14 @@ fn threads(node: &Node) -> BTreeSet<String> {
     names.collect()
 }
 
-/// The disk stays frozen, so an answer that waits for it never comes.
-fn assert_answers(address: SocketAddr, targets: &[&str]) {
+/// The disk stays frozen, so a response that waits for it never comes.
+fn assert_responds(address: SocketAddr, targets: &[&str]) {
     for target in targets {
-        let answer = get(address, target);
-        assert!([200, 503].contains(&answer.status), "{target}: {answer:?}");
+        let response = get(address, target);
+        assert!(
+            [200, 503].contains(&response.status),
+            "{target}: {response:?}"
+        );
     }
 }
 
@@ -79,12 +82,12 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_reports_its_status_and_
     }
     let started = Instant::now();
     while started.elapsed() < POLL_TIME {
-        assert_answers(address, &["/livez", "/health", "/status", "/metrics"]);
-        assert_answers(address, &["/api/kv/before?consistency=stale"]);
+        assert_responds(address, &["/livez", "/health", "/status", "/metrics"]);
+        assert_responds(address, &["/api/kv/before?consistency=stale"]);
         // Each list uses its own database connection, which must be open already. To open one as
         // root, SQLite changes the owner of a file, which would block.
         let pages = [(); 8].map(|()| {
-            spawn(move || assert_answers(address, &["/api/kv?prefix=&consistency=stale"]))
+            spawn(move || assert_responds(address, &["/api/kv?prefix=&consistency=stale"]))
         });
         for page in pages {
             page.join().unwrap();
@@ -152,7 +155,7 @@ fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
     let address = node.ready();
     put(address, "key", "value");
     // The first read after a write also writes to that mapped file.
-    assert_answers(address, &["/api/kv/key?consistency=stale"]);
+    assert_responds(address, &["/api/kv/key?consistency=stale"]);
     let frozen = disk.freeze();
     // A checkpoint begins after some seconds without a write.
     let is_checkpointing =

@@ -1,4 +1,4 @@
-//! A state machine that is larger than memory gives the same answers as one that fits.
+//! A state machine that is larger than memory gives the same responses as one that fits.
 
 use std::path::Path;
 use std::process::Command;
@@ -41,11 +41,11 @@ fn digest(dir: &Path, memory: &str) -> (Value, u64, String) {
     let address = node.ready();
     let process = procfs::process::Process::new(node.pid().as_raw()).unwrap();
     let before = process.io().unwrap().wchar;
-    let answer = get(address, "/admin/digest");
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = get(address, "/admin/digest");
+    assert_eq!(response.status, 200, "{response:?}");
     let written = process.io().unwrap().wchar - before;
     (
-        answer.json()["checksum"].take(),
+        response.json()["checksum"].take(),
         written,
         node.stop().with(0).log,
     )

@@ -36,9 +36,9 @@ fn write_until_refused(address: SocketAddr, pairs: u64, bytes: usize) -> u64 {
             let first = next.fetch_add(pairs, Ordering::Relaxed);
             let set = (first..first + pairs).map(|n| json!({ "key": key(n), "value": value }));
             let batch = json!({ "set": set.collect::<Vec<_>>() });
-            let answer = client.ask("POST", "/api/kv", Some(&batch)).unwrap();
-            if answer.status != 200 {
-                return assert_eq!(answer.error_code(), "disk_full", "{answer:?}");
+            let response = client.ask("POST", "/api/kv", Some(&batch)).unwrap();
+            if response.status != 200 {
+                return assert_eq!(response.error_code(), "disk_full", "{response:?}");
             }
         }
     };
@@ -67,13 +67,13 @@ fn a_full_node_reads_stops_starts_deletes_and_compacts(
     assert_eq!(value(address, "first").as_deref(), Some("value"));
     let deleted: Vec<_> = (0..keys).filter(|n| n % 20 != 0).map(key).collect();
     for delete in deleted.chunks(1000) {
-        let answer = ask(
+        let response = ask(
             address,
             "POST",
             "/api/kv",
             Some(&json!({ "delete": delete })),
         );
-        assert_eq!(answer.status, 200, "{answer:?}");
+        assert_eq!(response.status, 200, "{response:?}");
     }
     let before = disk.free();
     let compacted = ask(address, "POST", "/admin/compact", None);
@@ -127,10 +127,10 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
     let write = || ask(address, "PUT", "/api/kv/again", Some(&body));
     assert_eq!(write().status, 507, "{} bytes are free", disk.free());
     for n in 0..keys / 4 {
-        let answer = ask(address, "DELETE", &format!("/api/kv/{}", key(n)), None);
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = ask(address, "DELETE", &format!("/api/kv/{}", key(n)), None);
+        assert_eq!(response.status, 200, "{response:?}");
     }
-    until(write, |answer| answer.status == 200);
+    until(write, |response| response.status == 200);
     node.stop().with(0);
 }
 

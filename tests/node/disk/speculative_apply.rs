@@ -33,8 +33,8 @@ fn start(dir: &Path) -> Node {
 
 fn is_acknowledged(address: SocketAddr, key: &str) -> bool {
     let body = json!({"value": "new"});
-    let answer = Client::new(address).ask("PUT", &format!("/api/kv/{key}"), Some(&body));
-    answer.is_ok_and(|answer| answer.status == 200)
+    let response = Client::new(address).ask("PUT", &format!("/api/kv/{key}"), Some(&body));
+    response.is_ok_and(|response| response.status == 200)
 }
 
 #[test]
@@ -130,13 +130,13 @@ fn a_watch_can_begin_at_any_index_that_the_node_has_reported() {
     under_load(&mut writers(1, 100), address, || {
         for _ in 0..200 {
             let index = &get(address, "/status").json()["last_applied"];
-            let answer = ask(
+            let response = ask(
                 address,
                 "GET",
                 &format!("/api/watch?wait=0&after={index}"),
                 None,
             );
-            assert_eq!(answer.status, 200, "{answer:?}");
+            assert_eq!(response.status, 200, "{response:?}");
         }
     });
     assert!(commits(&node.stop().with(0).log) > 0);

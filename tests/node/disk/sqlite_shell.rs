@@ -68,7 +68,7 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         });
         let health = until(
             || get(address, "/health"),
-            |answer| answer.json()["checks"]["lock"]["message"].is_string(),
+            |response| response.json()["checks"]["lock"]["message"].is_string(),
         );
         let message = health.json()["checks"]["lock"]["message"].to_string();
         let holder = format!("process {} (sqlite3)", shell.process.id());
@@ -82,7 +82,10 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         // If the machine pauses, the write may time out.
         let waited = waiting.join().unwrap();
         assert!([200, 504].contains(&waited.status), "{begin}: {waited:?}");
-        until(|| get(address, "/health"), |answer| answer.status == 200);
+        until(
+            || get(address, "/health"),
+            |response| response.status == 200,
+        );
         assert_eq!(value(address, "during").as_deref(), Some("v"), "{begin}");
         node.stop().with(0);
     }

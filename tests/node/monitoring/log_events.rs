@@ -52,7 +52,7 @@ fn every_node_logs_leader_changes_and_unreachable_peers() {
     for (_, at) in nodes.values() {
         until(
             || ask(*at, "GET", "/status", None),
-            |answer| answer.json()["leader"] == first,
+            |response| response.json()["leader"] == first,
         );
     }
     let (node, _) = nodes.remove(&first).unwrap();
@@ -66,7 +66,7 @@ fn every_node_logs_leader_changes_and_unreachable_peers() {
     let back = nodes[&first].1;
     until(
         || ask(back, "GET", "/api/kv/key", None),
-        |answer| answer.status == 200 && answer.json()["value"] == "another",
+        |response| response.status == 200 && response.json()["value"] == "another",
     );
     let ended: BTreeMap<_, _> = nodes
         .into_iter()

@@ -46,7 +46,7 @@ fn lost_lines_are_counted_and_reported_when_the_log_is_read_again() {
     };
     let status = until(
         || get(address, "/status"),
-        |answer| reported_count(&answer.json()).is_some(),
+        |response| reported_count(&response.json()).is_some(),
     );
     let count = reported_count(&status.json()).unwrap();
     assert_eq!(count, lost(address).to_string());

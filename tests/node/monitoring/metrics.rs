@@ -46,9 +46,9 @@ fn packaged(name: &str) -> PathBuf {
 }
 
 fn metrics(address: SocketAddr) -> String {
-    let answer = get(address, "/metrics");
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.body
+    let response = get(address, "/metrics");
+    assert_eq!(response.status, 200, "{response:?}");
+    response.body
 }
 
 /// The value of the sample `name`.
@@ -82,15 +82,15 @@ fn prometheus_gets_the_open_metrics_format_with_units_and_an_eof_marker() {
     let address = node.ready();
     let accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
     let headers = [("Host", "localhost"), ("Accept", accept)];
-    let answer = request(address, "GET", "/metrics", &headers);
+    let response = request(address, "GET", "/metrics", &headers);
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    assert_eq!(answer.header("content-type"), Some(kind));
+    assert_eq!(response.header("content-type"), Some(kind));
     assert!(
-        answer
+        response
             .body
             .contains("# UNIT aspen_log_sync_duration_seconds seconds\n")
     );
-    assert!(answer.body.ends_with("# EOF\n"));
+    assert!(response.body.ends_with("# EOF\n"));
     let plain = get(address, "/metrics");
     let kind = "text/plain; version=0.0.4; charset=utf-8";
     assert_eq!(plain.header("content-type"), Some(kind));
@@ -100,7 +100,7 @@ fn prometheus_gets_the_open_metrics_format_with_units_and_an_eof_marker() {
         let names = names.map(|line| line.rsplit_once(' ').unwrap().0.to_owned());
         names.collect::<BTreeSet<_>>()
     };
-    assert!(samples(&answer.body).is_subset(&samples(&plain.body)));
+    assert!(samples(&response.body).is_subset(&samples(&plain.body)));
     node.stop().with(0);
 }
 
@@ -131,8 +131,8 @@ fn the_metrics_count_writes_syncs_requests_and_checkpoints() {
     let (head, copy) = common::node::exchange(address, "GET", "/admin/backup", &[], "");
     assert!(head.contains(" 200 ") && !copy.is_empty());
     let taken = || get(address, "/metrics");
-    until(taken, |answer| {
-        answer
+    until(taken, |response| {
+        response
             .body
             .contains("\naspen_backup_duration_seconds_count 1\n")
     });
@@ -217,8 +217,8 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
         assert_eq!(done.status, 200);
     }
     let scrape = || ask(cluster.address(leader), "GET", "/metrics", None);
-    let scrape = until(scrape, |answer| {
-        answer.body.contains("aspen_raft_member_lag_entries{")
+    let scrape = until(scrape, |response| {
+        response.body.contains("aspen_raft_member_lag_entries{")
     });
     let mut all = names(&scrape.body);
     for id in cluster.ids() {
@@ -227,7 +227,7 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     let mut purged = Cluster::from_fixtures(&["sqlite"; 3], RELEASES[0], &["three-1-sqlite-clean"]);
     let address = purged.start(1);
     let scrape = || ask(address, "GET", "/metrics", None);
-    let scrape = until(scrape, |answer| answer.body.contains("_purged_index "));
+    let scrape = until(scrape, |response| response.body.contains("_purged_index "));
     all.extend(names(&scrape.body));
     all.extend(names(&metrics_after_migration()));
     for mode in ["offline", "live"] {
@@ -253,12 +253,12 @@ fn metrics_after_migration() -> String {
     let mut stream = secured(address, signed.cert.der());
     let request_bytes = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     stream.write_all(request_bytes).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let answer = parse(&answer);
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let response = parse(&response);
+    assert_eq!(response.status, 200, "{response:?}");
     node.stop().with(0);
-    answer.body
+    response.body
 }
 
 #[cfg(debug_assertions)]

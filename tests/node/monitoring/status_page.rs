@@ -425,7 +425,7 @@ fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
     node.stop().with(0);
 }
 
-fn accept(address: SocketAddr, accept: &str) -> common::node::Answer {
+fn accept(address: SocketAddr, accept: &str) -> common::node::Response {
     request(
         address,
         "GET",

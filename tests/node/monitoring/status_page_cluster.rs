@@ -19,7 +19,7 @@ fn start_ready(cluster: Cluster) -> Cluster {
         let address = cluster.address(id);
         until(
             || ask(address, "GET", "/readyz?restart", None),
-            |answer| answer.status == 200,
+            |response| response.status == 200,
         );
     }
     cluster
@@ -67,7 +67,7 @@ fn the_page_shows_each_member_as_up_as_absent_or_as_never_reached_by_this_leader
                 Some(&body),
             )
         },
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     open(&mut browser, cluster.address(successor));
     wait_for_member_state(&mut browser, down, "not heard by this leader");
@@ -110,8 +110,8 @@ fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again(
     let other = cluster.address(cluster.others(one)[0]);
     until(
         || ask(other, "DELETE", &format!("/admin/members/{one}"), None),
-        // If the answer to the first try was lost, there is no such member any more.
-        |answer| [200, 404].contains(&answer.status),
+        // If the response to the first try was lost, there is no such member any more.
+        |response| [200, 404].contains(&response.status),
     );
     open(&mut browser, cluster.address(one));
     let add = format!("aspenctl members add {one} HOST:PORT");

@@ -182,7 +182,7 @@ fn sigterm_and_sigint_stop_a_node_cleanly_despite_open_connections() {
         let copy = scenario.copy();
         let mut node = copy.launch().start();
         let address = node.ready();
-        // Three connections: idle after an answer, in the middle of a request, and silent.
+        // Three connections: idle after a response, in the middle of a request, and silent.
         let mut kept = TcpStream::connect(address).unwrap();
         kept.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
             .unwrap();
@@ -427,9 +427,9 @@ fn a_node_without_configuration_keeps_its_data_in_the_working_directory() {
         .arguments(["--http-addr", "127.0.0.1:0"])
         .cwd(&dir);
     let mut node = launch.start();
-    let answer = healthy(node.ready());
+    let response = healthy(node.ready());
     assert_eq!(
-        answer.body,
+        response.body,
         r#"{"status":"healthy","storage":"sqlite","last_applied":2}"#
     );
     node.stop().with(0);

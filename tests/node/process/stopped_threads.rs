@@ -69,7 +69,7 @@ fn with_any_one_thread_stopped_the_node_reports_its_status_and_recovers() {
                 "/metrics",
                 "/api/kv/before?consistency=stale",
             ] {
-                // The thread stays stopped, so an answer that waits for it never comes.
+                // The thread stays stopped, so a response that waits for it never comes.
                 let status = get(address, path).status;
                 assert!([200, 503].contains(&status), "{name}, {path}: {status}");
             }

@@ -183,7 +183,7 @@ fn write_until_purged(dir: &Path, backend: &str, index: u64) -> u64 {
     let purged = |status: &Value| status["last_purged"].as_u64();
     let status = until(
         || get(address, "/status"),
-        |answer| purged(&answer.json()) > Some(index),
+        |response| purged(&response.json()) > Some(index),
     );
     node.stop().with(0);
     purged(&status.json()).unwrap()
@@ -198,8 +198,8 @@ fn a_log_with_another_history_is_refused() {
     let mut client = Client::new(node.ready());
     let body = serde_json::json!({ "value": "v" });
     for _ in 0..1300 {
-        let answer = client.ask("PUT", "/api/kv/a", Some(&body)).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = client.ask("PUT", "/api/kv/a", Some(&body)).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
     }
     node.stop().with(0);
     for (backend, _) in one_of(BACKENDS) {

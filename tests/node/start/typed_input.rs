@@ -102,8 +102,8 @@ fn a_client_is_let_in_however_the_token_and_the_endpoints_are_written() {
     for (token, status) in [(TOKEN, 200), ("a-token-of-no-client", 401)] {
         let header = format!("Bearer \"{token}\"");
         let headers = [("Authorization", header.as_str())];
-        let answer = request(address, "GET", "/api/kv/key", &headers);
-        assert_eq!(answer.status, status);
+        let response = request(address, "GET", "/api/kv/key", &headers);
+        assert_eq!(response.status, status);
     }
     node.stop().with(0);
 }

@@ -12,7 +12,7 @@ const CERTIFICATE: &str = "/etc/aspen-api/node.crt";
 const PROCESS: &str = "systemctl show -P MainPID aspen-node";
 
 /// What each of three members answers to `token`.
-fn answers(machine: &Machine, token: &str) -> String {
+fn status_with(machine: &Machine, token: &str) -> String {
     let ask = format!("{CURL} -H 'Authorization: Bearer {token}' https://10.0.0.$n:8080/api/kv");
     machine.ok(&format!("for n in 1 2 3; do {ask}; done | xargs"))
 }
@@ -36,7 +36,7 @@ fn without_a_failed_request(machine: &Machine, token: &str, procedure: impl FnOn
     assert_eq!(machine.ok("sort -u /root/answers"), "200");
 }
 
-/// The command that has waited for its answer must not replace the new token.
+/// The command that has waited for its response must not replace the new token.
 fn begin_rotation_while_another_asks(machine: &Machine) {
     let asking = format!("aspenctl rotate token {}", VIA.replace(" --yes", ""));
     let script = format!(
@@ -85,14 +85,14 @@ fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
                 &format!("aspenctl rotate token {VIA}; aspenctl rotate token --finish {VIA}"),
             );
         });
-        assert_eq!(answers(first, &old), "401 401 401");
+        assert_eq!(status_with(first, &old), "401 401 401");
         assert_eq!(processes(), former_processes);
         // Neither a reload nor a restart brings an old value back.
         machines[1].ok("systemctl reload aspen-node");
         machines[2].reboot();
         assert_eq!(members(first), voters([1, 2, 3]));
-        assert_eq!(answers(first, &old), "401 401 401");
-        assert_eq!(answers(first, &new), "200 200 200");
+        assert_eq!(status_with(first, &old), "401 401 401");
+        assert_eq!(status_with(first, &new), "200 200 200");
         for machine in machines {
             let without_history = "grep -v '^#: history'";
             run(
@@ -111,8 +111,8 @@ fn credentials_are_rotated_without_a_restart_or_a_failed_request() {
             run(first, &format!("aspenctl join edited.toml {VIA}"))
                 .contains("another cluster.secret")
         );
-        assert_eq!(answers(first, &new), "401 401 401");
-        assert_eq!(answers(first, &format!("x{new}")), "200 200 200");
+        assert_eq!(status_with(first, &new), "401 401 401");
+        assert_eq!(status_with(first, &format!("x{new}")), "200 200 200");
         for file in ["now.toml", "cluster.toml"] {
             let printed = refused(first, &format!("aspenctl join /root/{file} {VIA}"), 78);
             assert!(

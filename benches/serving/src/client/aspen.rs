@@ -188,7 +188,7 @@ impl Client {
     }
 }
 
-/// The whole body of an answer, which hyper has read up to its declared length.
+/// The whole body of a response, which hyper has read up to its declared length.
 async fn succeeded(response: Response<Incoming>) -> Result<Bytes, Failure> {
     let status = response.status();
     let body = response.into_body().collect().await?.to_bytes();

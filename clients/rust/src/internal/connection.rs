@@ -1,7 +1,7 @@
 //! One request to whichever node answers.
 //!
 //! If a node cannot be reached, is silent, refuses the token, or answers 502, 503 or 504, the next
-//! node gets the request. Any other answer is final, and the next request goes to the node that gave
+//! node gets the request. Any other response is final, and the next request goes to the node that gave
 //! it. A write has an `Idempotency-Key`, so it is applied only once, however often it is sent. If
 //! every node has failed, `retry` decides whether there is another round.
 //!
@@ -109,34 +109,34 @@ impl Connection {
 
     /// Asks all endpoints for their status, side by side. Fails if they are of different clusters.
     pub fn roll_call(&self, wait: Wait) -> Result<Vec<Result<Value, Error>>, Error> {
-        let answers: Vec<_> = scope(|scope| {
+        let responses: Vec<_> = scope(|scope| {
             let threads = Vec::from_iter(self.endpoints.iter().map(|endpoint| {
                 Builder::new().spawn_scoped(scope, move || self.sender.ask(endpoint, STATUS, wait))
             }));
-            let answers = threads.into_iter().map(|thread| {
-                let answer = thread.map_err(|_| Error::no_thread("ask"))?.join();
-                answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            let responses = threads.into_iter().map(|thread| {
+                let response = thread.map_err(|_| Error::no_thread("ask"))?.join();
+                response.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             });
-            answers.collect()
+            responses.collect()
         });
-        for (endpoint, answer) in self.endpoints.iter().zip(&answers) {
-            self.note(endpoint, answer)?;
+        for (endpoint, response) in self.endpoints.iter().zip(&responses) {
+            self.note(endpoint, response)?;
         }
         let (mut roster, mut order) = (self.roster.lock(), self.endpoints.to_vec());
         order.sort_by_key(|endpoint| !roster.checked.contains(endpoint));
         roster.order = order;
-        Ok(answers)
+        Ok(responses)
     }
 
-    /// Asks the nodes in order, and returns the first answer that is final. Use it only for requests
+    /// Asks the nodes in order, and returns the first response that is final. Use it only for requests
     /// that are safe to repeat.
     pub fn ask<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
         retries: Retries<'_>,
     ) -> Result<Answer<T>, Error> {
-        let answer = Call::new(self, request, None, retries).run();
-        answer.map_err(|error| error.with_doubt(Doubt::None))
+        let response = Call::new(self, request, None, retries).run();
+        response.map_err(|error| error.with_doubt(Doubt::None))
     }
 
     pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<Answer<T>, Error> {
@@ -153,7 +153,7 @@ impl Connection {
         }
         let mut call = Call::new(self, request, Some(&key), retries);
         match call.run() {
-            Ok(answer) => Ok(answer.body),
+            Ok(response) => Ok(response.body),
             // The cluster stores a conflict under the idempotency key, so it holds for all attempts.
             Err(error) if error.kind == ErrorKind::Conflict => Err(error),
             Err(error) if call.is_in_doubt => Err(error.with_doubt(Doubt::EarlierAttempt)),
@@ -282,7 +282,7 @@ impl<'a> Call<'a> {
                     }
                 }
             }
-            if error.is_no_answer() {
+            if error.is_no_response() {
                 // All nodes may just be slow.
                 self.check_wait = self.hurried_wait().unwrap_or(self.retries.wait);
                 last_refusal = None;
@@ -304,7 +304,7 @@ impl<'a> Call<'a> {
         for endpoint in connection.by_preference() {
             match self.attempt(&endpoint) {
                 Err(error) if self.another_node_may_serve(&error) => {
-                    if error.is_no_answer() {
+                    if error.is_no_response() {
                         connection.roster.lock().note_silence(&endpoint);
                     }
                     self.is_in_doubt |= error.may_have_happened();
@@ -346,7 +346,7 @@ impl<'a> Call<'a> {
             self.connection.serves_application() && response.status().is_server_error();
         match Answer::parse(endpoint, self.request, response) {
             Err(error) if may_hide_attempt => Err(error.with_doubt(Doubt::ThisAttempt)),
-            answer => answer,
+            response => response,
         }
     }
 

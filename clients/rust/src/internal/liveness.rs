@@ -1,6 +1,6 @@
 //! Tells a node that is busy from one that hangs.
 //!
-//! A node may need an hour until its answer begins: for a backup it reads all its data. A stopped
+//! A node may need an hour until its response begins: for a backup it reads all its data. A stopped
 //! process, or a machine that has lost power, is just as silent. So whenever a read times out, the
 //! client asks `/livez` on another connection, and goes on waiting only if that is answered.
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 use ureq::{Agent, Error, Timeout};
 
-/// The longest silence of a live node in the middle of an answer. A node waits equally long for a
+/// The longest silence of a live node in the middle of a response. A node waits equally long for a
 /// client that stops reading a backup.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -87,7 +87,7 @@ impl<T: Transport> Transport for Probed<T> {
             // A probe that the limit has cut short proves nothing.
             is_busy = is_alive || is_busy && left().is_zero();
             if !is_alive {
-                // The answer may have arrived during the probe.
+                // The response may have arrived during the probe.
                 timeout.per_read = Some(Duration::from_millis(1).into());
             }
         }

@@ -24,16 +24,16 @@ pub(super) const BRIEF_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a node may show no sign of life. Resolving its name may take as long: that is enough to
 /// ask a second name server.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node may take until its answer begins. It is longer than the node's own timeout, so
+/// How long a node may take until its response begins. It is longer than the node's own timeout, so
 /// that the node can report the reason itself.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
-/// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
+/// The response timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// The maximum size of an answer that is read into memory whole. Only answers with the values of
+/// The maximum size of a response that is read into memory whole. Only responses with the values of
 /// keys can be larger.
-const MAX_ANSWER_BYTES: u64 = 16 << 20;
-/// The path prefix of keys and their values. [`MAX_ANSWER_BYTES`] does not apply to a successful
-/// answer for such a path, because legacy data has values of any length.
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
+/// The path prefix of keys and their values. [`MAX_RESPONSE_BYTES`] does not apply to a successful
+/// response for such a path, because legacy data has values of any length.
 const KV_PATH: &str = "/api/";
 pub(crate) const WATCH_PATH: &str = "/api/watch";
 /// So many threads can share a client without opening a connection for each request.
@@ -87,7 +87,7 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-/// How long to wait for an answer to begin.
+/// How long to wait for a response to begin.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub enum Wait {
     /// Another node can be asked instead, or the command can do without this one.
@@ -164,7 +164,7 @@ impl Sender {
             .is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// Sends `request`, once. An answer with an error status is returned as `Ok`.
+    /// Sends `request`, once. A response with an error status is returned as `Ok`.
     pub fn send(
         &self,
         endpoint: &str,
@@ -175,8 +175,8 @@ impl Sender {
         let send =
             |token: Option<&str>| self.send_as(token, endpoint, request, idempotency_key, wait);
         let token = self.token.current();
-        let answer = send(token.as_deref());
-        match &answer {
+        let result = send(token.as_deref());
+        match &result {
             Ok(response) if response.status() == 401 => match self.token.refresh() {
                 Some(newer) if Some(&newer) != token.as_ref() => return send(Some(&newer)),
                 _ => {}
@@ -188,7 +188,7 @@ impl Sender {
             }
             _ => {}
         }
-        answer
+        result
     }
 
     fn send_as(
@@ -232,7 +232,7 @@ impl Sender {
         wait: Wait,
     ) -> Result<Response<Body>, ureq::Error> {
         let patience = self.timeout.unwrap_or(SILENCE_TIMEOUT);
-        let (silence, answer) = match wait {
+        let (silence, response) = match wait {
             Wait::Brief => (self.brief, self.brief),
             Wait::AtMost(limit) => (limit, limit),
             Wait::Normal => (patience, self.timeout.unwrap_or(ANSWER_TIMEOUT)),
@@ -254,11 +254,11 @@ impl Sender {
             .timeout_per_write(Some(silence / 2))
             // The other half is for the probe: see `liveness`.
             .timeout_per_read(Some(silence / 2))
-            .timeout_recv_response(Some(answer));
+            .timeout_recv_response(Some(response));
         self.agent.run(request.build())
     }
 
-    /// Sends `request`, once, and parses the answer.
+    /// Sends `request`, once, and parses the response.
     pub fn ask<T: DeserializeOwned>(
         &self,
         endpoint: &str,
@@ -308,8 +308,8 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
     } else {
         Doubt::ThisAttempt
     };
-    let no_answer = |kind, source| Cause::NoAnswer(vec![Silence::new(endpoint, kind, source)]);
-    let timed_out = |kind, text| no_answer(kind, io::Error::new(io::ErrorKind::TimedOut, text));
+    let no_response = |kind, source| Cause::NoAnswer(vec![Silence::new(endpoint, kind, source)]);
+    let timed_out = |kind, text| no_response(kind, io::Error::new(io::ErrorKind::TimedOut, text));
     let endpoint = endpoint.to_owned();
     let cause = match error {
         ureq::Error::Other(error) => Cause::Trust(error.into()),
@@ -321,9 +321,9 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
             Some(source) => Cause::Tls { endpoint, source },
             None if error.kind() == NOT_CONNECTED => {
                 let original = error.downcast().unwrap_or_else(|error| error);
-                no_answer(SilenceKind::NotConnected, original)
+                no_response(SilenceKind::NotConnected, original)
             }
-            None => no_answer(silence_on_connection(&error), error),
+            None => no_response(silence_on_connection(&error), error),
         },
         ureq::Error::Timeout(Timeout::Resolve) => timed_out(
             SilenceKind::NotConnected,
@@ -333,32 +333,32 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> Error {
             timed_out(SilenceKind::NotConnected, "no answer in time")
         }
         ureq::Error::Timeout(_) => timed_out(SilenceKind::TimedOut, "no answer in time"),
-        error => no_answer(SilenceKind::Other, io::Error::other(error)),
+        error => no_response(SilenceKind::Other, io::Error::other(error)),
     };
     Error::new(cause).with_doubt(doubt)
 }
 
 fn read_body(
     endpoint: &str,
-    answer: &mut Response<Body>,
+    response: &mut Response<Body>,
     max_bytes: u64,
 ) -> Result<Vec<u8>, Error> {
-    let read = answer.body_mut().with_config().limit(max_bytes);
+    let read = response.body_mut().with_config().limit(max_bytes);
     let read = read.read_to_vec();
     read.map_err(|error| transport_error(endpoint, error))
 }
 
-/// Returns a successful answer; converts any other into an error.
+/// Returns a successful response; converts any other into an error.
 pub fn require_success(
     endpoint: &str,
-    mut answer: Response<Body>,
+    mut response: Response<Body>,
 ) -> Result<Response<Body>, Error> {
-    let status = answer.status();
+    let status = response.status();
     if status.is_success() {
-        return Ok(answer);
+        return Ok(response);
     }
     // An error from a proxy may not be Aspen's JSON. Then the code and the message stay empty.
-    let body = read_body(endpoint, &mut answer, MAX_ANSWER_BYTES)?;
+    let body = read_body(endpoint, &mut response, MAX_RESPONSE_BYTES)?;
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let code = text(&body["error"]["code"]).unwrap_or_default();
@@ -377,7 +377,7 @@ pub fn require_success(
     Err(error)
 }
 
-/// A successful answer.
+/// A successful response.
 pub struct Answer<T> {
     pub body: T,
     /// The `Aspen-Index` of a read.
@@ -397,10 +397,10 @@ impl<T: DeserializeOwned> Answer<T> {
         let max_bytes = if request.target.starts_with(KV_PATH) {
             u64::MAX
         } else {
-            MAX_ANSWER_BYTES
+            MAX_RESPONSE_BYTES
         };
         let body = serde_json::from_slice(&read_body(endpoint, &mut response, max_bytes)?);
-        let body = body.map_err(|error| Error::invalid_answer(endpoint, error))?;
+        let body = body.map_err(|error| Error::invalid_response(endpoint, error))?;
         Ok(Self { body, index })
     }
 }

@@ -43,7 +43,7 @@ impl Roster {
         }
     }
 
-    /// Records an endpoint's answer to `/status`. Fails if it is of another cluster.
+    /// Records an endpoint's response to `/status`. Fails if it is of another cluster.
     pub(super) fn note(
         &mut self,
         endpoint: &str,

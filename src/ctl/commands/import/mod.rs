@@ -77,7 +77,7 @@ pub(crate) fn import(
     // A pipe has no length.
     let length = file.metadata().ok().map(|it| it.len()).filter(|it| *it > 0);
     // Even an empty file is not imported into two clusters.
-    client.answering()?;
+    client.responding()?;
     let (input, format) = match options.format {
         None => surveyed(file, name)?,
         given => (Cursor::default().chain(file), given),

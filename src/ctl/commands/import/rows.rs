@@ -1,5 +1,5 @@
 //! Finds the rows of an import: objects one after another, in arrays, or in the `kvs` of etcd's
-//! answer. Only one row is in memory at a time.
+//! response. Only one row is in memory at a time.
 
 use std::cell::Cell;
 use std::fmt;
@@ -86,7 +86,7 @@ pub(super) fn read(input: impl Read, take: TakeRow<'_>) -> Result<bool, RowsErro
         line: &line,
         rows: 0,
         depth: 0,
-        in_etcd_answer: false,
+        in_etcd_response: false,
         open_row: None,
         is_partial: false,
         failure: None,
@@ -163,14 +163,14 @@ impl<R: BufRead> Read for LineCounter<'_, R> {
     }
 }
 
-/// Visits a row, or an array or etcd's answer with rows in it.
+/// Visits a row, or an array or etcd's response with rows in it.
 struct RowWalk<'a> {
     take: TakeRow<'a>,
     line: &'a Cell<u64>,
     rows: u64,
     /// How many arrays are open.
     depth: u32,
-    in_etcd_answer: bool,
+    in_etcd_response: bool,
     open_row: Option<RowPlace>,
     is_partial: bool,
     /// The error of `take`, which serde's error cannot carry.
@@ -268,13 +268,13 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Option<String>, A::Error> {
         let mut row = ImportRow {
             place: self.place(),
-            marked_by: self.in_etcd_answer.then_some(ImportFormat::Etcd),
+            marked_by: self.in_etcd_response.then_some(ImportFormat::Etcd),
             ..ImportRow::default()
         };
         self.open_row = Some(row.place);
         // The spelling in lower case, and any other.
         let (mut keys, mut values) = ([None, None], [None, None]);
-        let (mut is_etcd_answer, mut other_field) = (false, None);
+        let (mut is_etcd_response, mut other_field) = (false, None);
         let (rows_before, mut tells_of_keys) = (self.rows, false);
         while let Some(name) = fields.next_key::<String>()? {
             let lower_case = name.to_ascii_lowercase();
@@ -288,16 +288,16 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
                     }
                 }
                 "kvs" if keys[0].is_none() => {
-                    (is_etcd_answer, self.in_etcd_answer, self.open_row) = (true, true, None);
+                    (is_etcd_response, self.in_etcd_response, self.open_row) = (true, true, None);
                     fields.next_value_seed(&mut *self)?;
-                    self.in_etcd_answer = false;
+                    self.in_etcd_response = false;
                 }
                 // etcd leaves out `kvs` if there are none.
                 "header" => {
-                    is_etcd_answer |= fields.next_value::<Value>()?.get("revision").is_some();
+                    is_etcd_response |= fields.next_value::<Value>()?.get("revision").is_some();
                 }
                 "count" | "events" => tells_of_keys |= is_set(&fields.next_value()?),
-                "more" if is_etcd_answer => {
+                "more" if is_etcd_response => {
                     self.is_partial |= fields.next_value::<Value>()? == true
                 }
                 "create_revision" | "mod_revision" | "createrevision" | "modrevision" => {
@@ -324,10 +324,10 @@ impl<'de> Visitor<'de> for &mut RowWalk<'_> {
         row.value = values.into_iter().flatten().next();
         match keys.into_iter().flatten().next() {
             Some(key) => self.hand_over(ImportRow { key, ..row })?,
-            None if is_etcd_answer && tells_of_keys && self.rows == rows_before => {
+            None if is_etcd_response && tells_of_keys && self.rows == rows_before => {
                 return Err(de::Error::custom(WITHOUT_KVS));
             }
-            None if is_etcd_answer => {}
+            None if is_etcd_response => {}
             None => return Err(de::Error::custom(without_key(other_field))),
         }
         self.open_row = None;

@@ -53,11 +53,11 @@ fn pretty(json: &str) -> String {
 
 #[test]
 fn every_shape_in_every_layout_and_encoding_gives_the_same_pairs() {
-    let answer = format!(
+    let response = format!(
         r#"{{"header":{{"revision":4}},"kvs":{},"count":3}}"#,
         array(ETCD)
     );
-    let mut files = vec![pretty(&answer), answer];
+    let mut files = vec![pretty(&response), response];
     let capitalized = PLAIN.replace("key", "Key").replace("value", "Value");
     let tuples = "[\"city\",\"Köln\"]\n[\"port\",\"8080\"]\n[\"none\",\"\"]";
     for lines in [

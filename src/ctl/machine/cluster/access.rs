@@ -17,11 +17,11 @@ use crate::ctl::commands::compare_members::compare;
 use crate::ctl::connection::client::{Client, HttpRequest, STATUS, ask_in_parallel};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::connection::endpoints::Endpoints;
-use crate::ctl::connection::explore::Answers;
+use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::wait::{patiently, wait_for};
-use crate::format::wire::api::answers::{Members, Status};
 use crate::format::wire::api::requests::{NewMember, Role};
+use crate::format::wire::api::responses::{Members, Status};
 
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 
@@ -90,12 +90,12 @@ impl ClusterAccess {
         }
     }
 
-    pub(crate) fn statuses(&self) -> Answers {
-        let answers = ask_in_parallel(&self.addresses, |address| {
+    pub(crate) fn statuses(&self) -> Responses {
+        let responses = ask_in_parallel(&self.addresses, |address| {
             let client = self.client_of(address)?;
             client.ask_briefly(&client.endpoints()[0], STATUS)
         });
-        self.addresses.iter().cloned().zip(answers).collect()
+        self.addresses.iter().cloned().zip(responses).collect()
     }
 
     /// Waits until all members answer, and fails unless they hold the same data.
@@ -188,20 +188,20 @@ impl ClusterAccess {
         })
     }
 
-    /// The answer of the leader, or else of a member that knows one. No member can forward a request to a
+    /// The response of the leader, or else of a member that knows one. No member can forward a request to a
     /// leader that has moved.
     fn ask_any<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
         let mut why = Vec::new();
         let mut refusal = None;
-        let mut has_answer = false;
-        let mut answers = Vec::from_iter(self.statuses());
-        answers.sort_by_key(|(_, answer)| {
-            !answer
+        let mut has_response = false;
+        let mut responses = Vec::from_iter(self.statuses());
+        responses.sort_by_key(|(_, response)| {
+            !response
                 .as_ref()
                 .is_ok_and(|status| status.leader == Some(status.node_id))
         });
-        for (address, status) in answers {
-            has_answer |= status.is_ok();
+        for (address, status) in responses {
+            has_response |= status.is_ok();
             match status {
                 Ok(status) if status.leader.is_some() && status.is_member() => {
                     let client = self.client_of(&address)?;
@@ -218,7 +218,7 @@ impl ClusterAccess {
         }
         match refusal {
             // The members have other tokens, which no wait changes.
-            Some(error) if !has_answer => Err(error),
+            Some(error) if !has_response => Err(error),
             _ => Err(CtlError::Transient(why.join("; "))),
         }
     }

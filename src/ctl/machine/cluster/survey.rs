@@ -1,7 +1,7 @@
 //! Finds the running cluster, and corrects the lines of a cluster file by it.
 //!
 //! A file may lack members. So the survey also asks the nodes that this machine knows, and every member that
-//! an answer names.
+//! a response names.
 //!
 //! After a restore, two clusters answer. The survey lists both, and follows one only if the caller names it.
 //! An operator who runs the command on the restored machine has named that machine's cluster.
@@ -13,20 +13,20 @@ use super::access::ClusterAccess;
 use super::{HTTP_PORT, http_of, is_same_place, port_of, with_port};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::known_members::KnownMembers;
-use crate::ctl::connection::explore::{Answers, Clusters, explore, statuses};
+use crate::ctl::connection::explore::{Clusters, Responses, explore, statuses};
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::refusal::Refusal;
-use crate::format::wire::api::answers::{Member, Status};
+use crate::format::wire::api::responses::{Member, Status};
 
 /// The nodes, by the addresses of their APIs.
 pub(in crate::ctl::machine) trait Nodes {
-    fn statuses_at(&self, addresses: &[String]) -> Answers;
+    fn statuses_at(&self, addresses: &[String]) -> Responses;
     /// The members of their cluster as its leader knows them, spelt as in `file`.
     fn members_at(&self, addresses: &[String], file: &ClusterFile) -> Option<Vec<Member>>;
 }
 
 impl Nodes for ClusterAccess {
-    fn statuses_at(&self, addresses: &[String]) -> Answers {
+    fn statuses_at(&self, addresses: &[String]) -> Responses {
         self.at(addresses).statuses()
     }
 
@@ -42,7 +42,7 @@ impl Nodes for ClusterAccess {
 /// What answers.
 #[derive(Default)]
 pub(in crate::ctl::machine) struct ClusterSurvey {
-    pub(crate) answers: Answers,
+    pub(crate) responses: Responses,
     pub(crate) cluster: Option<RunningCluster>,
     /// How the lines were corrected.
     pub(crate) corrections: Corrections,
@@ -182,7 +182,7 @@ impl ClusterSurvey {
         if let Some(line) = own_line
             && !counts
         {
-            survey.answers.insert(
+            survey.responses.insert(
                 http_of(file, line),
                 Err(CtlError::Transient("not asked".to_owned())),
             );
@@ -190,7 +190,7 @@ impl ClusterSurvey {
         let ask = |addresses: &[String]| nodes.statuses_at(addresses);
         let lines = file.members.keys().map(|line| http_of(file, *line));
         explore(
-            &mut survey.answers,
+            &mut survey.responses,
             lines.chain(known.into_iter().map(api_of)),
             ask,
         );
@@ -214,7 +214,7 @@ impl ClusterSurvey {
         for member in cluster.members.iter().flatten() {
             cluster.former.remove(&member.id);
         }
-        let is_waiting = |line: &u64| matches!(&survey.answers[&http_of(file, *line)], Ok(status) if status.membership == "joining");
+        let is_waiting = |line: &u64| matches!(&survey.responses[&http_of(file, *line)], Ok(status) if status.membership == "joining");
         cluster.waiting = file.members.keys().copied().filter(is_waiting).collect();
         survey.corrections = cluster.correct(file, own_line);
         let present = cluster
@@ -223,7 +223,7 @@ impl ClusterSurvey {
             .flatten()
             .filter_map(|member| member.http.clone());
         explore(
-            &mut survey.answers,
+            &mut survey.responses,
             file.members
                 .keys()
                 .map(|line| http_of(file, *line))
@@ -237,7 +237,7 @@ impl ClusterSurvey {
     }
 
     pub(crate) fn clusters(&self) -> Clusters {
-        Clusters::among(&self.answers)
+        Clusters::among(&self.responses)
     }
 
     /// Among several clusters, the one that a restore or `new-cluster` has begun on one of `own_lines`, in
@@ -252,12 +252,12 @@ impl ClusterSurvey {
             return None;
         }
         own_lines.into_iter().find_map(|line| {
-            let own = self.answers.get(&http_of(file, line))?.as_ref().ok()?;
+            let own = self.responses.get(&http_of(file, line))?.as_ref().ok()?;
             let id = own.serving_cluster()?;
             let peer = &file.members[&line].peer;
             let is_own_line =
                 |member: &Member| member.address == *peer || is_same_place(&member.address, peer);
-            let strangers = Clusters::without_member(&self.answers, is_own_line);
+            let strangers = Clusters::without_member(&self.responses, is_own_line);
             let is_latest = self.serving().all(|(_, other)| {
                 other.cluster_id == own.cluster_id || other.last_log_index < own.last_log_index
             });
@@ -300,7 +300,7 @@ impl ClusterSurvey {
 
     /// The nodes that are members of any cluster.
     fn serving(&self) -> impl Iterator<Item = (&String, &Status)> {
-        statuses(&self.answers)
+        statuses(&self.responses)
             .filter(|(_, status)| status.serving_cluster().is_some() && status.is_member())
     }
 
@@ -339,7 +339,7 @@ impl ClusterSurvey {
             if let Some(member) = cluster.member_of_line(file, id).cloned()
                 && member.address != line.peer
             {
-                let may_be_there = match &self.answers[&address] {
+                let may_be_there = match &self.responses[&address] {
                     Ok(status) => status.node_id == member.id && status.is_member(),
                     // The certificate of a member that moves lacks its new name.
                     Err(error) => matches!(error, CtlError::Protocol { .. }),
@@ -347,7 +347,7 @@ impl ClusterSurvey {
                 if member.reachable == Some(true) && !may_be_there {
                     cluster.elsewhere.insert(id);
                 }
-                if self.answers[&address].is_err() {
+                if self.responses[&address].is_err() {
                     address = api_of(&line_of(&member));
                 }
             }
@@ -395,7 +395,7 @@ fn use_spelling_of_file(member: &mut Member, file: &ClusterFile) {
 mod tests {
     use super::*;
     use crate::ctl::machine::samples;
-    use crate::format::wire::api::answers::Recovery;
+    use crate::format::wire::api::responses::Recovery;
 
     #[test]
     fn only_the_latest_restore_of_a_member_chooses_between_clusters() {
@@ -425,10 +425,10 @@ mod tests {
         for (members, index, own_line, expected) in cases {
             let mut restored = node("restored", 1, &[1], 100);
             restored.recovery = Some(Recovery::default());
-            let answers = [(1, restored), (2, node("other", 2, members, index))];
-            let answers = answers.map(|(line, status)| (http_of(&file, line), Ok(status)));
+            let responses = [(1, restored), (2, node("other", 2, members, index))];
+            let responses = responses.map(|(line, status)| (http_of(&file, line), Ok(status)));
             let survey = ClusterSurvey {
-                answers: answers.into(),
+                responses: responses.into(),
                 ..ClusterSurvey::default()
             };
             assert_eq!(survey.recovered_at(&file, [own_line]).as_deref(), expected);

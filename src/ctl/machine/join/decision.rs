@@ -21,8 +21,8 @@ use crate::ctl::machine::cluster::history::{self, Change, Subject};
 use crate::ctl::machine::cluster::survey::RunningCluster;
 use crate::ctl::machine::refusal::Refusal;
 use crate::format::limits::MAX_VOTERS;
-use crate::format::wire::api::answers::Member;
 use crate::format::wire::api::requests::Role;
+use crate::format::wire::api::responses::Member;
 
 /// How the machine becomes a member.
 pub(super) struct JoinDecision {

@@ -17,8 +17,8 @@ use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::read_text;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::aside;
-use crate::format::wire::api::answers::Status;
 use crate::format::wire::api::requests::Role;
+use crate::format::wire::api::responses::Status;
 use crate::fs::durable;
 use crate::migration::summary::{DataSummary, stored_identity};
 

@@ -16,7 +16,7 @@ use crate::ctl::machine::cluster::credentials::{
 };
 use crate::ctl::machine::cluster::survey::ClusterSurvey;
 use crate::ctl::machine::cluster::{host_of, http_of};
-use crate::format::wire::api::answers::Status;
+use crate::format::wire::api::responses::Status;
 
 /// What stands between this machine and the node of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,14 +44,14 @@ pub(super) struct ProbeResults {
 pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> ProbeResults {
     let cluster = survey.cluster.clone().unwrap_or_default();
     let file = &cluster.with_present_addresses(file, own_line);
-    let answer_of = |line| survey.answers.get(&http_of(file, line));
+    let response_of = |line| survey.responses.get(&http_of(file, line));
     let lines = Vec::from_iter(
         file.members
             .keys()
             .copied()
             .filter(|line| *line != own_line),
     );
-    let found = ask_in_parallel(&lines, |&line| match answer_of(line) {
+    let found = ask_in_parallel(&lines, |&line| match response_of(line) {
         Some(Ok(status)) if cluster.lines.contains(&line) => try_member(file, line, status),
         Some(Ok(status)) => Ok(Some(Problem::Silent(why_no_leader(status)))),
         Some(Err(error)) => Ok(Some(problem_of_error(file, line, error))),
@@ -68,7 +68,7 @@ pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> 
         results
             .problems
             .extend(problem.map(|problem| (line, problem)));
-        if let Some(Ok(status)) = answer_of(line) {
+        if let Some(Ok(status)) = response_of(line) {
             let has_second = |credential: &Credential| {
                 has_setting(status, credential.second_key()) == Some(true)
             };
@@ -117,11 +117,14 @@ fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem 
             message,
             ..
         } => Problem::Rejects(format!("{endpoint} answered {status} {code}: {message}")),
-        CtlError::NoAnswer(_) => {
+        CtlError::NoResponse(_) => {
             // A node opens its API first. So ask again: it may have started since.
             let is_silent = || {
-                let answers = ClusterAccess::to_lines(file, [line]).statuses();
-                matches!(answers.values().next(), Some(Err(CtlError::NoAnswer(_))))
+                let responses = ClusterAccess::to_lines(file, [line]).statuses();
+                matches!(
+                    responses.values().next(),
+                    Some(Err(CtlError::NoResponse(_)))
+                )
             };
             if credentials::connect(peer).is_ok() && is_silent() {
                 let http = http_of(file, line);

@@ -16,7 +16,7 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::samples::{self, cluster_file as file};
 use crate::ctl::machine::step_names::{assert_steps, assert_undone_up_to};
 use crate::ctl::machine::steps::FileStep;
-use crate::format::wire::api::answers::Member;
+use crate::format::wire::api::responses::Member;
 
 /// What the third machine holds.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ fn facts(disk: Disk, others: Others) -> JoinFacts {
         node,
         ..OwnData::default()
     };
-    let answering = |ids: Option<&[u64]>, former: &[u64]| RunningCluster {
+    let responding = |ids: Option<&[u64]>, former: &[u64]| RunningCluster {
         id: "ours".to_owned(),
         lines: [1, 2].into(),
         members: ids.map(|ids| ids.iter().copied().map(member).collect()),
@@ -82,9 +82,9 @@ fn facts(disk: Disk, others: Others) -> JoinFacts {
         unfinished: None,
         cluster: match others {
             Others::Silent => None,
-            Others::WithoutLeader => Some(answering(None, &[])),
-            Others::Members(ids) => Some(answering(Some(ids), &[])),
-            Others::Without(ids, removed) => Some(answering(Some(ids), &[removed])),
+            Others::WithoutLeader => Some(responding(None, &[])),
+            Others::Members(ids) => Some(responding(Some(ids), &[])),
+            Others::Without(ids, removed) => Some(responding(Some(ids), &[removed])),
         },
         probes: ProbeResults::default(),
     }

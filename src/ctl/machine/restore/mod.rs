@@ -37,7 +37,7 @@ use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::explore::{Clusters, explore};
 use crate::ctl::error::CtlError;
 use crate::format::raft_metadata::Membership;
-use crate::format::wire::api::answers::Member;
+use crate::format::wire::api::responses::Member;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::RESERVE_BYTES;
@@ -195,7 +195,7 @@ fn read_members(
         survey = ClusterSurvey::read(&access, &mut file, None, false, known.lines(), intended);
     }
     let is_this_node = |member: &Member| member.id == id || is_local(&member.address);
-    let other_clusters = Clusters::without_member(&survey.answers, is_this_node);
+    let other_clusters = Clusters::without_member(&survey.responses, is_this_node);
     let running = survey.cluster.and_then(|cluster| cluster.members);
     let backup = Source::peek(backup, FileRole::StateMachine).ok();
     let in_backup = backup.and_then(|source| source.metadata_without_ttls().ok()?.membership);
@@ -241,13 +241,13 @@ fn left_behind(facts: &RestoreFacts, restored: &str) -> BTreeSet<String> {
         .filter(|line| line.peer != facts.former.own_peer);
     let mut survey = ClusterSurvey::default();
     explore(
-        &mut survey.answers,
+        &mut survey.responses,
         others.map(api_of).chain(configured),
         |addresses| {
-            let answers = ask_in_parallel(addresses, |address| {
+            let responses = ask_in_parallel(addresses, |address| {
                 Client::of_node(settings)?.ask_briefly(&format!("{scheme}://{address}"), STATUS)
             });
-            addresses.iter().cloned().zip(answers).collect()
+            addresses.iter().cloned().zip(responses).collect()
         },
     );
     survey.outside_of(restored, None)

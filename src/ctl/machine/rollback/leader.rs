@@ -55,8 +55,8 @@ impl RaftMetrics {
 pub(super) fn stays_missing(mut ask: impl FnMut() -> Vec<bool>) -> bool {
     let began = Instant::now();
     while began.elapsed() < ELECTION_TIME {
-        let answers = ask();
-        if answers.is_empty() || answers.contains(&true) {
+        let responses = ask();
+        if responses.is_empty() || responses.contains(&true) {
             return false;
         }
         sleep(PAUSE);

@@ -9,7 +9,7 @@ use crate::ctl::machine::cluster::{file, history};
 use crate::ctl::machine::own_service::OwnService;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::steps::{ExpectedCredentials, FileStep, Step, UnitStep};
-use crate::format::wire::api::answers::Member;
+use crate::format::wire::api::responses::Member;
 use crate::fs::durable;
 
 /// The running node on this machine.

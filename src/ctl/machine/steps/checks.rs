@@ -21,7 +21,7 @@ use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::systemd::systemctl;
 use crate::ctl::machine::time_stamp;
 use crate::ctl::output;
-use crate::format::wire::api::answers::Page;
+use crate::format::wire::api::responses::Page;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::migration::summary::DataSummary;

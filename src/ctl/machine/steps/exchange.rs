@@ -262,15 +262,15 @@ impl Exchange<'_> {
         while !has_ended.load(Ordering::SeqCst) {
             match listener.accept() {
                 // The member that asks notices any failure, and asks again.
-                Ok((socket, _)) => {
-                    drop(threads::start_in(scope, "exchange", || self.answer(socket)))
-                }
+                Ok((socket, _)) => drop(threads::start_in(scope, "exchange", || {
+                    self.respond(socket)
+                })),
                 Err(_) => sleep(PAUSE),
             }
         }
     }
 
-    fn answer(&self, socket: TcpStream) -> io::Result<()> {
+    fn respond(&self, socket: TcpStream) -> io::Result<()> {
         set_timeout(&socket, MESSAGE_TIMEOUT)?;
         let mut stream = BufReader::new(self.tls.accept_blocking(socket)?);
         let request = read_message(&mut stream)?;

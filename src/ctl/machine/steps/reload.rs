@@ -89,9 +89,9 @@ pub(in crate::ctl::machine) fn serves_other_certificate(service: &PackagedServic
         || UnitFacts::of(&service.unit()).is_ok_and(|unit| unit.active_state == "active");
     let was_active = is_active();
     // This client takes only the certificate that is in the node's file now.
-    let answer = Client::of_node(&loaded.settings)
+    let response = Client::of_node(&loaded.settings)
         .and_then(|client| client.send(&client.endpoints()[0], HttpRequest::get("/livez")));
-    match answer {
+    match response {
         Ok(_) => false,
         Err(CtlError::Protocol { .. }) => true,
         // While a new `http.listen` waits for a restart, a reload loads no certificate. But a node that is

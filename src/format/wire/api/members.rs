@@ -1,4 +1,4 @@
-//! The members of a cluster, in the answers of nodes.
+//! The members of a cluster, in the responses of nodes.
 
 use std::collections::BTreeSet;
 

@@ -1,12 +1,12 @@
 //! The bodies of the HTTP API that `aspenctl` and nodes share. Both sides use these types. Their
 //! doc comments appear in `/openapi.json`.
 //!
-//! `aspenctl` also reads the answers of nodes of other releases. So a field that was added after
+//! `aspenctl` also reads the responses of nodes of other releases. So a field that was added after
 //! 0.1.0 is an `Option` or has a default.
 
-pub(crate) mod answers;
 pub(crate) mod corruption;
 mod live_migration;
 mod members;
 pub(crate) mod requests;
+pub(crate) mod responses;
 pub(crate) mod watch;

@@ -1,4 +1,4 @@
-//! The answer to a watch.
+//! The response to a watch.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

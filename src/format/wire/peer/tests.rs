@@ -140,7 +140,7 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-fn answers() -> Vec<Answer> {
+fn responses() -> Vec<Answer> {
     vec![
         Answer::Voted {
             vote: VOTE,
@@ -315,7 +315,7 @@ fn the_encoding_of_every_message_is_stable() {
         verdicts.concat(),
         all("Call", &calls()),
         all("Command", &commands()),
-        all("Answer", &answers()),
+        all("Answer", &responses()),
         all("CommandOutcome", &commanded()),
         all("Refusal", &refusals()),
         all("WriteResult", &results()),

@@ -26,10 +26,10 @@ pub(super) enum Stage {
     /// To send the rest of a head.
     Head,
     /// Nothing: the node is processing the request.
-    Answering,
+    Responding,
     /// To send a next request.
     Idle,
-    /// To stop sending; the last answer has been sent.
+    /// To stop sending; the last response has been sent.
     Closing,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Activity {
     pub(super) body_expired: bool,
     /// When the client stopped reading, if it has stopped.
     blocked_since: Option<Instant>,
-    /// The deadline for the client to read the large answers that wait for it in memory.
+    /// The deadline for the client to read the large responses that wait for it in memory.
     delivery_deadline: Option<Instant>,
     /// A request has begun to arrive, and the node has not read its end.
     pub(super) has_unread_input: bool,
@@ -103,7 +103,7 @@ impl Activity {
 
     /// Records that the head of a request is complete.
     pub(super) fn begin_request(&mut self, has_no_body: bool) {
-        self.enter(Stage::Answering);
+        self.enter(Stage::Responding);
         self.body_awaited_since = None;
         self.body_expired = false;
         self.has_unread_input = !has_no_body;
@@ -136,7 +136,7 @@ impl Activity {
         }
     }
 
-    /// Records the result of writing a part of an answer. hyper drops a body before it has written
+    /// Records the result of writing a part of a response. hyper drops a body before it has written
     /// all bytes, so the stage may be `Idle` already. The idle time therefore starts again with
     /// each write.
     pub(super) fn record_write(&mut self, polled: &Poll<io::Result<usize>>) {
@@ -164,7 +164,7 @@ impl Activity {
         let stage = match self.stage {
             Stage::Head => Some(limit(timeouts.head)),
             Stage::Idle => Some(limit(timeouts.idle)),
-            Stage::Answering | Stage::Closing => None,
+            Stage::Responding | Stage::Closing => None,
         };
         let stall = limit(timeouts.stall);
         let all = [

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::http::ListenerAccess;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
@@ -33,7 +33,7 @@ async fn served<F: Future>(router: Router, client: impl FnOnce(DuplexStream) -> 
     tokio::join!(serving, client(near)).1
 }
 
-/// Reads the answer to `GET` at one KiB per second until the server closes. Returns the number of
+/// Reads the response to `GET` at one KiB per second until the server closes. Returns the number of
 /// bytes and of seconds.
 async fn slowly(mut client: DuplexStream) -> (usize, u64) {
     client.write_all(GET).await.unwrap();
@@ -46,14 +46,14 @@ async fn slowly(mut client: DuplexStream) -> (usize, u64) {
 }
 
 /// Regression test: each byte extended the deadline by 45 seconds, and 64 such clients held the
-/// memory for all answers.
+/// memory for all responses.
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_holds_memory_has_a_deadline_that_depends_on_its_length() {
+async fn a_response_that_holds_memory_has_a_deadline_that_depends_on_its_length() {
     let memory = Arc::new(Semaphore::new(1));
     let budget = Arc::clone(&memory);
     let large = move || {
         let share = Arc::clone(&budget).try_acquire_owned().ok();
-        async { build_answer::with_share(StatusCode::OK, vec![b'x'; 1 << 20], share) }
+        async { build_response::with_share(StatusCode::OK, vec![b'x'; 1 << 20], share) }
     };
     let router = Router::new().route("/", get(large));
     let (_, seconds) = served(router, slowly).await;
@@ -62,9 +62,9 @@ async fn an_answer_that_holds_memory_has_a_deadline_that_depends_on_its_length()
 }
 
 /// Regression test: a slow reader was disconnected by the idle timeout, which started when its
-/// answer was ready.
+/// response was ready.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_reads_slowly_gets_all_of_its_answer() {
+async fn a_client_that_reads_slowly_gets_all_of_its_response() {
     const LENGTH: usize = 300 << 10;
     let router = Router::new().route("/", get(|| async { vec![b'x'; LENGTH] }));
     let (length, seconds) = served(router, slowly).await;
@@ -92,17 +92,17 @@ async fn a_head_that_comes_slowly_has_no_more_time_than_others() {
 async fn bytes_of_a_body_that_come_now_and_then_are_no_stall() {
     let read = |body: Bytes| async move { body.len().to_string() };
     let router = Router::new().route("/", post(read));
-    let answer = served(router, |mut client| async move {
+    let response = served(router, |mut client| async move {
         let head = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n";
         client.write_all(head.as_bytes()).await.unwrap();
         for _ in 0..10 {
             sleep(Duration::from_secs(40)).await;
             client.write_all(b"1").await.unwrap();
         }
-        answer_to(&mut client).await
+        response_to(&mut client).await
     })
     .await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,16 +112,16 @@ async fn the_nodes_processing_time_does_not_count_towards_a_clients_timeout() {
         "waited"
     };
     let router = Router::new().route("/", get(wait));
-    let answer = served(router, |mut client| async move {
+    let response = served(router, |mut client| async move {
         client.write_all(GET).await.unwrap();
-        answer_to(&mut client).await
+        response_to(&mut client).await
     })
     .await;
-    assert!(answer.ends_with("waited"), "{answer}");
+    assert!(response.ends_with("waited"), "{response}");
 }
 
-/// What comes first, which is all of a short answer.
-async fn answer_to(client: &mut DuplexStream) -> String {
+/// What comes first, which is all of a short response.
+async fn response_to(client: &mut DuplexStream) -> String {
     let mut bytes = [0; 1 << 10];
     let length = client.read(&mut bytes).await.unwrap();
     String::from_utf8_lossy(&bytes[..length]).into_owned()

@@ -70,7 +70,7 @@ impl Turns {
             }
             let (last, is_watching) = {
                 let mut activity = activity.lock();
-                let is_watching = activity.is_watch && activity.stage == Stage::Answering;
+                let is_watching = activity.is_watch && activity.stage == Stage::Responding;
                 (std::mem::take(&mut activity.poll), is_watching)
             };
             if !last.wants_turn {

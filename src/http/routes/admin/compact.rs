@@ -4,9 +4,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::format::wire::api::answers::Compacted;
+use crate::format::wire::api::responses::Compacted;
 use crate::http::AppState;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::CompactErrors;
 
@@ -17,5 +17,5 @@ use crate::http::routes::openapi::CompactErrors;
     responses((status = 200, description = "Done", body = Compacted), CompactErrors))]
 pub(crate) async fn compact(State(app): State<AppState>) -> Result<Response, ApiError> {
     let done = app.node()?.compact().await?;
-    Ok(build_answer::json(StatusCode::OK, &done))
+    Ok(build_response::json(StatusCode::OK, &done))
 }

@@ -4,16 +4,16 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::Response;
 
-use crate::format::wire::api::{answers, requests};
+use crate::format::wire::api::{requests, responses};
 use crate::http::AppState;
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
-async fn members_answer(
+async fn members_response(
     app: &AppState,
     node: Node,
     mut members: Members,
@@ -34,11 +34,11 @@ async fn members_answer(
             None => {}
         }
     }
-    build_answer::json(StatusCode::OK, &members)
+    build_response::json(StatusCode::OK, &members)
 }
 
-fn condition(condition: MemberCondition) -> answers::Condition {
-    answers::Condition {
+fn condition(condition: MemberCondition) -> responses::Condition {
+    responses::Condition {
         version: condition.version,
         backend: condition.backend,
         last_applied: condition.applied,
@@ -47,8 +47,8 @@ fn condition(condition: MemberCondition) -> answers::Condition {
     }
 }
 
-fn migrating(progress: MigrationProgress) -> answers::Migrating {
-    answers::Migrating {
+fn migrating(progress: MigrationProgress) -> responses::Migrating {
+    responses::Migrating {
         percent: progress.percent,
         seconds_left: progress.seconds_left,
     }
@@ -56,21 +56,21 @@ fn migrating(progress: MigrationProgress) -> answers::Migrating {
 
 /// Lists the members and their state.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
-    responses((status = 200, description = "The members", body = answers::Members), CommonErrors))]
+    responses((status = 200, description = "The members", body = responses::Members), CommonErrors))]
 pub(crate) async fn list(
     State(app): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     let members = node.members().await?;
-    Ok(members_answer(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members, &headers).await)
 }
 
 /// Adds a node, makes a learner a voter, or changes an address. A repeated request
 /// continues where the previous one stopped.
 #[utoipa::path(post, path = "/admin/members", tag = "members", operation_id = "set_member",
     request_body = requests::NewMember,
-    responses((status = 200, description = "The node is a member as requested", body = answers::Members), SetMemberErrors))]
+    responses((status = 200, description = "The node is a member as requested", body = responses::Members), SetMemberErrors))]
 pub(crate) async fn set(
     State(app): State<AppState>,
     request: Request,
@@ -81,13 +81,13 @@ pub(crate) async fn set(
     let is_voter = member.role == requests::Role::Voter;
     let mut members = node.set_member(member.id, member.peer, is_voter).await?;
     node.note_differences(&mut members).await;
-    Ok(members_answer(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members, &headers).await)
 }
 
 /// Removes a member. If that member is the leader, it first transfers leadership.
 #[utoipa::path(delete, path = "/admin/members/{id}", tag = "members", operation_id = "remove_member",
     params(("id" = u64, Path, description = "The member's id")),
-    responses((status = 200, description = "The member is removed", body = answers::Members), RemoveMemberErrors))]
+    responses((status = 200, description = "The member is removed", body = responses::Members), RemoveMemberErrors))]
 pub(crate) async fn remove(
     State(app): State<AppState>,
     Path(id): Path<String>,
@@ -103,5 +103,5 @@ pub(crate) async fn remove(
         )
     })?;
     let members = node.remove_member(id).await?;
-    Ok(members_answer(&app, node, members, &headers).await)
+    Ok(members_response(&app, node, members, &headers).await)
 }

@@ -6,9 +6,9 @@ use axum::response::Response;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::format::wire::api::answers::MigrationCheck;
+use crate::format::wire::api::responses::MigrationCheck;
 use crate::http::AppState;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::openapi::{CommonErrors, StorageErrors};
 
@@ -23,7 +23,7 @@ pub(crate) async fn check(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(build_answer::without_body(build_answer::JSON));
+        return Ok(build_response::without_body(build_response::JSON));
     }
     let _slot = app.limits().digest_slot()?;
     let backend = node.status().backend.to_owned();
@@ -35,7 +35,7 @@ pub(crate) async fn check(
         warnings: Vec::from_iter(warning.flatten()),
         problems: problems.iter().map(ToString::to_string).collect(),
     };
-    Ok(build_answer::json(StatusCode::OK, &check))
+    Ok(build_response::json(StatusCode::OK, &check))
 }
 
 /// The result of a request to try again.
@@ -54,5 +54,5 @@ pub(crate) async fn retry(State(app): State<AppState>) -> Result<Response, ApiEr
         Some(live) => live.clone().retry().await,
         None => false,
     };
-    Ok(build_answer::json(StatusCode::OK, &Retried { retried }))
+    Ok(build_response::json(StatusCode::OK, &Retried { retried }))
 }

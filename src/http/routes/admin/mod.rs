@@ -13,10 +13,10 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::openapi::{CheckpointErrors, CommonErrors, DigestErrors, StorageErrors};
-use crate::format::wire::api::answers::{Digest, NODE_ID_HEADER, Position};
+use crate::format::wire::api::responses::{Digest, NODE_ID_HEADER, Position};
 use crate::http::AppState;
 use crate::http::messages::error::{ApiError, Code};
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::storage::Checkpoint;
 
 /// The node stops.
@@ -92,7 +92,7 @@ pub(crate) async fn digest(
     let at = input::digest_index(uri.query())?;
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(build_answer::without_body(build_answer::JSON));
+        return Ok(build_response::without_body(build_response::JSON));
     }
     let _slot = app.limits().digest_slot()?;
     let digests = match at {
@@ -111,7 +111,7 @@ pub(crate) async fn digest(
         expiry_checksum: digests.expiry.map(|digest| digest.to_string()),
         last_applied: digests.last_applied.map(Position::from),
     };
-    let mut response = build_answer::json(StatusCode::OK, &body);
+    let mut response = build_response::json(StatusCode::OK, &body);
     let id = node.status().node_id;
     response.headers_mut().insert(NODE_ID_HEADER, id.into());
     Ok(response)
@@ -124,7 +124,7 @@ pub(crate) async fn shutdown(State(app): State<AppState>) -> Result<Response, Ap
     app.node()?;
     app.request_stop();
     let status = "stopping";
-    Ok(build_answer::json(
+    Ok(build_response::json(
         StatusCode::ACCEPTED,
         &Stopping { status },
     ))
@@ -136,7 +136,7 @@ pub(crate) async fn shutdown(State(app): State<AppState>) -> Result<Response, Ap
 pub(super) async fn checkpoint(State(app): State<AppState>) -> Result<Response, ApiError> {
     let done = app.node()?.checkpoint().await?;
     let done = done.map(CheckpointDone::from).unwrap_or_default();
-    Ok(build_answer::json(StatusCode::OK, &done))
+    Ok(build_response::json(StatusCode::OK, &done))
 }
 
 /// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that the
@@ -150,5 +150,5 @@ pub(crate) async fn snapshot(State(app): State<AppState>) -> Result<Response, Ap
         term: done.last_log_id.map(|id| id.term),
         last_purged_index: done.last_purged.map(|id| id.index),
     };
-    Ok(build_answer::json(StatusCode::OK, &snapshot))
+    Ok(build_response::json(StatusCode::OK, &snapshot))
 }

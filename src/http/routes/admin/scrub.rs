@@ -7,7 +7,7 @@ use axum::response::Response;
 use crate::format::wire::api::corruption::Scrubbed;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::http::routes::openapi::ScrubErrors;
 
 /// Reads this node's whole state machine while the node serves, and checks its structure and its
@@ -18,5 +18,5 @@ use crate::http::routes::openapi::ScrubErrors;
 pub(crate) async fn scrub(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let accept = input::accept(uri.query())?;
     let done = app.node()?.scrub(accept).await?;
-    Ok(build_answer::json(StatusCode::OK, &done))
+    Ok(build_response::json(StatusCode::OK, &done))
 }

@@ -4,11 +4,11 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::format::wire::api::answers::Leader;
 use crate::format::wire::api::requests;
+use crate::format::wire::api::responses::Leader;
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::http::routes::kv::json_body;
 use crate::http::routes::openapi::TransferErrors;
 
@@ -25,5 +25,8 @@ pub(crate) async fn transfer(
     let to = input::next_leader(&json_body(&app, request).await?.bytes)?;
     let elected = node.transfer_leadership(to).await?;
     let (leader, term) = (elected.leader, elected.term);
-    Ok(build_answer::json(StatusCode::OK, &Leader { leader, term }))
+    Ok(build_response::json(
+        StatusCode::OK,
+        &Leader { leader, term },
+    ))
 }

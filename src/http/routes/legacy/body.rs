@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::error::LegacyError;
 use crate::format::wire::api::requests;
 use crate::http::AppState;
-use crate::http::messages::build_answer::Share;
+use crate::http::messages::build_response::Share;
 use crate::http::messages::error::ApiError;
 use crate::http::messages::input;
 use crate::http::messages::limits::ReceivedBody;

@@ -11,7 +11,7 @@ use utoipa::openapi::{self, RefOr};
 use utoipa::{IntoResponses, ToSchema};
 
 use super::paths;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::routes::openapi::{ErrorSet, error_responses};
 
@@ -73,7 +73,7 @@ impl IntoResponse for LegacyError {
         // The cause is counted, and sets headers such as `Retry-After`.
         let mut response = self.cause.into_response();
         *response.status_mut() = self.status;
-        *response.body_mut() = build_answer::encode(&LegacyFailure { error }).into();
+        *response.body_mut() = build_response::encode(&LegacyFailure { error }).into();
         response
     }
 }

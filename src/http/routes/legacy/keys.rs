@@ -15,7 +15,7 @@ use crate::format::limits::{self, InvalidWrite};
 use crate::format::wire::api::requests::CappedList;
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::messages::build_answer::{self, Share};
+use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input;
 use crate::http::routes::kv;
@@ -96,7 +96,7 @@ pub(super) async fn read(
     let found = kv::read(&node, &caller, &key, Consistency::Linearizable).await?;
     let value = found.value.ok_or_else(ApiError::no_key)?;
     let bytes = key.len() + value.len();
-    Ok(kv::budgeted_answer(&app, StatusCode::OK, bytes, LegacyPair { key, value }).await?)
+    Ok(kv::budgeted_response(&app, StatusCode::OK, bytes, LegacyPair { key, value }).await?)
 }
 
 /// Sets one key, or several at once. Use `PUT /api/kv/{key}` or `POST /api/kv`.
@@ -117,12 +117,12 @@ pub(super) async fn write(
     let (body, share) = receive::<LegacyWrite>(&app, request).await?;
     let bytes = share.as_ref().map_or(0, Share::num_permits);
     let prepared = kv::offload(bytes, move || {
-        let echo = build_answer::encode(&body);
+        let echo = build_response::encode(&body);
         let change = body.command.into_change()?;
         Ok((kv::build_write(&caller, change, idempotency)?, echo))
     });
     let (write, echo) = prepared.await?;
     let written = kv::submit(&app, &node, write).await?;
-    let response = build_answer::with_share(StatusCode::OK, echo, share);
+    let response = build_response::with_share(StatusCode::OK, echo, share);
     Ok(kv::mark_if_replayed(Ok(response), written.replayed))
 }

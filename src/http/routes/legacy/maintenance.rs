@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use super::error::{InLegacyForm, LegacyError};
 use super::raft_state::LegacyPosition;
 use crate::http::AppState;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::messages::error::ApiError;
 use crate::http::routes::admin::CheckpointDone;
 use crate::http::routes::openapi::{CheckpointErrors, StorageErrors};
@@ -37,7 +37,7 @@ struct LegacyCheckpoint {
 pub(super) async fn trigger_snapshot(State(app): State<AppState>) -> Result<Response, LegacyError> {
     let snapshot = app.node()?.snapshot().await?.last_log_id.map(Into::into);
     let body = LegacySnapshot { snapshot };
-    Ok(build_answer::json(StatusCode::OK, &body))
+    Ok(build_response::json(StatusCode::OK, &body))
 }
 
 /// Empties SQLite's write-ahead log. Use `/admin/checkpoint`.
@@ -53,5 +53,5 @@ pub(super) async fn checkpoint_wal(State(app): State<AppState>) -> Result<Respon
         wal_size_after_bytes: done.map(|done| done.wal_bytes_after),
         checkpoint: done.map(CheckpointDone::from).unwrap_or_default(),
     };
-    Ok(build_answer::json(StatusCode::OK, &body))
+    Ok(build_response::json(StatusCode::OK, &body))
 }

@@ -12,7 +12,7 @@ use super::body::receive;
 use super::error::{InLegacyForm, LegacyError, LegacyFailure};
 use crate::http::AppState;
 use crate::http::messages::error::ApiError;
-use crate::http::messages::{build_answer, input};
+use crate::http::messages::{build_response, input};
 use crate::http::routes::openapi::SetMemberErrors;
 use crate::raft::{Member, Members, Node};
 
@@ -82,7 +82,7 @@ fn members_response(app: &AppState, node: &Node, members: &Members) -> Response 
         members: members.voters(),
         learners: all().filter(|it| !it.voter).map(describe).collect(),
     };
-    build_answer::json(StatusCode::OK, &body)
+    build_response::json(StatusCode::OK, &body)
 }
 
 /// Confirms that these nodes are the voters, and changes nothing. A cluster forms by itself, from
@@ -198,5 +198,5 @@ pub(super) async fn promote_learner(
         new_voters,
         message: format!("node {learner_id} is a voter now"),
     };
-    Ok(build_answer::json(StatusCode::OK, &body))
+    Ok(build_response::json(StatusCode::OK, &body))
 }

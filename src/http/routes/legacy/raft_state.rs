@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use super::error::{InLegacyForm, LegacyError};
 use crate::format::raft_metadata::LogId;
 use crate::http::AppState;
-use crate::http::messages::build_answer;
+use crate::http::messages::build_response;
 use crate::http::routes::openapi::CommonErrors;
 
 /// The position of an entry in the Raft log.
@@ -67,7 +67,10 @@ pub(super) fn state_name(role: &str) -> &'static str {
     responses((status = 200, description = "The leader", body = LegacyLeader), InLegacyForm::<CommonErrors>))]
 pub(super) async fn leader(State(app): State<AppState>) -> Result<Response, LegacyError> {
     let leader = app.node()?.status().leader;
-    Ok(build_answer::json(StatusCode::OK, &LegacyLeader { leader }))
+    Ok(build_response::json(
+        StatusCode::OK,
+        &LegacyLeader { leader },
+    ))
 }
 
 /// The role and the positions of this node. Use `/status`.
@@ -92,5 +95,5 @@ pub(super) async fn raft_metrics(State(app): State<AppState>) -> Result<Response
         replication,
         millis_since_quorum_ack: status.quorum_age_ms,
     };
-    Ok(build_answer::json(StatusCode::OK, &state))
+    Ok(build_response::json(StatusCode::OK, &state))
 }

@@ -20,7 +20,7 @@ use super::openapi::{
 use crate::format::entry::{Outcome, UnmetCondition};
 use crate::http::AppState;
 use crate::http::access::authorization::Caller;
-use crate::http::messages::build_answer::{self, Share};
+use crate::http::messages::build_response::{self, Share};
 use crate::http::messages::error::{ApiError, Code};
 use crate::http::messages::input::{self, RawPut};
 use crate::http::messages::limits::ReceivedBody;
@@ -58,9 +58,9 @@ pub(super) async fn get(
         Some(value) => {
             let TaggedValue { value, tag, share } = TaggedValue::of(&app, value).await?;
             let mut response = if conditions.hold(Some(&tag)) {
-                build_answer::text(StatusCode::OK, value, share)
+                build_response::text(StatusCode::OK, value, share)
             } else if conditions.if_match_holds(Some(&tag)) {
-                let without_length = build_answer::without_body(content_type.clone());
+                let without_length = build_response::without_body(content_type.clone());
                 (StatusCode::NOT_MODIFIED, without_length).into_response()
             } else {
                 return Err(precondition_failed());
@@ -191,7 +191,7 @@ fn write_of(key: String, headers: &HeaderMap) -> Result<RawWrite, ApiError> {
     })
 }
 
-/// A value that was read, with its share of the memory for answers.
+/// A value that was read, with its share of the memory for responses.
 struct TaggedValue {
     value: String,
     tag: EntityTag,
@@ -200,7 +200,7 @@ struct TaggedValue {
 
 impl TaggedValue {
     async fn of(app: &AppState, value: String) -> Result<Self, ApiError> {
-        let share = app.limits().answer_share(value.len())?;
+        let share = app.limits().response_share(value.len())?;
         let hashed = offload(value.len(), move || {
             let tag = EntityTag::of(value.as_bytes());
             Ok(Self { value, tag, share })
@@ -244,7 +244,7 @@ async fn present_value(
 
 /// A 409 whose body is the value of the key.
 fn conflict_with(app: &AppState, value: String) -> Result<Response, ApiError> {
-    let share = app.limits().answer_share(value.len())?;
+    let share = app.limits().response_share(value.len())?;
     Code::Conflict.count();
-    Ok(build_answer::text(StatusCode::CONFLICT, value, share))
+    Ok(build_response::text(StatusCode::CONFLICT, value, share))
 }

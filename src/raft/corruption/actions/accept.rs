@@ -71,8 +71,8 @@ async fn is_before_0_5(context: &Context, member: &OtherMember) -> bool {
     let Ok(link) = link.await else {
         return false;
     };
-    let answer = link.unary::<MemberSettings>(grpc::SETTINGS, Bytes::new(), CONNECT_TIME);
-    matches!(answer.await, Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Unimplemented)
+    let response = link.unary::<MemberSettings>(grpc::SETTINGS, Bytes::new(), CONNECT_TIME);
+    matches!(response.await, Err(PeerError::Interrupted { source, .. }) if source.code() == Code::Unimplemented)
 }
 
 /// Waits for steps 3 and 4.

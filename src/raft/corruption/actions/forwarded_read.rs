@@ -25,7 +25,7 @@ use crate::raft::requests::Consistency;
 use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::storage::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
-/// After this time without an answer, the next member is asked too: the first may be down.
+/// After this time without a response, the next member is asked too: the first may be down.
 const ASK_NEXT_AFTER: Duration = Duration::from_millis(100);
 
 /// What to read. The number of a variant is on the wire, here and below.
@@ -43,7 +43,7 @@ impl Wanted {
         }
     }
 
-    /// Reads this node's own copy, where [`without_row_check`] had no answer. It holds nothing that other
+    /// Reads this node's own copy, where [`without_row_check`] had no response. It holds nothing that other
     /// reads need. A check that has begun goes on if the caller stops waiting, and reports what it finds.
     pub(crate) async fn read_after_row_check(
         self,
@@ -85,7 +85,7 @@ struct Question {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Answer {
+struct ForwardedResponse {
     index: u64,
     values: Vec<Option<String>>,
     pairs: Vec<(String, String)>,
@@ -110,7 +110,7 @@ pub(crate) async fn ask(
     // Voters are asked first, because a learner may be far behind.
     unasked.sort_by_key(|member| member.is_voter);
     let mut pending = FuturesUnordered::new();
-    let answer: Answer = loop {
+    let response: ForwardedResponse = loop {
         if let Some(member) = unasked.pop() {
             let question = question.clone();
             pending.push(async move {
@@ -122,24 +122,24 @@ pub(crate) async fn ask(
             });
         }
         match timeout(ASK_NEXT_AFTER, pending.next()).await {
-            Ok(Some(Ok(answer))) => break answer,
+            Ok(Some(Ok(response))) => break response,
             Ok(None) => return None,
             Ok(Some(Err(_))) | Err(_) => {}
         }
     };
     Some(QueryResult {
-        index: answer.index,
-        values: answer.values,
+        index: response.index,
+        values: response.values,
         page: PairPage {
-            pairs: answer.pairs,
-            more: answer.more,
+            pairs: response.pairs,
+            more: response.more,
         },
-        ttls: answer.ttls,
+        ttls: response.ttls,
     })
 }
 
 /// The answering end.
-pub(in crate::raft) async fn answer(
+pub(in crate::raft) async fn respond(
     leader: &LeaderClient,
     mut messages: Streaming<Bytes>,
 ) -> Result<Bytes, Status> {
@@ -168,14 +168,14 @@ pub(in crate::raft) async fn answer(
     })?;
     // This member may have skipped an entry since the first check.
     corruption.ensure_intact().map_err(internal_error)?;
-    let answer = Answer {
+    let response = ForwardedResponse {
         index: found.index,
         values: found.values,
         pairs: found.page.pairs,
         more: found.page.more,
         ttls: found.ttls,
     };
-    Ok(encode(&answer).map_err(internal_error)?.into())
+    Ok(encode(&response).map_err(internal_error)?.into())
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
             question(Wanted::Page(range), Consistency::Lease),
             b"\x01\0\0\0\x01\0\0\0\0\0\0\0p\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0"
         );
-        let answer = Answer {
+        let response = ForwardedResponse {
             index: 7,
             values: vec![None],
             pairs: Vec::new(),
@@ -214,7 +214,7 @@ mod tests {
             ttls: vec![Some(9)],
         };
         assert_eq!(
-            encode(&answer).unwrap(),
+            encode(&response).unwrap(),
             b"\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x01\x09\0\0\0"
         );
     }

@@ -1,6 +1,6 @@
 //! A corrupt member fetches a copy of another member's state machine.
 //!
-//! The request is one message: the index that the copy must have applied. The answers are the length
+//! The request is one message: the index that the copy must have applied. The responses are the length
 //! of the copy, and then its bytes. Numbers have 8 bytes, little-endian. The copy carries its
 //! checksum, so the transfer needs no digest. A member that is corrupt itself answers `DATA_LOSS`,
 //! and one of an older release `UNIMPLEMENTED`.
@@ -91,7 +91,7 @@ fn message(number: u64) -> Bytes {
 }
 
 /// The sending end.
-pub(crate) async fn answer(
+pub(crate) async fn respond(
     machine: Arc<dyn StateMachine>,
     corruption: &CorruptionState,
     files: &SnapshotFiles,
@@ -133,7 +133,7 @@ pub(crate) async fn answer(
 /// A copy that a member has made and checked, and is ready to send.
 pub(super) struct OfferedCopy {
     pub(super) length: u64,
-    answers: Streaming<Bytes>,
+    responses: Streaming<Bytes>,
     _link: Link,
 }
 
@@ -146,10 +146,10 @@ pub(super) async fn ask(
 ) -> Result<OfferedCopy, NoCopy> {
     let link = peers.dedicated_link(id, address).await?;
     let request = stream::iter([message(at_least)]);
-    let mut answers = link.stream(grpc::COPY, request, COPY_TIME).await?;
+    let mut responses = link.stream(grpc::COPY, request, COPY_TIME).await?;
     Ok(OfferedCopy {
-        length: number(&next_message(&mut answers).await?)?,
-        answers,
+        length: number(&next_message(&mut responses).await?)?,
+        responses,
         _link: link,
     })
 }
@@ -171,7 +171,7 @@ pub(super) async fn receive(mut copy: OfferedCopy, to: &Path) -> Result<(), NoCo
     );
     let mut at = 0;
     while at < length {
-        let (chunk, file) = (next_message(&mut copy.answers).await?, Arc::clone(&file));
+        let (chunk, file) = (next_message(&mut copy.responses).await?, Arc::clone(&file));
         let offset = at;
         at += chunk.len() as u64;
         let written = blocking(move || file.write_all_at(&chunk, offset)).await;

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::settings::{Protection, Secret};
 use crate::raft::network::Peers;
 use crate::raft::network::transport::tcp::{Listener, Transport};
-use crate::raft::server::accept_handshake::answer;
+use crate::raft::server::accept_handshake::respond;
 use crate::telemetry::Chain;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
@@ -49,11 +49,11 @@ async fn meet(
             .await?;
         ask(&mut here, client.local(), to, Purpose::Requests).await
     };
-    let answering = async {
+    let responding = async {
         let (mut there, certificates) = server.local().connector.accept(Box::new(there)).await?;
-        answer(&mut there, server, certificates.as_ref()).await
+        respond(&mut there, server, certificates.as_ref()).await
     };
-    let (asked, answered) = tokio::join!(asking, answering);
+    let (asked, answered) = tokio::join!(asking, responding);
     let asked = asked.map_err(|error| error.explained(client.local()).to_string());
     let answered = answered.map_err(|error| error.explained(server.local()).to_string());
     (asked.map(drop), answered.map(|known| known.unwrap().0))
@@ -296,7 +296,7 @@ async fn malformed_messages_and_other_versions_are_refused() {
         let (mut here, mut there) = tokio::io::duplex(4096);
         here.write_all(&sent).await.unwrap();
         here.shutdown().await.unwrap();
-        let refused = answer(&mut there, &server, None).await.unwrap_err();
+        let refused = respond(&mut there, &server, None).await.unwrap_err();
         assert!(refused.to_string().contains(part), "{refused}");
     }
 }

@@ -206,10 +206,10 @@ async fn offer_and_send(
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let offer = encode_for(link.id(), head)?;
-    let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
+    let mut responses = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
     let broken = |_| link.lost(stream_ended());
     sender.send(offer).await.map_err(broken)?;
-    let mut offset = match next_answer(link, &mut answers, STALL_TIME).await? {
+    let mut offset = match next_response(link, &mut responses, STALL_TIME).await? {
         SnapshotAnswer::From(offset) => offset,
         SnapshotAnswer::Done(vote) => return Ok(vote),
     };
@@ -227,7 +227,7 @@ async fn offer_and_send(
             tokio::select! {
                 sent = sender.send(chunk) => sent.map_err(broken),
                 // During the transfer, the receiver answers only to refuse the copy.
-                refused = answers.message() => {
+                refused = responses.message() => {
                     Err(link.lost(refused.err().unwrap_or_else(stream_ended)))
                 }
             }
@@ -238,22 +238,22 @@ async fn offer_and_send(
         progress.advance_to(offset);
     }
     drop(sender);
-    match next_answer(link, &mut answers, INSTALL_TIME).await? {
+    match next_response(link, &mut responses, INSTALL_TIME).await? {
         SnapshotAnswer::Done(vote) => Ok(vote),
-        other => Err(link.invalid_answer(&format!("{other:?}"))),
+        other => Err(link.invalid_response(&format!("{other:?}"))),
     }
 }
 
-async fn next_answer(
+async fn next_response(
     link: &Link,
-    answers: &mut Streaming<Bytes>,
+    responses: &mut Streaming<Bytes>,
     time_limit: Duration,
 ) -> Result<SnapshotAnswer, PeerError> {
-    let answer = timeout(time_limit, answers.message()).await;
-    let answer = answer.map_err(|_| link.timeout())?;
-    let answer = answer.map_err(|status| link.lost(status))?;
+    let response = timeout(time_limit, responses.message()).await;
+    let response = response.map_err(|_| link.timeout())?;
+    let response = response.map_err(|status| link.lost(status))?;
     let ended = || link.lost(stream_ended());
-    decode(&answer.ok_or_else(ended)?).map_err(|error| link.invalid_answer(&error))
+    decode(&response.ok_or_else(ended)?).map_err(|error| link.invalid_response(&error))
 }
 
 fn length_and_digest(file: &File) -> std::io::Result<(u64, u128)> {

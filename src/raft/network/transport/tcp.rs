@@ -39,7 +39,7 @@ pub trait Transport: Debug + Send + Sync {
     fn listen(&self, on: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
 
-/// How long to wait for a name server if an earlier answer is available: a fraction of the connect
+/// How long to wait for a name server if an earlier response is available: a fraction of the connect
 /// timeout.
 const LOOK_UP_TIME: Duration = Duration::from_millis(500);
 
@@ -79,7 +79,7 @@ static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> = Mutex::n
 
 /// Resolves a name with `resolver`, on a thread that may block. Only one lookup per name runs at a
 /// time, and all callers wait for it. This limit is needed because connections are retried much
-/// faster than a lookup times out. Without it, the lookups of one name that gets no answer would
+/// faster than a lookup times out. Without it, the lookups of one name that gets no response would
 /// occupy every thread, and no other name could be resolved.
 async fn look_up(
     host: &str,
@@ -222,10 +222,10 @@ mod tests {
             [first]
         );
         assert_eq!(resolve_with(HOST, away).await.unwrap(), [first]);
-        let (answer, hangs) = channel();
+        let (response, hangs) = channel();
         let late = move |_: &str| hangs.recv().map_err(io::Error::other);
         assert_eq!(resolve_with(HOST, late).await.unwrap(), [first]);
-        answer.send(vec![moved]).unwrap();
+        response.send(vec![moved]).unwrap();
         while resolve_with(HOST, away).await.unwrap() != [moved] {}
     }
 
@@ -239,10 +239,10 @@ mod tests {
         assert!(resolve("127.9").await.is_err());
     }
 
-    /// Regression test: repeated lookups of a name that got no answer blocked the lookups of all
+    /// Regression test: repeated lookups of a name that got no response blocked the lookups of all
     /// other names.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_name_without_an_answer_takes_one_thread_however_often_it_is_asked_for() {
+    async fn a_name_without_a_response_takes_one_thread_however_often_it_is_asked_for() {
         static ASKED: AtomicU32 = AtomicU32::new(0);
         static ANSWERED: AtomicBool = AtomicBool::new(false);
         let there: SocketAddr = "127.0.0.9:7000".parse().unwrap();

@@ -1,4 +1,4 @@
-//! Finds the differences in the answers of the members, and words them.
+//! Finds the differences in the responses of the members, and words them.
 //!
 //! A text does not depend on the node that compares, so `aspenctl` can print each once.
 
@@ -29,10 +29,10 @@ pub(super) fn texts_of(differences: &BTreeSet<Difference>, member: u64) -> Vec<S
 }
 
 /// The differences in TLS, tokens and clients.
-pub(super) fn in_protection(answers: &BTreeMap<u64, MemberSettings>) -> BTreeSet<Difference> {
-    let all: Vec<_> = answers.values().map(|settings| &settings.api).collect();
+pub(super) fn in_protection(responses: &BTreeMap<u64, MemberSettings>) -> BTreeSet<Difference> {
+    let all: Vec<_> = responses.values().map(|settings| &settings.api).collect();
     let mut found = BTreeSet::new();
-    for (&member, settings) in answers {
+    for (&member, settings) in responses {
         let own = &settings.api;
         let mut texts = Vec::from_iter(weaker_protection(own, &all));
         // An open member lacks nearly every role, which would only repeat that it is open.
@@ -47,12 +47,12 @@ pub(super) fn in_protection(answers: &BTreeMap<u64, MemberSettings>) -> BTreeSet
 
 /// The members whose tokens for a role are not those of most members. [`in_protection`] has those that
 /// only have a token more or less.
-pub(super) fn in_tokens(answers: &BTreeMap<u64, TokenFingerprints>) -> BTreeSet<Difference> {
+pub(super) fn in_tokens(responses: &BTreeMap<u64, TokenFingerprints>) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
-    for (&member, roles) in answers {
+    for (&member, roles) in responses {
         let mut names = Vec::new();
         for (name, own) in roles {
-            let usual = most_common(answers.values().filter_map(|roles| roles.get(name)));
+            let usual = most_common(responses.values().filter_map(|roles| roles.get(name)));
             if usual.is_some_and(|usual| !own.is_subset(usual) && !own.is_superset(usual)) {
                 names.push(name);
             }
@@ -138,14 +138,14 @@ pub(super) struct UnreachedAddresses {
 }
 
 impl UnreachedAddresses {
-    /// Takes the answers of a round. Returns the members that answer, and that another has kept
+    /// Takes the responses of a round. Returns the members that answer, and that another has kept
     /// failing to reach.
-    pub(super) fn confirm(&mut self, answers: &BTreeMap<u64, MemberSettings>) -> Vec<Difference> {
+    pub(super) fn confirm(&mut self, responses: &BTreeMap<u64, MemberSettings>) -> Vec<Difference> {
         let before = std::mem::take(&mut self.since);
         let mut found = Vec::new();
-        for (&from, settings) in answers {
+        for (&from, settings) in responses {
             for (&member, address) in &settings.unreached {
-                if !answers.contains_key(&member) {
+                if !responses.contains_key(&member) {
                     continue;
                 }
                 let since = before.get(&(from, member)).copied();
@@ -174,10 +174,10 @@ mod tests {
         let mut settings = MemberSettings::default();
         settings.api.has_tls = true;
         settings.api.roles = names.map(|it| (it.into(), RoleSummary::default())).into();
-        let mut answers = BTreeMap::from([(1, settings.clone()), (2, settings.clone())]);
+        let mut responses = BTreeMap::from([(1, settings.clone()), (2, settings.clone())]);
         change(&mut settings.api);
-        answers.insert(3, settings);
-        let found = in_protection(&answers).into_iter();
+        responses.insert(3, settings);
+        let found = in_protection(&responses).into_iter();
         found
             .map(|it| format!("{} {}", it.member, it.text))
             .collect()
@@ -264,11 +264,11 @@ mod tests {
                 unreached: BTreeMap::from([(2, "h:1".to_owned())]),
                 ..MemberSettings::default()
             };
-            let mut answers = BTreeMap::from([(1, failing)]);
+            let mut responses = BTreeMap::from([(1, failing)]);
             if is_up {
-                answers.insert(2, MemberSettings::default());
+                responses.insert(2, MemberSettings::default());
             }
-            addresses.confirm(&answers).len()
+            addresses.confirm(&responses).len()
         };
         assert_eq!([1, 2, 3].map(|round| count(round, false)), [0; 3]);
         assert_eq!([4, 4, 5, 6].map(|round| count(round, true)), [0, 0, 0, 1]);

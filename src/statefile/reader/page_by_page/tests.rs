@@ -78,7 +78,7 @@ fn every_stored_file_is_read_or_refused_as_redb_does() {
 }
 
 #[test]
-fn a_flipped_bit_gives_an_error_or_the_right_answer() {
+fn a_flipped_bit_gives_an_error_or_the_right_response() {
     for name in ["ordinary-redb-2.6-clean", "ordinary-redb-4.6-clean"] {
         let dir = fixture::one("golden", name).unpack();
         let path = dir.join("state-machine.redb");

@@ -49,9 +49,9 @@ fn ignore_result() -> Done {
     Box::new(|_| ())
 }
 
-/// Waits for an answer. Where there is none, a test fails rather than hangs.
-fn wait_for_result(answer: &Receiver<io::Result<()>>) -> io::Result<()> {
-    answer.recv_timeout(TIMEOUT).unwrap()
+/// Waits for a response. Where there is none, a test fails rather than hangs.
+fn wait_for_result(response: &Receiver<io::Result<()>>) -> io::Result<()> {
+    response.recv_timeout(TIMEOUT).unwrap()
 }
 
 /// Submits an operation, and waits until it is durable.

@@ -31,7 +31,7 @@ fn log_with_wal(path: &Path) -> (Arc<Faults>, Log) {
 }
 
 /// Appends until an entry waits while the file has no room. Returns the next index, and that entry's
-/// answer. Both segments can be full before the flusher has even tried to write.
+/// response. Both segments can be full before the flusher has even tried to write.
 fn fill_wal(log: &Log) -> (u64, Receiver<io::Result<()>>) {
     for index in log.bounds().last.unwrap().index + 1..MANY {
         let (done, result) = completion();

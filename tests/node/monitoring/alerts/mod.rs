@@ -43,8 +43,8 @@ fn key_requests() -> [Request; 7] {
 
 /// Returns the status.
 fn send(address: SocketAddr, who: &str, (method, target, body): &Request) -> u16 {
-    let answer = Client::new(address).ask_with(method, target, &header(who), body.as_ref());
-    answer.unwrap().status
+    let response = Client::new(address).ask_with(method, target, &header(who), body.as_ref());
+    response.unwrap().status
 }
 
 fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {

@@ -36,10 +36,10 @@ type Samples = BTreeMap<String, f64>;
 
 /// `None` if the node does not answer.
 fn scrape(address: SocketAddr) -> Option<Samples> {
-    let answer = Client::new(address).ask_with("GET", "/metrics", &header("monitor"), None);
-    let answer = answer.ok()?;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    Some(parse(&answer.body))
+    let response = Client::new(address).ask_with("GET", "/metrics", &header("monitor"), None);
+    let response = response.ok()?;
+    assert_eq!(response.status, 200, "{response:?}");
+    Some(parse(&response.body))
 }
 
 fn parse(metrics: &str) -> Samples {

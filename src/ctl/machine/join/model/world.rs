@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::config::cluster_file::{ClusterFile, MemberLine};
 use crate::config::known_members::KnownMembers;
 use crate::config::settings::Secret;
-use crate::ctl::connection::explore::Answers;
+use crate::ctl::connection::explore::Responses;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::credentials::{Credential, CredentialPair};
 use crate::ctl::machine::cluster::history::{self, MemberHistory, Subject, Values};
@@ -23,8 +23,8 @@ use crate::ctl::machine::plan::Plan;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::machine::samples;
 use crate::ctl::machine::steps::{ClusterStep, DataStep, FileStep, Step, UnitStep};
-use crate::format::wire::api::answers::{Member, Status};
 use crate::format::wire::api::requests::Role;
+use crate::format::wire::api::responses::{Member, Status};
 use crate::format::wire::member_settings::{
     ApiProtection, TokenDigest, TokenFingerprints, roles_with_other_tokens,
 };
@@ -75,7 +75,7 @@ struct Asked<'a> {
 }
 
 impl Nodes for Asked<'_> {
-    fn statuses_at(&self, addresses: &[String]) -> Answers {
+    fn statuses_at(&self, addresses: &[String]) -> Responses {
         let world = self.world;
         let accepts = |at: &usize| {
             self.own == Some(*at) || world.accepts(*at, Credential::AdminToken, &self.token)

@@ -1,5 +1,5 @@
-//! Whichever page of SQLite is corrupt, each read and each condition gets the right answer or an error. A
-//! member of a cluster gives the right answer to each read.
+//! Whichever page of SQLite is corrupt, each read and each condition gets the right response or an error. A
+//! member of a cluster gives the right response to each read.
 //!
 //! `ASPEN_TEST_EXHAUSTIVE=1` makes 1,000 trials.
 
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use common::client::{Client, ask, ask_with_retry, put, value};
 use common::cluster::Cluster;
 use common::load::times;
-use common::node::Answer;
+use common::node::Response;
 use common::seed::{choose, rng};
 use nix::sys::signal::Signal;
 use rand::RngExt as _;
@@ -130,13 +130,13 @@ struct Checker {
 
 impl Checker {
     /// `None` for an error. A node whose file has lost its header exits.
-    fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> Option<Answer> {
-        let answer = self.connection.ask(method, target, body).ok()?;
-        if answer.status < 500 {
-            return Some(answer);
+    fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> Option<Response> {
+        let response = self.connection.ask(method, target, body).ok()?;
+        if response.status < 500 {
+            return Some(response);
         }
-        if answer.body.contains("is damaged") {
-            assert!(self.is_alone || method != "GET", "{answer:?}");
+        if response.body.contains("is damaged") {
+            assert!(self.is_alone || method != "GET", "{response:?}");
             self.refusals += 1;
         }
         None
@@ -144,27 +144,27 @@ impl Checker {
 
     fn read_all(&mut self, rows: &Rows) {
         for (key, value) in rows {
-            if let Some(answer) = self.ask("GET", &format!("/api/kv/{key}"), None) {
-                assert_eq!(answer.json()["value"], **value, "{answer:?}");
+            if let Some(response) = self.ask("GET", &format!("/api/kv/{key}"), None) {
+                assert_eq!(response.json()["value"], **value, "{response:?}");
             }
         }
-        if let Some(answer) = self.ask("GET", "/api/kv?prefix=key", None) {
-            assert_eq!(answer.json()["pairs"], pairs(rows));
+        if let Some(response) = self.ask("GET", "/api/kv?prefix=key", None) {
+            assert_eq!(response.json()["pairs"], pairs(rows));
         }
     }
 
     fn try_conditions(&mut self, rows: &Rows) {
         let create = json!({"value": "", "expect": null});
         for (key, value) in rows.iter().skip(7).step_by(15) {
-            if let Some(answer) = self.ask("PUT", &format!("/api/kv/{key}"), Some(&create)) {
-                assert_eq!(answer.json()["current"], **value, "{answer:?}");
+            if let Some(response) = self.ask("PUT", &format!("/api/kv/{key}"), Some(&create)) {
+                assert_eq!(response.json()["current"], **value, "{response:?}");
             }
         }
         // This value takes the free pages.
         let set = json!([{"key": "other", "value": "o".repeat(6 * PAGE)}]);
         let batch = json!({"expect": pairs(rows), "set": set});
-        if let Some(answer) = self.ask("POST", "/api/kv", Some(&batch)) {
-            assert_eq!(answer.status, 200, "{answer:?}");
+        if let Some(response) = self.ask("POST", "/api/kv", Some(&batch)) {
+            assert_eq!(response.status, 200, "{response:?}");
         }
     }
 }
@@ -215,7 +215,7 @@ fn files_of(cluster: &Cluster, members: u64) -> Vec<PathBuf> {
 }
 
 /// Each trial starts from the same files on all members.
-fn no_answer_is_wrong(backends: &[&'static str], trials: &[Trial]) {
+fn no_response_is_wrong(backends: &[&'static str], trials: &[Trial]) {
     let members = backends.len() as u64;
     let mut cluster = Cluster::all(backends);
     let rows = fill(cluster.address(1));
@@ -244,10 +244,10 @@ fn no_answer_is_wrong(backends: &[&'static str], trials: &[Trial]) {
 
 #[test(slow)]
 fn on_a_single_node() {
-    no_answer_is_wrong(&["sqlite"], &choose(12, trials(times(24, 880))));
+    no_response_is_wrong(&["sqlite"], &choose(12, trials(times(24, 880))));
 }
 
 #[test(slow)]
 fn on_a_member_of_three() {
-    no_answer_is_wrong(&["sqlite"; 3], &choose(6, trials(times(24, 120))));
+    no_response_is_wrong(&["sqlite"; 3], &choose(6, trials(times(24, 120))));
 }

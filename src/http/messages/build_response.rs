@@ -1,5 +1,5 @@
-//! Builds answers. JSON is encoded into one buffer. A large answer holds a share of the memory
-//! budget until the answer is sent.
+//! Builds responses. JSON is encoded into one buffer. A large response holds a share of the memory
+//! budget until the response is sent.
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -11,12 +11,12 @@ use tokio::sync::OwnedSemaphorePermit;
 /// given back when dropped.
 pub(crate) type Share = OwnedSemaphorePermit;
 
-/// The content type of most answers.
+/// The content type of most responses.
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// The content type of a raw value.
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Initial buffer size: most answers fit, and need only one allocation.
+/// Initial buffer size: most responses fit, and need only one allocation.
 const INITIAL_CAPACITY: usize = 256;
 
 /// Encodes `value` as JSON. The caller must pass a type whose encoding cannot fail: all keys of its
@@ -29,18 +29,18 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// A JSON answer.
+/// A JSON response.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response {
     encoded(status, encode(value))
 }
 
-/// An answer from bytes that are already JSON.
+/// A response from bytes that are already JSON.
 pub(crate) fn encoded(status: StatusCode, bytes: impl Into<Bytes>) -> Response {
     with_type(status, JSON, Body::from(bytes.into()))
 }
 
 /// Like `encoded`, and holds `share` until all bytes are written to the connection, or the
-/// connection ends. A small answer has no share.
+/// connection ends. A small response has no share.
 pub(crate) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share>) -> Response {
     match share {
         None => encoded(status, bytes),
@@ -63,7 +63,7 @@ pub(crate) fn text(status: StatusCode, text: String, share: Option<Share>) -> Re
     response
 }
 
-/// An answer with any content type.
+/// A response with any content type.
 pub(crate) fn with_type(status: StatusCode, content_type: HeaderValue, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -72,7 +72,7 @@ pub(crate) fn with_type(status: StatusCode, content_type: HeaderValue, body: Bod
     response
 }
 
-/// The answer to HEAD where the body is too costly to make. It declares no length.
+/// The response to HEAD where the body is too costly to make. It declares no length.
 pub(crate) fn without_body(content_type: HeaderValue) -> Response {
     let unknown_length = futures_util::stream::empty::<std::io::Result<Bytes>>();
     with_type(
@@ -82,11 +82,11 @@ pub(crate) fn without_body(content_type: HeaderValue) -> Response {
     )
 }
 
-/// Marks an answer that holds a share. The connection then limits the time to send the answer.
+/// Marks a response that holds a share. The connection then limits the time to send the response.
 #[derive(Clone, Copy)]
 pub(crate) struct HoldsMemory;
 
-/// The bytes of an answer, with their share of the memory budget. The share cannot be stored in the
+/// The bytes of a response, with their share of the memory budget. The share cannot be stored in the
 /// body: hyper drops the body while most bytes still wait in the connection's write queue.
 struct BudgetedBytes {
     bytes: Vec<u8>,

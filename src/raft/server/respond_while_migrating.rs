@@ -2,7 +2,7 @@
 //! closed port. They show the progress on their status pages and in their text logs.
 //!
 //! The data is not open yet, so the node cannot check a peer against it. It answers each [`Hello`]
-//! and closes the connection. With TLS, only peers with a trusted certificate get an answer.
+//! and closes the connection. With TLS, only peers with a trusted certificate get a response.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -32,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Reports this node's migration progress to other nodes, once `progress` returns a value. Listens
 /// at the node's peer address until the future is dropped.
-pub(crate) async fn answer_while_migrating(
+pub(crate) async fn respond_while_migrating(
     options: Options,
     progress: impl Fn() -> Option<MigrationProgress>,
 ) -> Infallible {
@@ -65,8 +65,8 @@ pub(crate) async fn answer_while_migrating(
             Ok((stream, _)) if handshakes.len() < MAX_HANDSHAKES => {
                 let (local, current) = (Arc::clone(&local), progress().unwrap_or_default());
                 handshakes.spawn(async move {
-                    // A client that does not speak the peer protocol gets no answer.
-                    let _ = timeout(CONNECT_TIME, answer(stream, &local, current)).await;
+                    // A client that does not speak the peer protocol gets no response.
+                    let _ = timeout(CONNECT_TIME, respond(stream, &local, current)).await;
                 });
             }
             Ok(_) => {}
@@ -94,7 +94,7 @@ async fn listen(options: &Options) -> Result<(Arc<LocalNode>, Box<dyn Listener>)
     Ok((Arc::new(local), listener))
 }
 
-async fn answer(
+async fn respond(
     stream: Box<dyn Connection>,
     local: &LocalNode,
     progress: MigrationProgress,
@@ -123,11 +123,11 @@ mod tests {
             seconds_left: Some(240),
         };
         let (mut here, there) = tokio::io::duplex(4096);
-        let (asks, answers) = (LocalNode::new(1), LocalNode::new(2));
+        let (asks, responses) = (LocalNode::new(1), LocalNode::new(2));
         asks.cluster.set_id("c", false);
         let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
-        let answering = answer(Box::new(there), &answers, progress);
-        let (asked, answered) = tokio::join!(asking, answering);
+        let responding = respond(Box::new(there), &responses, progress);
+        let (asked, answered) = tokio::join!(asking, responding);
         answered.unwrap();
         let refused = asked.unwrap_err();
         assert!(
