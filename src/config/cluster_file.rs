@@ -367,7 +367,7 @@ fn read_members(item: Option<&Item>) -> Result<BTreeMap<u64, MemberLine>, String
                 .map(|item| item.as_str().unwrap_or_default());
             text.map(address::of_peer)
                 .transpose()
-                .map_err(|why| format!("{name} of member {id}: {why}"))
+                .map_err(|reason| format!("{name} of member {id}: {reason}"))
         };
         let line = MemberLine {
             peer: address("peer")?.ok_or_else(expected)?,

@@ -37,12 +37,12 @@ pub(super) enum CtlError {
     )]
     Clusters(String),
     /// The endpoint answers, but the protocol or TLS fails.
-    #[error("{endpoint} {why}")]
+    #[error("{endpoint} {reason}")]
     Protocol {
         /// The node.
         endpoint: String,
         /// What is wrong with it, and what to do.
-        why: String,
+        reason: String,
         /// Whether its certificate has expired or is not valid yet.
         is_validity_problem: bool,
     },
@@ -235,7 +235,7 @@ impl CtlError {
         let mut silent = Vec::new();
         for failure in failures {
             match failure {
-                Self::NoResponse(why) => silent.extend(why),
+                Self::NoResponse(reason) => silent.extend(reason),
                 error => return error,
             }
         }

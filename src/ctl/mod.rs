@@ -375,12 +375,12 @@ fn require_one_reader_of_input(arguments: &CtlArguments) -> Result<(), CtlError>
             .is_some_and(standard_stream::is_input)
         && (by_command || by_options > 0)
     {
-        let why = "standard input is named twice; give --expect-file a file";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "standard input is named twice; give --expect-file a file";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     if by_options + usize::from(by_command) > 1 {
-        let why = "standard input is named twice; give --token-file and --cacert a file";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "standard input is named twice; give --token-file and --cacert a file";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     Ok(())
 }
@@ -402,8 +402,9 @@ fn require_no_connection_for_local_work(arguments: &CtlArguments) -> Result<(), 
         _ => return Ok(()),
     };
     if arguments.connection.is_given() {
-        let why = format!("this command {what}: leave out --endpoint, --token-file and --cacert");
-        return Err(CtlError::Usage(why));
+        let reason =
+            format!("this command {what}: leave out --endpoint, --token-file and --cacert");
+        return Err(CtlError::Usage(reason));
     }
     Ok(())
 }

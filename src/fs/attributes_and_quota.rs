@@ -52,7 +52,8 @@ pub fn of_file(path: &Path) -> Option<Obstacle> {
         (StatxAttributes::APPEND, Obstacle::AppendOnly),
     ];
     let flag = flags.into_iter().find(|(flag, _)| found.contains(*flag));
-    flag.map(|(_, why)| why).or_else(|| removal_obstacle(path))
+    flag.map(|(_, reason)| reason)
+        .or_else(|| removal_obstacle(path))
 }
 
 /// Whether something is mounted on `path`.
@@ -105,8 +106,8 @@ pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
     });
     // If `spare` exists, a running node may be creating it, so it is left alone. The test then has
     // no result, and no error is reported.
-    let why = tried.err();
-    why.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
+    let reason = tried.err();
+    reason.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
 }
 
 /// Bytes that this user and its group may still write in `dir` before a quota's hard limit. `None`
@@ -198,8 +199,8 @@ fn refuses_to_share(file: &File) -> bool {
             0,
         );
         if at == libc::MAP_FAILED {
-            let why = io::Error::last_os_error().raw_os_error();
-            return matches!(why, Some(libc::ENODEV | libc::EINVAL | libc::EOPNOTSUPP));
+            let reason = io::Error::last_os_error().raw_os_error();
+            return matches!(reason, Some(libc::ENODEV | libc::EINVAL | libc::EOPNOTSUPP));
         }
         libc::munmap(at, BYTES);
     }
@@ -235,8 +236,8 @@ mod tests {
         let unnamed = durable::create_unnamed(dir.path()).unwrap();
         let elsewhere = File::open("/proc/self/comm").unwrap();
         for file in [unnamed, elsewhere] {
-            let why = link_error(&file, &dir.path().join("spare")).unwrap();
-            assert!(why.raw_os_error().is_some(), "{why}");
+            let reason = link_error(&file, &dir.path().join("spare")).unwrap();
+            assert!(reason.raw_os_error().is_some(), "{reason}");
         }
         assert!(durable::list(dir.path()).unwrap().is_empty());
     }

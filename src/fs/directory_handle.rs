@@ -495,6 +495,6 @@ fn not_regular() -> io::Error {
     refused("it is not a regular file; remove it".into())
 }
 
-fn refused(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, why)
+fn refused(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }

@@ -227,8 +227,8 @@ pub enum MigrationEvent<'a> {
 /// memory. The source has passed its integrity check before that event. So if the sorted rows are
 /// wrong, they were corrupt during the sorting.
 #[must_use]
-pub fn suggests_a_fault(why: &Unsortable) -> bool {
-    match why {
+pub fn suggests_a_fault(reason: &Unsortable) -> bool {
+    match reason {
         Unsortable::Different | Unsortable::OutOfOrder => true,
         Unsortable::Io(error) => {
             Exhausted::of(error).is_none() && error.kind() != ErrorKind::Interrupted

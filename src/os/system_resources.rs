@@ -45,7 +45,10 @@ impl Exhausted {
     /// The resource whose exhaustion caused `error`, if any.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
-        if let Some(exhausted) = error.get_ref().and_then(|why| why.downcast_ref::<Self>()) {
+        if let Some(exhausted) = error
+            .get_ref()
+            .and_then(|reason| reason.downcast_ref::<Self>())
+        {
             return Some(*exhausted);
         }
         match error.kind() {
@@ -202,27 +205,33 @@ mod tests {
 
     #[test]
     fn every_lack_of_space_is_recognised_and_has_advice() {
-        for (number, why, word) in [
+        for (number, reason, word) in [
             (libc::ENOSPC, Exhausted::Disk, "df -h"),
             (libc::EDQUOT, Exhausted::Quota, "quota"),
             (libc::EFBIG, Exhausted::FileSize, "LimitFSIZE="),
         ] {
             let error = io::Error::from_raw_os_error(number);
-            assert_eq!(Exhausted::of(&error), Some(why));
-            assert!(why.is_space() && why.cure().contains(word), "{why:?}");
+            assert_eq!(Exhausted::of(&error), Some(reason));
+            assert!(
+                reason.is_space() && reason.cure().contains(word),
+                "{reason:?}"
+            );
         }
     }
 
     #[test]
     fn other_exhausted_resources_are_recognised_and_are_not_space() {
-        for (number, why, word) in [
+        for (number, reason, word) in [
             (libc::EMFILE, Exhausted::Files, "LimitNOFILE="),
             (libc::ENFILE, Exhausted::SystemFiles, "fs.file-max"),
             (libc::ENOMEM, Exhausted::Memory, "MemoryMax="),
         ] {
             let error = io::Error::from_raw_os_error(number);
-            assert_eq!(Exhausted::of(&error), Some(why));
-            assert!(!why.is_space() && why.cure().contains(word), "{why:?}");
+            assert_eq!(Exhausted::of(&error), Some(reason));
+            assert!(
+                !reason.is_space() && reason.cure().contains(word),
+                "{reason:?}"
+            );
         }
         for number in [libc::EACCES, libc::EIO, libc::ENOENT] {
             assert_eq!(Exhausted::of(&io::Error::from_raw_os_error(number)), None);

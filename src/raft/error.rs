@@ -52,7 +52,7 @@ pub enum RequestError {
 impl RequestError {
     /// Whether nothing has failed, and the request must only wait for a live migration.
     pub(crate) fn waits_for_switch(&self) -> bool {
-        matches!(self, Self::Storage(why) if matches!(**why, StorageError::Migrating))
+        matches!(self, Self::Storage(reason) if matches!(**reason, StorageError::Migrating))
     }
 }
 

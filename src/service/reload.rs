@@ -62,25 +62,25 @@ impl Configuration {
         let file = file.map(|file| file.display().to_string());
         let loaded = match self.load_current(&mut file_had_values) {
             Ok(loaded) => loaded,
-            Err(why) => {
+            Err(reason) => {
                 tracing::error!(
                     target: "aspen::service::reload",
                     MESSAGE_ID = events::NOT_RELOADED,
                     ASPEN_CONFIG = file,
-                    "Not reloaded, the running configuration stays: {why}"
+                    "Not reloaded, the running configuration stays: {reason}"
                 );
-                return vec![why];
+                return vec![reason];
             }
         };
         if let Err(error) = self.log.set_filter(&loaded.settings.log.filter) {
-            let why = format!("The log filter was not reloaded: {}", Chain(&error));
+            let reason = format!("The log filter was not reloaded: {}", Chain(&error));
             tracing::error!(
                 target: "aspen::service::reload",
                 MESSAGE_ID = events::NOT_RELOADED,
                 ASPEN_CONFIG = file,
-                "{why}"
+                "{reason}"
             );
-            return vec![why];
+            return vec![reason];
         }
         self.throttle.set(loaded.settings.migration.share_percent);
         let http = self.reload_tls_and_auth(&loaded);
@@ -199,14 +199,14 @@ impl Configuration {
                 Ok(true)
             }
             Err(error) => {
-                let why = format!("The certificate in use stays: {}", Chain(&error));
+                let reason = format!("The certificate in use stays: {}", Chain(&error));
                 tracing::error!(
                     target: "aspen::service::reload",
                     MESSAGE_ID = events::CERTIFICATE_KEPT,
                     ASPEN_CERTIFICATE = newer.tls().map(|(path, _)| path.display().to_string()),
-                    "{why}"
+                    "{reason}"
                 );
-                Err(why)
+                Err(reason)
             }
         }
     }
@@ -233,7 +233,7 @@ impl Configuration {
             Protection::Certificates(files) => Some(files.certificate.display().to_string()),
             Protection::Secret { .. } => None,
         };
-        let why = format!(
+        let reason = format!(
             "The peer certificate or secret in use stays: {}",
             Chain(&error)
         );
@@ -241,9 +241,9 @@ impl Configuration {
             target: "aspen::service::reload",
             MESSAGE_ID = events::CERTIFICATE_KEPT,
             ASPEN_CERTIFICATE = certificate,
-            "{why}"
+            "{reason}"
         );
-        Err(why)
+        Err(reason)
     }
 }
 

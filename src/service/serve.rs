@@ -156,8 +156,8 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     if let Some(corruption) = &status.integrity.damage {
         return format!("Degraded: {corruption}");
     }
-    if let Some(why) = &status.barred {
-        return format!("Barred from its cluster: {why}");
+    if let Some(reason) = &status.barred {
+        return format!("Barred from its cluster: {reason}");
     }
     if status.membership == "removed" {
         return "Not a member of its cluster".to_owned();

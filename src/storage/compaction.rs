@@ -72,8 +72,8 @@ impl Follower<'_> {
                 .first()
                 .is_some_and(|first| first.log_id.index == next);
             let Some(change) = change.filter(|_| follows) else {
-                let why = "the node has received a snapshot meanwhile";
-                return Err(StorageError::Behind(why.to_owned()));
+                let reason = "the node has received a snapshot meanwhile";
+                return Err(StorageError::Behind(reason.to_owned()));
             };
             apply(&entries, &change.records()?)?;
             change.update(&mut self.applied);

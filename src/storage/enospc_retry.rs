@@ -80,7 +80,7 @@ impl EnospcRetry {
         let result = loop {
             match work() {
                 Err(error) => match exhausted(&error) {
-                    Some(why) if self.pause(why, &error, waited) => waited = true,
+                    Some(reason) if self.pause(reason, &error, waited) => waited = true,
                     _ => break Err(error),
                 },
                 done => break done,
@@ -99,13 +99,13 @@ impl EnospcRetry {
 
     /// Records the reason, and waits for up to `PAUSE`. Returns false at
     /// once if this thread must not wait for space.
-    fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
+    fn pause(&self, cause: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
         let mut state = self.state.lock();
         let waits = |threads: &Vec<ThreadId>| threads.contains(&std::thread::current().id());
         if state.ended || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
-        let reason = format!("{why}: {error}; {}", why.cure());
+        let reason = format!("{cause}: {error}; {}", cause.cure());
         state.waiting_calls += usize::from(!has_waited);
         state.reason = Some(reason);
         self.changed.wait_for(&mut state, PAUSE);

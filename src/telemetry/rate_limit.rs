@@ -80,7 +80,7 @@ impl ReasonLimit {
     }
 
     /// Decides whether to log a line with this reason. [`LogDecision::New`] counts as logged.
-    pub(crate) fn check(&mut self, subject: &str, why: &str) -> LogDecision {
+    pub(crate) fn check(&mut self, subject: &str, cause: &str) -> LogDecision {
         let interval = self.interval;
         self.subjects
             .retain(|_, logged| logged.began.elapsed() < interval);
@@ -93,7 +93,7 @@ impl ReasonLimit {
             lines: 0,
             reasons: BTreeSet::new(),
         });
-        let reason = without_digits(why);
+        let reason = without_digits(cause);
         if logged.reasons.contains(&reason) {
             return LogDecision::Known;
         }

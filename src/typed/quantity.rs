@@ -165,6 +165,6 @@ mod tests {
             assert!(milliseconds(text).is_err(), "{text}");
         }
         assert_eq!(seconds("24h"), Ok(86400));
-        assert!(seconds("1500ms").is_err_and(|why| why.contains("not a multiple of 1s")));
+        assert!(seconds("1500ms").is_err_and(|reason| reason.contains("not a multiple of 1s")));
     }
 }

@@ -404,8 +404,8 @@ fn nothing_is_restarted_while_a_node_is_missing() {
     let response = until(
         || ask(address, "GET", "/readyz?restart&verbose", None),
         |response| {
-            let why = response.json()["checks"]["restart"]["message"].clone();
-            why.as_str().unwrap_or_default().contains(&named)
+            let reason = response.json()["checks"]["restart"]["message"].clone();
+            reason.as_str().unwrap_or_default().contains(&named)
         },
     );
     assert_eq!(response.status, 503, "{response:?}");

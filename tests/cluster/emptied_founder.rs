@@ -45,8 +45,11 @@ fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
 fn assert_barred(address: SocketAddr) {
     let status = get(address, "/status").json();
     assert_eq!(status["membership"], "barred", "{status}");
-    let why = status["barred"].as_str().unwrap();
-    assert!(why.contains(common::manual::replacing_a_member()), "{why}");
+    let reason = status["barred"].as_str().unwrap();
+    assert!(
+        reason.contains(common::manual::replacing_a_member()),
+        "{reason}"
+    );
     let write = ask(
         address,
         "PUT",

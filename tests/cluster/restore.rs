@@ -188,8 +188,8 @@ fn nothing_is_restored_over_the_files_of_a_stopped_or_running_node() {
         std::fs::write(new.join(&name), "of another database").unwrap();
         let (code, message) = code_and_text(&restore(&backup, &new).output().unwrap());
         assert_eq!(code, Some(65), "{name}: {message}");
-        let why = "belongs to a database that is not there";
-        assert!(message.contains(why), "{message}");
+        let reason = "belongs to a database that is not there";
+        assert!(message.contains(reason), "{message}");
         assert_eq!(listing(&new), ["aspen.lock", &name]);
     }
     let mut node = node_on(&old).start();

@@ -282,8 +282,8 @@ fn stale_reads_recorded_as_linearizable_are_detected() {
     clients.history.is_linearizable().unwrap();
     liar.go_to(testbed.http(cut_off));
     liar.repeat_until_answered(0, get);
-    let why = clients.history.is_linearizable().unwrap_err();
-    assert!(why.contains("no order of its "), "{why}");
+    let reason = clients.history.is_linearizable().unwrap_err();
+    assert!(reason.contains("no order of its "), "{reason}");
 }
 
 /// The same for bounded reads: the checker must detect a read that misses a write older than its

@@ -108,8 +108,8 @@ fn final_checks(testbed: &Testbed, clients: &Clients) -> BTreeMap<String, String
     for (key, id) in clients.history.keys().into_iter().zip(ids.iter().cycle()) {
         reader.read_until_answered(testbed.http(*id), key);
     }
-    if let Err(why) = clients.history.is_linearizable() {
-        panic!("{why}");
+    if let Err(reason) = clients.history.is_linearizable() {
+        panic!("{reason}");
     }
     clients.history.check_log_order();
     let (mut batches, mut others) = (BTreeMap::<u32, usize>::new(), testbed.same_data());

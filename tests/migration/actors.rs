@@ -277,10 +277,10 @@ impl Actor {
 
     /// Whether the exit code fits the interference, and the log names the cause and the file.
     fn is_explained(self, testbed: &Testbed<'_>, code: Option<i32>, log: &str) -> bool {
-        let mentions = |path: &Path, why: &str| {
+        let mentions = |path: &Path, reason: &str| {
             let path = path.to_str().unwrap();
             log.lines()
-                .any(|line| line.contains(path) && line.contains(why))
+                .any(|line| line.contains(path) && line.contains(reason))
         };
         let (source, database) = (testbed.file(SOURCE), testbed.file(COPY));
         match (self, code) {

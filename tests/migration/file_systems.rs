@@ -41,9 +41,9 @@ fn a_file_system_without_shared_mappings_is_refused_before_anything_is_written()
     let copy = scenario.copy_to(disk.path());
     let found = copy.file_hashes();
     let assert_explained = |text: &str| {
-        let why = "cannot map files into the memory of several processes";
+        let reason = "cannot map files into the memory of several processes";
         let dir = copy.data().display().to_string();
-        assert!(text.contains(why) && text.contains(&dir), "{text}");
+        assert!(text.contains(reason) && text.contains(&dir), "{text}");
     };
     let mut node = copy.launch().start();
     assert!(!node.wait_for_notification("READY=1"));

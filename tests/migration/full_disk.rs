@@ -265,11 +265,11 @@ fn a_lack_of_inodes_is_detected_early_and_not_reported_as_a_full_disk() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy_to(disk.path());
     let found = copy.file_hashes();
-    let refuses = |why: &str| {
+    let refuses = |reason: &str| {
         let mut node = copy.launch().start();
         assert!(!node.wait_for_notification("READY=1"));
         let log = node.end().with(74).log;
-        assert!(log.contains(why) && log.contains("(df -i)"), "{log}");
+        assert!(log.contains(reason) && log.contains("(df -i)"), "{log}");
         assert!(!log.contains("df -h"), "{log}");
     };
     // The lock cannot be made.

@@ -275,8 +275,8 @@ fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
     std::fs::write(&file, "root:secret").unwrap();
     std::fs::hard_link(&file, &link).unwrap();
     let refused = durable::open_to_write(&link).unwrap_err().to_string();
-    let why = "a hard link to a file of another user (uid 0)";
-    assert!(refused.contains(why), "{refused}");
+    let reason = "a hard link to a file of another user (uid 0)";
+    assert!(refused.contains(reason), "{refused}");
     // Reading is allowed. So is writing, once the file has no other name.
     durable::open(&link).unwrap();
     std::fs::remove_file(&file).unwrap();

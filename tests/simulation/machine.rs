@@ -91,7 +91,7 @@ struct State {
     contents: Option<StateDigests>,
     times: Vec<Duration>,
     acknowledged: u64,
-    why_not_ready: Option<String>,
+    not_ready_reason: Option<String>,
 }
 
 pub(crate) fn address(id: u64) -> Ipv4Addr {
@@ -170,8 +170,8 @@ impl Machine {
     }
 
     /// The result of the last [`Command::CheckReadiness`].
-    pub(crate) fn why_not_ready(&self) -> Option<String> {
-        self.state().why_not_ready.clone()
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        self.state().not_ready_reason.clone()
     }
 
     /// Marks the machine as off: it serves no clients, and its queued commands are dropped.
@@ -301,7 +301,7 @@ impl Machine {
             }
             Command::CheckReadiness => {
                 let error = node.ready().await.err();
-                self.state().why_not_ready = error.map(|error| error.to_string());
+                self.state().not_ready_reason = error.map(|error| error.to_string());
             }
             Command::Stop | Command::Copy | Command::Switch => {}
         }

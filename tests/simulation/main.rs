@@ -264,14 +264,14 @@ fn stale_reads_recorded_as_linearizable_are_detected() {
     assert_detected(name, lying, "no order of its");
 }
 
-/// Fails unless one of eight seeds fails with `why` in its output.
-fn assert_detected(test: &str, lying: Run, why: &str) {
+/// Fails unless one of eight seeds fails with `reason` in its output.
+fn assert_detected(test: &str, lying: Run, reason: &str) {
     if let Some(seed) = number(CHILD) {
         return run(seed, lying);
     }
     let detected_by = (1..=8).find(|seed| {
         let output = child(test, *seed);
-        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(why)
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(reason)
     });
     println!("found out by seed {}", detected_by.expect("nobody noticed"));
 }

@@ -348,8 +348,8 @@ impl World {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let batches = runtime.unwrap().block_on(Clients::batches(&node));
         clients.history.check_batches(&batches);
-        if let Err(why) = clients.history.is_linearizable() {
-            panic!("{why}");
+        if let Err(reason) = clients.history.is_linearizable() {
+            panic!("{reason}");
         }
         clients.history.check_log_order();
     }

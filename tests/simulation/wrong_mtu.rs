@@ -48,8 +48,8 @@ fn successor_of(world: &mut World, leader: u64) -> u64 {
 
 fn reports_stall(world: &mut World, id: u64) -> bool {
     world.execute(id, Command::CheckReadiness, "a probe hangs");
-    let why = world.machines[&id].why_not_ready();
-    why.is_some_and(|why| why.contains("cannot replicate"))
+    let reason = world.machines[&id].not_ready_reason();
+    reason.is_some_and(|reason| reason.contains("cannot replicate"))
 }
 
 fn heal(world: &mut World, id: u64) {

@@ -73,9 +73,9 @@ impl Batch {
         }
         let bytes = body.to_string().len();
         if bytes > MAX_BODY_BYTES {
-            let why =
+            let reason =
                 format!("the write has {bytes} bytes as JSON, and the limit is {MAX_BODY_BYTES}");
-            return Err(Error::local(ErrorKind::InvalidInput, why));
+            return Err(Error::local(ErrorKind::InvalidInput, reason));
         }
         Ok(body)
     }

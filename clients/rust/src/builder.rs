@@ -151,8 +151,8 @@ impl ClientBuilder {
         let mut urls = Vec::new();
         for endpoint in named.filter(|endpoint| !endpoint.is_empty()) {
             let example = "http://10.0.0.1:8080";
-            let why = format!("{endpoint:?} is not the URL of a node, such as {example}");
-            urls.push(self.url_of(endpoint).ok_or_else(|| invalid(why))?);
+            let reason = format!("{endpoint:?} is not the URL of a node, such as {example}");
+            urls.push(self.url_of(endpoint).ok_or_else(|| invalid(reason))?);
         }
         if urls.is_empty() {
             return Err(invalid("the list of endpoints is empty"));
@@ -202,8 +202,8 @@ pub fn is_url(text: &str) -> bool {
     matches!(url.scheme_str(), Some("http" | "https")) && (!has_port || url.port_u16().is_some())
 }
 
-fn invalid(why: impl Into<String>) -> Error {
-    Error::local(ErrorKind::Configuration, why)
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::local(ErrorKind::Configuration, reason)
 }
 
 fn read_text(what: &str, path: &Path) -> Result<String, Error> {

@@ -99,8 +99,8 @@ impl Error {
         Self { kind, cause, doubt }
     }
 
-    pub(crate) fn local(kind: ErrorKind, why: impl Into<String>) -> Self {
-        Self::new(Cause::Local(why.into())).with_kind(kind)
+    pub(crate) fn local(kind: ErrorKind, reason: impl Into<String>) -> Self {
+        Self::new(Cause::Local(reason.into())).with_kind(kind)
     }
 
     pub(crate) fn invalid_response(endpoint: &str, source: serde_json::Error) -> Self {
@@ -112,11 +112,11 @@ impl Error {
     }
 
     pub(crate) fn no_thread(name: &str) -> Self {
-        let why = format!(
+        let reason = format!(
             "cannot start a thread ({name}): this user, service or machine has reached its thread \
              limit; raise `ulimit -u`, or TasksMax= of the service, or end other processes of this user"
         );
-        Self::local(ErrorKind::Other, why)
+        Self::local(ErrorKind::Other, reason)
     }
 
     pub(crate) fn with_kind(self, kind: ErrorKind) -> Self {

@@ -88,8 +88,8 @@ impl Mirror {
         loop {
             let page = client.page(prefix, after.as_deref())?;
             let index = page.index.ok_or_else(|| {
-                let why = "a listing has no Aspen-Index header; does a proxy remove it?";
-                Error::local(ErrorKind::Configuration, why)
+                let reason = "a listing has no Aspen-Index header; does a proxy remove it?";
+                Error::local(ErrorKind::Configuration, reason)
             })?;
             (oldest, newest) = (oldest.min(index), newest.max(index));
             values.extend(
@@ -125,8 +125,8 @@ impl Mirror {
             // After a failover, the node may be behind the one that served the last page.
             if self.current.index <= before {
                 if sender.is_past_deadline() {
-                    let why = format!("the node has not reached index {index} in time");
-                    return Err(Error::local(ErrorKind::Unavailable, why));
+                    let reason = format!("the node has not reached index {index} in time");
+                    return Err(Error::local(ErrorKind::Unavailable, reason));
                 }
                 sleep(PAUSE);
             }

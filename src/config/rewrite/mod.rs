@@ -262,7 +262,7 @@ fn rewrite(
 
 /// Says why a new file cannot be like the old one, and why the old one is not rewritten instead.
 fn explain_refusal(error: &io::Error, is_linked: bool) -> io::Error {
-    let why = match error.raw_os_error() {
+    let reason = match error.raw_os_error() {
         Some(nix::libc::EINVAL) => "the file's owner, group or access list names an id that the \
                                     sandbox of this process does not map (PrivateUsers=yes)"
             .to_owned(),
@@ -272,7 +272,7 @@ fn explain_refusal(error: &io::Error, is_linked: bool) -> io::Error {
         true => "; the file is not rewritten in place, because it has another hard link",
         false => "",
     };
-    io::Error::new(error.kind(), why + links)
+    io::Error::new(error.kind(), reason + links)
 }
 
 fn beside(path: &Path, suffix: &str) -> PathBuf {

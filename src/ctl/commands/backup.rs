@@ -190,13 +190,13 @@ fn make(
 /// Makes a backup, and writes it to standard output once it is verified.
 fn stream(client: &Client, options: &BackupOptions) -> Result<MadeBackup, CtlError> {
     if options.keep.is_some() || options.hook.is_some() {
-        let why = "--keep and --hook work on files; leave them out, or name a directory";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "--keep and --hook work on files; leave them out, or name a directory";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     if io::stdout().is_terminal() {
-        let why =
+        let reason =
             "a backup is binary, and standard output is a terminal; redirect it, or name a file";
-        return Err(CtlError::Usage(why.to_owned()));
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     let mut spool = spool::create(&spool::temporary_place())?;
     let made = make(client, options, &mut spool.file, &spool.path)?;
@@ -211,7 +211,7 @@ fn all_warnings(
     stale_warning: Option<String>,
 ) -> Vec<String> {
     let data_warning = match members_differ {
-        Ok(why) => why.map(|why| format!("its data may be wrong: {why}")),
+        Ok(reason) => reason.map(|reason| format!("its data may be wrong: {reason}")),
         Err(error) => Some(format!(
             "it is not known whether the members hold the same data, since {}",
             error.node_message()
@@ -228,8 +228,8 @@ fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, TemporaryFile),
         return create_in(path);
     }
     if options.keep.is_some() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        let why = format!("{} is not a directory; make it first", path.display());
-        return Err(CtlError::Usage(why));
+        let reason = format!("{} is not a directory; make it first", path.display());
+        return Err(CtlError::Usage(reason));
     }
     // If `path` exists, the companions belong to it, and `require_no_companions` would wrongly
     // advise removing them. `create` refuses that case.
@@ -307,8 +307,8 @@ fn download(
     let mut nodes: Vec<_> = endpoints.iter().zip(reads).collect();
     nodes.sort_by_key(|(_, read)| read.is_err());
     for (endpoint, read) in nodes {
-        if let Err(CtlError::NoResponse(why)) = read {
-            failures.push(CtlError::NoResponse(why));
+        if let Err(CtlError::NoResponse(reason)) = read {
+            failures.push(CtlError::NoResponse(reason));
             continue;
         }
         // A single backup to another disk stays possible however full the node is: it may be the rescue.
@@ -337,14 +337,14 @@ fn download(
         bar.finish_and_clear();
         let received = received.map_err(CtlError::file("write a backup to", path))?;
         if let Err(error) = received {
-            let why =
+            let reason =
                 format!("the download from {endpoint} failed in the middle of a backup: {error}");
-            failures.push(CtlError::NoResponse(vec![why.into()]));
+            failures.push(CtlError::NoResponse(vec![reason.into()]));
             continue;
         }
         let warning = read.err().map(|error| {
-            let why = error.node_message();
-            format!("it may lack the cluster's latest writes, since {why}")
+            let reason = error.node_message();
+            format!("it may lack the cluster's latest writes, since {reason}")
         });
         return Ok((endpoint.clone(), warning, pages));
     }

@@ -24,7 +24,7 @@ pub(super) fn not_ready(client: &Client, endpoint: &str) -> String {
         .and_then(|response| response.into_body().read_to_vec().ok());
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
     match body["checks"]["raft"]["message"].as_str() {
-        Some(why) => format!("is not ready: {why}"),
+        Some(reason) => format!("is not ready: {reason}"),
         None => "is not ready; see /readyz?verbose".to_owned(),
     }
 }

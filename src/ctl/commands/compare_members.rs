@@ -59,9 +59,9 @@ pub(crate) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
         // reading the data, and does not count towards the timeout.
         deadline += asked_at.elapsed().saturating_sub(APPLY_WAIT);
         if Instant::now() > deadline {
-            let why = "the nodes could not be compared at one entry of the Raft log: one is far behind, or \
+            let reason = "the nodes could not be compared at one entry of the Raft log: one is far behind, or \
                        the rate of writes changes all the time; `aspenctl status` shows their lag";
-            return Err(CtlError::Transient(why.to_owned()));
+            return Err(CtlError::Transient(reason.to_owned()));
         }
         sleep(PAUSE);
     }

@@ -134,8 +134,8 @@ pub(super) fn key_path(key: &str) -> String {
 
 pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<bool, CtlError> {
     if options.raw && json {
-        let why = "--raw prints the value alone; leave out --raw or --json";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "--raw prints the value alone; leave out --raw or --json";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     let key = &options.key;
     let mut target = key_path(key);
@@ -339,9 +339,9 @@ fn delete_prefix(client: &Client, prefix: &str, yes: bool, json: bool) -> Result
         let count = listing.count()?;
         let question = format!("{count} keys begin with {prefix:?}, and are going to be deleted.");
         if count > 0 && !output::ask_yes_or_no(&question)? {
-            let why =
+            let reason =
                 "nothing was deleted: the question was not answered with yes (--yes answers it)";
-            return Err(CtlError::Transient(why.to_owned()));
+            return Err(CtlError::Transient(reason.to_owned()));
         }
     }
     let (mut deleted, bar) = (0, progress::keys());

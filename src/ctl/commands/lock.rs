@@ -138,7 +138,7 @@ fn supervise(
     options: &LockOptions,
     processes: &mut ProcessTree,
 ) -> Result<u8, CtlError> {
-    let why = loop {
+    let reason = loop {
         // In this order: if this process was suspended, the command may have run without the lock.
         let code = processes.poll();
         match (lock.loss(), code) {
@@ -159,7 +159,7 @@ fn supervise(
         sleep(POLL_INTERVAL);
     }
     Err(CtlError::Transient(format!(
-        "the lock {:?} is lost, so the command was ended: {why}",
+        "the lock {:?} is lost, so the command was ended: {reason}",
         options.name
     )))
 }

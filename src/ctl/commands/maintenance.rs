@@ -95,9 +95,9 @@ pub(crate) struct ScrubOptions {
 pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Result<bool, CtlError> {
     let accept = options.accept;
     if accept && client.endpoints().len() > 1 {
-        let why =
+        let reason =
             "--accept is for one node, whose rows the others then take; name it with --endpoint";
-        return Err(CtlError::Usage(why.to_owned()));
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     let endpoints = if options.all {
         (Survey::of(client)?.all_members(client)?, Vec::new())
@@ -151,13 +151,13 @@ pub(crate) fn scrub(client: &Client, options: &ScrubOptions, json: bool) -> Resu
     if corrupt.is_empty() {
         return Ok(true);
     }
-    let why = if accept {
+    let reason = if accept {
         "only rows can be accepted, not corrupt pages. `aspenctl status` says what to do"
     } else {
         "check its disk. `aspenctl status` says what to do, unless it has repaired itself"
     };
     Err(CtlError::Data(format!(
-        "corruption was found on {}; {why}",
+        "corruption was found on {}; {reason}",
         output::nodes(&corrupt)
     )))
 }
@@ -211,10 +211,10 @@ pub(super) fn on_every_endpoint<T: Serialize>(
         return Err(CtlError::most_informative(failures));
     };
     if !failures.is_empty() {
-        let why: Vec<_> = failures.iter().map(CtlError::node_message).collect();
-        let (done, all, why) = (nodes.len(), nodes.len() + why.len(), why.join("; "));
+        let reason: Vec<_> = failures.iter().map(CtlError::node_message).collect();
+        let (done, all, reason) = (nodes.len(), nodes.len() + reason.len(), reason.join("; "));
         return Err(CtlError::Partial {
-            message: format!("done on {done} of {all} nodes only: {why}"),
+            message: format!("done on {done} of {all} nodes only: {reason}"),
             exit: CtlError::most_informative(failures).exit(),
         });
     }

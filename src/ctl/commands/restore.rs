@@ -421,8 +421,9 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
          The other nodes of the old cluster must never be started on their data again."
     );
     if !options.yes && !output::ask_yes_or_no(&question)? {
-        let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
-        return Err(CtlError::Transient(why.to_owned()));
+        let reason =
+            "nothing was changed: the question was not answered with yes (--yes answers it)";
+        return Err(CtlError::Transient(reason.to_owned()));
     }
     let from = format!("cluster {cluster_id}");
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);

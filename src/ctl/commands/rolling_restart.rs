@@ -169,9 +169,9 @@ impl<'a> Rolling<'a> {
                 &status.failed,
             ];
             let problem = problems.into_iter().flatten().next();
-            if let Some(why) = problem.filter(|_| self.endpoints.len() > 1) {
+            if let Some(reason) = problem.filter(|_| self.endpoints.len() > 1) {
                 return Err(CtlError::Precondition(format!(
-                    "node {id} at {endpoint}: {why}"
+                    "node {id} at {endpoint}: {reason}"
                 )));
             }
             if statuses.iter().any(|other| other.node_id == id) {
@@ -179,9 +179,9 @@ impl<'a> Rolling<'a> {
                     "{endpoint} is node {id}, and so is another endpoint; give each node once"
                 )));
             }
-            self.may_restart(endpoint).map_err(|why| {
+            self.may_restart(endpoint).map_err(|reason| {
                 CtlError::Precondition(format!(
-                    "node {id} at {endpoint} must not restart now: {why}"
+                    "node {id} at {endpoint} must not restart now: {reason}"
                 ))
             })?;
             let (role, membership) = (&status.role, &status.membership);
@@ -275,8 +275,8 @@ impl<'a> Rolling<'a> {
                     true => "none".to_owned(),
                     false => done.join(", "),
                 };
-                let why = format!("{}; done so far: {done}", error.node_message());
-                return Err(CtlError::Transient(why));
+                let reason = format!("{}; done so far: {done}", error.node_message());
+                return Err(CtlError::Transient(reason));
             }
         }
         Ok(done)
@@ -390,10 +390,10 @@ impl<'a> Rolling<'a> {
     ) -> Result<(), CtlError> {
         let began = Instant::now();
         let mut printed = false;
-        while let Err(why) = condition() {
+        while let Err(reason) = condition() {
             if began.elapsed() > Duration::from_secs(self.options.timeout) {
-                let why = format!("gave up waiting until {what}: {why}");
-                return Err(CtlError::Transient(why));
+                let reason = format!("gave up waiting until {what}: {reason}");
+                return Err(CtlError::Transient(reason));
             }
             if !std::mem::replace(&mut printed, true) {
                 self.print(&format!("  waiting until {what}"));

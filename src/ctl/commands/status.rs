@@ -277,8 +277,8 @@ fn problems_of_cluster(survey: &Survey) -> Vec<String> {
     let mut problems = Vec::new();
     for ReachableNode { endpoint, status } in survey.doubles.iter().filter(|it| !it.is_member()) {
         let id = status.node_id;
-        let why = status.barred.as_ref().unwrap_or(&status.membership);
-        problems.push(format!("{endpoint} also runs as node {id}: {why}"));
+        let reason = status.barred.as_ref().unwrap_or(&status.membership);
+        problems.push(format!("{endpoint} also runs as node {id}: {reason}"));
     }
     // Each member compares itself with all that it reaches, so most report the same.
     let lists = survey.nodes.values().filter(|node| node.is_member());

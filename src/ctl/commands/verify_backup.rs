@@ -70,8 +70,8 @@ impl VerifiedBackup {
 pub(crate) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(CtlError::file("read", path))?;
     if durable::is_dir(&path) {
-        let why = format!("{} is a directory; name a file in it", path.display());
-        return Err(CtlError::Data(why));
+        let reason = format!("{} is a directory; name a file in it", path.display());
+        return Err(CtlError::Data(reason));
     }
     let mut start = [0; 8];
     let marked = durable::open(&path).and_then(|file| {
@@ -107,7 +107,7 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
         if name.contains(names::TEMPORARY) || durable::require_file(&file).is_err() {
             continue;
         }
-        let why = match Candidate::read(&file) {
+        let reason = match Candidate::read(&file) {
             Ok(Some(backup)) => {
                 backups.push(backup);
                 continue;
@@ -120,7 +120,7 @@ pub(crate) fn newest_in(path: &Path) -> Result<PathBuf, CtlError> {
         };
         // It may be the newest backup.
         if name.ends_with(".db") {
-            output::stderr_line(&format!("Warning: skipped, because {why}"));
+            output::stderr_line(&format!("Warning: skipped, because {reason}"));
         }
     }
     backups.sort_unstable_by(|a, b| b.cmp(a));

@@ -36,8 +36,8 @@ const CALLER: Caller = Caller::Command {
     // A node that is just starting needs no longer than an election.
     is_hopeless: |error| CtlError::from(error.clone()).has_kind(RefusalKind::NewcomerUnreachable),
     notice: |error, limit| {
-        let (seconds, why) = (limit.as_secs(), CtlError::from(error).node_message());
-        output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {why}"));
+        let (seconds, reason) = (limit.as_secs(), CtlError::from(error).node_message());
+        output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {reason}"));
     },
 };
 
@@ -289,8 +289,8 @@ pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
 /// Converts the error of a write.
 pub(crate) fn failed_write(error: aspen_client::Error) -> CtlError {
     let mut error = CtlError::from(error);
-    if let CtlError::NoResponse(why) = &mut error {
-        why.push("if the write has reached a node, it may still take effect".into());
+    if let CtlError::NoResponse(reason) = &mut error {
+        reason.push("if the write has reached a node, it may still take effect".into());
     }
     error
 }
@@ -326,14 +326,17 @@ impl From<aspen_client::Error> for CtlError {
                     kind,
                 }
             }
-            Cause::Protocol { endpoint, why } => Self::Protocol {
+            Cause::Protocol {
                 endpoint,
-                why,
+                why: reason,
+            } => Self::Protocol {
+                endpoint,
+                reason,
                 is_validity_problem: false,
             },
             Cause::Tls { endpoint, source } => Self::Protocol {
                 endpoint,
-                why: tls::explain_error(&source),
+                reason: tls::explain_error(&source),
                 is_validity_problem: tls::is_validity_problem(&source),
             },
             Cause::Trust(error) => Self::Trust(error),

@@ -150,7 +150,7 @@ impl Survey {
         let response = response.and_then(|status| match (known, status.serving_cluster()) {
             (Some(known), Some(id)) if known != id => Err(CtlError::Protocol {
                 endpoint: endpoint.clone(),
-                why: format!("is node {} of another cluster, {id}", status.node_id),
+                reason: format!("is node {} of another cluster, {id}", status.node_id),
                 is_validity_problem: false,
             }),
             _ => Ok(status),
@@ -170,9 +170,9 @@ impl Survey {
     /// The members and their leader. Fails if no member answers.
     pub(crate) fn require_members(&self) -> Result<&Members, CtlError> {
         self.members.as_ref().ok_or_else(|| {
-            let why =
+            let reason =
                 "none of the nodes that answer is a member of a cluster; name one with --endpoint";
-            CtlError::Precondition(why.to_owned())
+            CtlError::Precondition(reason.to_owned())
         })
     }
 
@@ -183,23 +183,25 @@ impl Survey {
         for member in &self.require_members()?.members {
             let id = &member.id;
             let Some(node) = self.nodes.get(id) else {
-                let mut why = self.no_response_reason(*id);
+                let mut reason = self.no_response_reason(*id);
                 if let (Some(false), Some(ms)) = (member.reachable, member.last_heard_ms) {
-                    why += &format!("; node {id} was last heard of {} s ago", ms / 1000);
+                    reason += &format!("; node {id} was last heard of {} s ago", ms / 1000);
                 }
-                let why = format!("all members have to answer, and node {id} does not: {why}");
-                return Err(CtlError::Precondition(why));
+                let reason =
+                    format!("all members have to answer, and node {id} does not: {reason}");
+                return Err(CtlError::Precondition(reason));
             };
-            if let Some(why) = &node.status.barred {
-                let why = format!("all members have to take part, and node {id} is barred: {why}");
-                return Err(CtlError::Precondition(why));
+            if let Some(reason) = &node.status.barred {
+                let reason =
+                    format!("all members have to take part, and node {id} is barred: {reason}");
+                return Err(CtlError::Precondition(reason));
             }
             endpoints.push(node.endpoint.clone());
         }
         match self.failed_endpoints(client).next() {
             None => Ok(endpoints),
-            Some(why) => Err(CtlError::Precondition(format!(
-                "all endpoints have to answer, and one does not: {why}"
+            Some(reason) => Err(CtlError::Precondition(format!(
+                "all endpoints have to answer, and one does not: {reason}"
             ))),
         }
     }
@@ -224,10 +226,10 @@ impl Survey {
     pub(crate) fn certificate_problem_of(&self, id: u64) -> Option<String> {
         match self.failure_of(id)? {
             CtlError::Protocol {
-                why,
+                reason,
                 is_validity_problem: true,
                 ..
-            } => Some(why.clone()),
+            } => Some(reason.clone()),
             _ => None,
         }
     }

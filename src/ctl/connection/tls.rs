@@ -304,8 +304,8 @@ pub(super) fn explain_error(error: &rustls::Error) -> String {
              basicConstraints = CA:false"
                 .to_owned()
         }
-        rustls::Error::InvalidCertificate(why) => format!(
-            "has a certificate that is not accepted ({why}); --cacert names the authority to trust, \
+        rustls::Error::InvalidCertificate(reason) => format!(
+            "has a certificate that is not accepted ({reason}); --cacert names the authority to trust, \
              and the URL's host must match the certificate"
         ),
         rustls::Error::InvalidMessage(_) => "does not use TLS; start its URL with http://".to_owned(),

@@ -56,12 +56,12 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let invisible =
             Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
-        let why = format!(
+        let reason = format!(
             "{} holds no token: expected one line of visible ASCII characters{}",
             path.display(),
             invisible.unwrap_or_default()
         );
-        return Err(CtlError::Usage(why));
+        return Err(CtlError::Usage(reason));
     }
     Ok(token.to_owned())
 }

@@ -31,8 +31,8 @@ impl InputStream {
         let failed = CtlError::file("read", path);
         if standard_stream::is_input(path) {
             if io::stdin().is_terminal() {
-                let why = "standard input is a terminal; pipe the backup in, or name its file";
-                return Err(CtlError::Usage(why.to_owned()));
+                let reason = "standard input is a terminal; pipe the backup in, or name its file";
+                return Err(CtlError::Usage(reason.to_owned()));
             }
             let file = io::stdin().as_fd().try_clone_to_owned().map_err(failed)?;
             let (file, name) = (file.into(), "standard input".to_owned());

@@ -97,8 +97,8 @@ impl Plan {
     fn require_consent(&self, consent: &ConsentOptions, json: bool) -> Result<(), CtlError> {
         let question = if json { self.text() } else { String::new() };
         if !consent.yes && !output::ask_yes_or_no(&question)? {
-            let why = "nothing was changed: the question was not answered with yes on a terminal (--yes answers it)";
-            return Err(CtlError::Transient(why.to_owned()));
+            let reason = "nothing was changed: the question was not answered with yes on a terminal (--yes answers it)";
+            return Err(CtlError::Transient(reason.to_owned()));
         }
         match &self.recheck {
             Some(recheck) if !consent.yes => recheck(),
@@ -137,7 +137,7 @@ fn execute(plan: &Plan, machine: &impl Machine) -> Result<(), CtlError> {
                 lines.extend(warnings.map(|warning| format!("Warning: {warning}")));
                 advice = "Remove the cause, and run the command again.";
             }
-            Err(why) => lines.push(format!("The command was not undone: {why}")),
+            Err(reason) => lines.push(format!("The command was not undone: {reason}")),
         }
     }
     lines.extend(state_of(&plan.units));

@@ -77,7 +77,7 @@ pub(super) fn add_start(
     let forecast = &start.forecast;
     if !forecast.obstacles.is_empty() {
         let problems = forecast.obstacles.iter().cloned();
-        let refusals = problems.map(|(why, exit)| Refusal::Start { why, exit });
+        let refusals = problems.map(|(reason, exit)| Refusal::Start { reason, exit });
         return Err(CtlError::Machine(refusals.collect()));
     }
     plan.warnings.extend_from_slice(&forecast.warnings);

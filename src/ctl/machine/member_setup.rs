@@ -107,7 +107,7 @@ pub(super) fn require_no_override(loaded: &LoadedConfig, unit: &str) -> Result<(
     match contradictions.first() {
         Some(first) => Err(Refusal::Settings {
             unit: unit.to_owned(),
-            why: format!("{first}; remove one of them"),
+            reason: format!("{first}; remove one of them"),
         }),
         None => Ok(()),
     }

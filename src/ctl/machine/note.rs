@@ -90,14 +90,14 @@ pub(super) struct UnreadableNote {
     /// The name of the file tells it.
     pub(super) legacy_unit: String,
     pub(super) file: PathBuf,
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 impl UnreadableNote {
     pub(super) fn refusal(&self) -> Refusal {
         Refusal::UnreadableNote {
             file: self.file.clone(),
-            why: self.why.clone(),
+            reason: self.reason.clone(),
         }
     }
 }
@@ -185,10 +185,10 @@ impl UpgradeNote {
             let bytes = bytes.map_err(|error| error.to_string());
             match bytes.and_then(|bytes| Self::parse(&bytes)) {
                 Ok(note) => notes.push(note),
-                Err(why) => unreadable.push(UnreadableNote {
+                Err(reason) => unreadable.push(UnreadableNote {
                     legacy_unit: format!("{unit}.service"),
                     file,
-                    why,
+                    reason,
                 }),
             }
         }
@@ -358,11 +358,11 @@ mod tests {
 
     #[test]
     fn a_note_of_a_later_format_is_not_called_corrupt() {
-        let why = UpgradeNote::parse(br#"{"version": 3}"#).unwrap_err();
-        assert!(why.contains("later release"), "{why}");
+        let reason = UpgradeNote::parse(br#"{"version": 3}"#).unwrap_err();
+        assert!(reason.contains("later release"), "{reason}");
         for bytes in ["", "[]", r#"{"version": 1}"#, r#"{"version": "2"}"#] {
-            let why = UpgradeNote::parse(bytes.as_bytes()).unwrap_err();
-            assert!(!why.contains("later release"), "{why}");
+            let reason = UpgradeNote::parse(bytes.as_bytes()).unwrap_err();
+            assert!(!reason.contains("later release"), "{reason}");
         }
     }
 }

@@ -103,7 +103,7 @@ impl OwnService {
         output::stderr_line(&format!(
             "Warning: {} cannot be read: {}. Only aspenctl upgrade and rollback need it.",
             note.file.display(),
-            note.why
+            note.reason
         ));
         Ok(())
     }
@@ -227,9 +227,9 @@ fn require_not_kept(facts: &MachineFacts, unit: Option<&str>) -> Result<(), Refu
 
 /// For an instance that systemd does not list yet, or a unit that could not start.
 fn launch_of(name: &str) -> Result<Launch, Refusal> {
-    let broken = |why| Refusal::BrokenUnit {
+    let broken = |reason| Refusal::BrokenUnit {
         unit: name.to_owned(),
-        why,
+        reason,
     };
     let unit = UnitFacts::of(name).map_err(|error| broken(error.to_string()))?;
     if unit.is_masked() {

@@ -85,9 +85,9 @@ pub(super) struct OnFailure {
 }
 
 impl Plan {
-    pub(super) fn nothing_to_do(why: &str) -> Self {
+    pub(super) fn nothing_to_do(reason: &str) -> Self {
         Self {
-            found: FactSheet::new(format!("There is nothing to do: {why}.")),
+            found: FactSheet::new(format!("There is nothing to do: {reason}.")),
             ..Self::default()
         }
     }

@@ -64,19 +64,19 @@ pub(in crate::ctl) enum Refusal {
          their keys there"
     )]
     InMemory(String),
-    #[error("the settings of {unit} cannot be used: {why}")]
-    Settings { unit: String, why: String },
+    #[error("the settings of {unit} cannot be used: {reason}")]
+    Settings { unit: String, reason: String },
     #[error(
         "the path {0:?} has a character that a unit cannot hold. Move the data, or see {BY_HAND}"
     )]
     UnusablePath(PathBuf),
-    #[error("systemd could not start {unit}: {why}")]
-    BrokenUnit { unit: String, why: String },
+    #[error("systemd could not start {unit}: {reason}")]
+    BrokenUnit { unit: String, reason: String },
     #[error(
-        "the packaged {unit} could not run in its sandbox: {why}. Remove the cause, or allow it with \
+        "the packaged {unit} could not run in its sandbox: {reason}. Remove the cause, or allow it with \
          systemctl edit {unit}. {KEEP_UNIT}"
     )]
-    Sandbox { unit: String, why: String },
+    Sandbox { unit: String, reason: String },
     #[error(
         "{unit} sees another directory as {} than the rest of the machine does. Mount its data there \
          for all, with mount --bind and in /etc/fstab, and remove the setting that does so from its \
@@ -84,16 +84,16 @@ pub(in crate::ctl) enum Refusal {
         data_dir.display()
     )]
     OwnViewOfData { unit: String, data_dir: PathBuf },
-    #[error("the packaged service cannot take the place of {unit}: {why}. {KEEP_UNIT}")]
-    NeedsOwnUnit { unit: String, why: String },
+    #[error("the packaged service cannot take the place of {unit}: {reason}. {KEEP_UNIT}")]
+    NeedsOwnUnit { unit: String, reason: String },
     #[error(
         "{0} is a transient unit, which is gone after its stop. A rollback and --keep-unit both need it, so \
          save it first, and have it start at boot:\n    cp /run/systemd/transient/{0} /etc/systemd/system/\
          \n    ln -s ../{0} /etc/systemd/system/multi-user.target.wants/"
     )]
     TransientUnit(String),
-    #[error("--keep-unit does not work for {unit}: {why}. See {BY_HAND}")]
-    CannotKeepUnit { unit: String, why: String },
+    #[error("--keep-unit does not work for {unit}: {reason}. See {BY_HAND}")]
+    CannotKeepUnit { unit: String, reason: String },
     #[error(
         "{unit} was upgraded with --keep-unit, and this command manages only the packaged service. For a \
          repair, stop the node and run {}. To move the node into the packaged service, run aspenctl \
@@ -115,12 +115,12 @@ pub(in crate::ctl) enum Refusal {
     )]
     BoundUnits { unit: String, bound: Vec<String> },
     #[error(
-        "the data lies directly in {}, which cannot be given to the user aspen: {why}. Stop the legacy \
+        "the data lies directly in {}, which cannot be given to the user aspen: {reason}. Stop the legacy \
          node, move its files into a directory of their own, and name that in its settings. Then run this \
          command again, without starting the legacy node. {KEEP_UNIT}",
         data_dir.display()
     )]
-    SharedDirectory { data_dir: PathBuf, why: String },
+    SharedDirectory { data_dir: PathBuf, reason: String },
     #[error("{0} is masked. Run systemctl unmask {0}")]
     Masked(String),
     #[error("{} is also the configuration of {other}. Give that node a copy of its own. {KEEP_UNIT}", file.display())]
@@ -135,8 +135,8 @@ pub(in crate::ctl) enum Refusal {
          with aspenctl members remove, or see {BY_HAND}"
     )]
     RollbackOfMember(usize),
-    #[error("the cluster file {} cannot be used: {why}", path.display())]
-    ClusterFile { path: PathBuf, why: String },
+    #[error("the cluster file {} cannot be used: {reason}", path.display())]
+    ClusterFile { path: PathBuf, reason: String },
     #[error(
         "this node has no cluster file, because {0}. See /usr/share/doc/aspen/docs/operate/members.md"
     )]
@@ -187,18 +187,18 @@ pub(in crate::ctl) enum Refusal {
         ids => format!("the lines {ids:?} of the cluster file lead to this machine. Name one at a time with --id"),
     })]
     NoOwnLine(Vec<u64>),
-    #[error("member {id} does not accept this cluster file: {why}. {CURRENT_FILE}")]
-    Stranger { id: u64, why: String },
+    #[error("member {id} does not accept this cluster file: {reason}. {CURRENT_FILE}")]
+    Stranger { id: u64, reason: String },
     #[error(
-        "something answers at the address of member {id}, but this machine cannot talk to it: {why}. If the cluster file is of another cluster, or out of date, write a current one on a working member: aspenctl cluster-file current.toml"
+        "something answers at the address of member {id}, but this machine cannot talk to it: {reason}. If the cluster file is of another cluster, or out of date, write a current one on a working member: aspenctl cluster-file current.toml"
     )]
-    UntrustedMember { id: u64, why: String },
-    #[error("member {id} runs, but this machine cannot use it: {why}")]
-    MemberUnreachable { id: u64, why: String },
+    UntrustedMember { id: u64, reason: String },
+    #[error("member {id} runs, but this machine cannot use it: {reason}")]
+    MemberUnreachable { id: u64, reason: String },
     #[error(
         "no cluster with a leader answers at the addresses in the file, so this machine cannot get its \
          data from one:{}\nStart the members that are down, and open their ports to this machine",
-        .0.iter().map(|why| format!("\n    {why}")).collect::<String>()
+        .0.iter().map(|reason| format!("\n    {reason}")).collect::<String>()
     )]
     NoLeader(Vec<String>),
     #[error(
@@ -255,8 +255,8 @@ pub(in crate::ctl) enum Refusal {
     ForeignAuthority,
     #[error("no packaged service on this machine is node {0}")]
     NoSuchNode(u64),
-    #[error("{why}. Run aspenctl rotate {command}")]
-    RotationUnfinished { why: String, command: String },
+    #[error("{reason}. Run aspenctl rotate {command}")]
+    RotationUnfinished { reason: String, command: String },
     #[error("{0} cannot be rotated: {1}")]
     NotRotatable(&'static str, String),
     #[error(
@@ -289,21 +289,21 @@ pub(in crate::ctl) enum Refusal {
         "the cluster knows this machine as node {0}, but its data is gone. With --replace, it joins under a new id"
     )]
     DataLost(u64),
-    #[error("{why}")]
-    OfMember { why: String, exit: u8 },
-    #[error("the node would not start: {why}")]
-    Start { why: String, exit: Exit },
+    #[error("{reason}")]
+    OfMember { reason: String, exit: u8 },
+    #[error("the node would not start: {reason}")]
+    Start { reason: String, exit: Exit },
     #[error(
         "aspenctl upgrade has replaced no legacy node on this machine, so there is no unit to go back \
          to. See {BY_HAND}"
     )]
     NoUpgrade,
     #[error(
-        "the note of an upgrade, {}, cannot be read: {why}. Restore it from a backup of /etc, or see \
+        "the note of an upgrade, {}, cannot be read: {reason}. Restore it from a backup of /etc, or see \
          {BY_HAND}",
         file.display()
     )]
-    UnreadableNote { file: PathBuf, why: String },
+    UnreadableNote { file: PathBuf, reason: String },
     #[error("the legacy node needs {}, which is gone. Put it back, or see {BY_HAND}", .0.display())]
     LegacyFileGone(PathBuf),
     #[error(
@@ -340,29 +340,29 @@ pub(in crate::ctl) enum Refusal {
 }
 
 impl Refusal {
-    pub(super) fn cannot_keep(unit: &str, why: &str) -> Self {
+    pub(super) fn cannot_keep(unit: &str, reason: &str) -> Self {
         Self::CannotKeepUnit {
             unit: unit.to_owned(),
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         }
     }
 
-    pub(super) fn needs_own_unit(unit: &str, why: &str) -> Self {
+    pub(super) fn needs_own_unit(unit: &str, reason: &str) -> Self {
         Self::NeedsOwnUnit {
             unit: unit.to_owned(),
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         }
     }
 
     pub(super) fn bad_setting(unit: &str) -> Self {
         Self::BrokenUnit {
             unit: unit.to_owned(),
-            why: format!("it has a bad setting, which systemctl status {unit} names"),
+            reason: format!("it has a bad setting, which systemctl status {unit} names"),
         }
     }
 
     pub(super) fn settings(unit: &str, error: &ConfigError) -> Self {
-        let why = match error {
+        let reason = match error {
             // The advice of that error is for a node's own start.
             ConfigError::Invalid(problems) => {
                 problems.iter().map(|it| format!("\n    {it}")).collect()
@@ -370,7 +370,7 @@ impl Refusal {
             error => crate::telemetry::Chain(error).to_string(),
         };
         let unit = unit.to_owned();
-        Self::Settings { unit, why }
+        Self::Settings { unit, reason }
     }
 
     pub(in crate::ctl) fn exit(&self) -> u8 {

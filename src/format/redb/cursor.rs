@@ -145,8 +145,8 @@ impl CheckedTable {
                         return Err(page.malformed("has keys out of order"));
                     }
                     key.clone_into(previous.get_or_insert_default());
-                    if let ControlFlow::Break(why) = sink(key, page.value(n)?) {
-                        return Ok(Some(why));
+                    if let ControlFlow::Break(reason) = sink(key, page.value(n)?) {
+                        return Ok(Some(reason));
                     }
                 }
             }

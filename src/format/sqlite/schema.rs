@@ -398,12 +398,12 @@ mod tests {
         connection
             .execute_batch(&format!("{SCHEMA}{later}"))
             .unwrap();
-        let why = check(&connection, Path::new("s.db"))
+        let reason = check(&connection, Path::new("s.db"))
             .unwrap_err()
             .to_string();
         assert!(
-            why.contains("feature level 9") && !why.contains("DROP"),
-            "{why}"
+            reason.contains("feature level 9") && !reason.contains("DROP"),
+            "{reason}"
         );
     }
 }

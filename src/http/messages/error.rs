@@ -257,10 +257,10 @@ impl From<RequestError> for ApiError {
             RequestError::KeyReused => Code::IdempotencyKeyReused,
             RequestError::Timeout => Code::Timeout,
             RequestError::Stopping => Code::Unavailable,
-            RequestError::Storage(ref why) if error.waits_for_switch() => {
-                return Self::unavailable(why.to_string());
+            RequestError::Storage(ref reason) if error.waits_for_switch() => {
+                return Self::unavailable(reason.to_string());
             }
-            RequestError::Storage(ref why) => match corruption_message(why) {
+            RequestError::Storage(ref reason) => match corruption_message(reason) {
                 Some(message) => return Self::new(Code::DataCorrupt, message),
                 None => Code::Storage,
             },
@@ -361,10 +361,10 @@ mod tests {
 
     #[test]
     fn corruption_in_the_form_of_earlier_releases_has_its_code() {
-        let why = "on node 2, the state machine is damaged (a flipped bit)";
+        let reason = "on node 2, the state machine is damaged (a flipped bit)";
         for (error, code) in [
-            (RequestError::NoMember(why.into()), Code::CorruptNode),
-            (RequestError::Stalled(why.into()), Code::CorruptLeader),
+            (RequestError::NoMember(reason.into()), Code::CorruptNode),
+            (RequestError::Stalled(reason.into()), Code::CorruptLeader),
         ] {
             let expected = ApiError::new(code, error.to_string());
             assert_eq!(ApiError::from(error), expected);

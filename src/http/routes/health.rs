@@ -311,7 +311,7 @@ fn checks(
     let checks = Checks {
         storage: storage.check(status.failed.clone()),
         raft,
-        membership: excluded.map(|why| membership.check(Some(why))),
+        membership: excluded.map(|reason| membership.check(Some(reason))),
         restart: None,
         wal: wal.map(|(standing, bytes)| Check {
             bytes: Some(bytes),

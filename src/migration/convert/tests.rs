@@ -64,10 +64,10 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
     for rows in [short, later, fewer] {
         source.take_for_sorted(&rows);
         let error = scan(&source).unwrap_err();
-        let SourceError::Unsortable { source: why, .. } = error else {
+        let SourceError::Unsortable { source: reason, .. } = error else {
             panic!("{error}");
         };
-        assert!(matches!(why, Unsortable::Different), "{why}");
+        assert!(matches!(reason, Unsortable::Different), "{reason}");
 
         let run_info = RunInfo::now("a test");
         let request = to_sqlite(&path, &target, &run_info);

@@ -232,9 +232,11 @@ impl MigrationError {
             };
             let failure = error.downcast_ref::<rusqlite::Error>();
             let sqlite_is_full = failure.is_some_and(sqlite::is_full);
-            let why = io.and_then(Exhausted::of).filter(|why| why.is_space());
-            if let Some(why) = why.or(sqlite_is_full.then(Exhausted::last_sqlite_shortage)) {
-                return Some(why);
+            let reason = io
+                .and_then(Exhausted::of)
+                .filter(|reason| reason.is_space());
+            if let Some(reason) = reason.or(sqlite_is_full.then(Exhausted::last_sqlite_shortage)) {
+                return Some(reason);
             }
             next = error.source();
         }
@@ -242,13 +244,13 @@ impl MigrationError {
     }
 }
 
-/// Formats the needed and the free bytes, for the part of the message that follows `why`.
-fn space_details(why: Exhausted, needed: u64, free: Option<u64>) -> String {
+/// Formats the needed and the free bytes, for the part of the message that follows `reason`.
+fn space_details(reason: Exhausted, needed: u64, free: Option<u64>) -> String {
     let at_most = format!("; {needed} bytes were needed at most");
     match free {
         // Byte counts would mislead here. A disk without free inodes may have enough free bytes. A
         // file size limit applies to each file, while `needed` is the sum of all files.
-        _ if matches!(why, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
+        _ if matches!(reason, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
         _ if needed == 0 => String::new(),
         Some(free) => format!("{at_most}, {free} are free now on the disk"),
         None => at_most,

@@ -128,8 +128,8 @@ pub enum Problem {
 }
 
 /// Why a file cannot be renamed or removed, and what to do about it.
-fn reason(why: Obstacle) -> &'static str {
-    match why {
+fn reason(reason: Obstacle) -> &'static str {
+    match reason {
         Obstacle::Mount => {
             "it is a mount of its own; mount the whole data directory instead of this file"
         }

@@ -39,7 +39,7 @@ impl DataFiles {
         let (places, mut inventory) = find_state_machines(dir, backend, has_retired_source)?;
         let decision = decide(backend, &inventory);
         let state = match decision {
-            Decision::Refuse(why) => return Err(StartObstacle::Files(why, inventory.into())),
+            Decision::Refuse(reason) => return Err(StartObstacle::Files(reason, inventory.into())),
             Decision::Memory => Some(dir.memory_snapshot()).filter(|it| durable::exists(it)),
             Decision::FreshSqlite | Decision::FreshRedb => None,
             Decision::Migrate | Decision::UpgradeRedb | Decision::OpenRedb { .. } => places.redb,

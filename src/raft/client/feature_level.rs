@@ -54,8 +54,8 @@ impl LeaderClient {
         // Boxed, or each write would copy this large future several times.
         match Box::pin(self.command(Command::RaiseLevel(level), LEADER_WAIT_LIMIT)).await {
             Ok(_) => Ok(()),
-            Err(CommandError::Refused(why)) => Err(RequestError::UpgradeNeeded(why)),
-            Err(CommandError::NotYet(why)) => Err(RequestError::Stalled(why)),
+            Err(CommandError::Refused(reason)) => Err(RequestError::UpgradeNeeded(reason)),
+            Err(CommandError::NotYet(reason)) => Err(RequestError::Stalled(reason)),
             Err(CommandError::Request(error)) => Err(error),
             Err(_) => Err(RequestError::NoLeader),
         }
@@ -99,7 +99,9 @@ impl LeaderClient {
             }
             if !self.propose_as_leader(Request::Level { level }).await {
                 return Err(match self.write_refusal() {
-                    Some(DiskFull(why) | Locked(why) | Stalled(why)) => Refusal::NotYet(why),
+                    Some(DiskFull(reason) | Locked(reason) | Stalled(reason)) => {
+                        Refusal::NotYet(reason)
+                    }
                     _ => Refusal::NotLeader,
                 });
             }

@@ -37,12 +37,12 @@ impl LeaderClient {
             };
             match result {
                 Ok(outcome) => return Ok(outcome),
-                Err(Refusal::NoMember(why)) => return Err(CommandError::NoMember(why)),
-                Err(Refusal::Refused(why)) => return Err(CommandError::Refused(why)),
-                Err(Refusal::NotYet(why)) => return Err(CommandError::NotYet(why)),
+                Err(Refusal::NoMember(reason)) => return Err(CommandError::NoMember(reason)),
+                Err(Refusal::Refused(reason)) => return Err(CommandError::Refused(reason)),
+                Err(Refusal::NotYet(reason)) => return Err(CommandError::NotYet(reason)),
                 Err(Refusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
                 Err(Refusal::NotLeader)
-                    if remaining(time_limit).is_zero() || self.why_not_member().is_some() =>
+                    if remaining(time_limit).is_zero() || self.inactive_reason().is_some() =>
                 {
                     return Err(self.no_leader_error().into());
                 }
@@ -78,8 +78,8 @@ impl LeaderClient {
                 self.members()
             }
             Command::MayRestart(id) => {
-                let why_not = members::why_no_restart(&self.context, id)?;
-                Ok(CommandOutcome::Restart(why_not))
+                let reason = members::restart_blocker(&self.context, id)?;
+                Ok(CommandOutcome::Restart(reason))
             }
         }
     }
@@ -104,7 +104,7 @@ impl LeaderClient {
             leadership_transfer::transfer(&self.context, None).await?;
             return Err(Refusal::NotLeader);
         }
-        let refused = |why: String| Err(Refusal::Refused(why));
+        let refused = |reason: String| Err(Refusal::Refused(reason));
         // Until the cluster has agreed on its id, every joining node refuses.
         let was_provisional = local.cluster.is_provisional();
         let error = match identify.await {
@@ -117,8 +117,11 @@ impl LeaderClient {
                 ));
             }
             Ok(found) => match found.introduction.barred {
-                Some(why) => {
-                    return refused(format!("the node at {peer} is barred: {}", sanitize(&why)));
+                Some(reason) => {
+                    return refused(format!(
+                        "the node at {peer} is barred: {}",
+                        sanitize(&reason)
+                    ));
                 }
                 None => return Ok(true),
             },
@@ -132,7 +135,7 @@ impl LeaderClient {
             voter,
             false,
         )?;
-        let why = Chain(&error);
+        let reason = Chain(&error);
         let is_former = local.known.is_recorded(id) && !members::is_member(raft, id);
         match error {
             HandshakeError::OtherCluster(_) => refused(format!(
@@ -144,10 +147,10 @@ impl LeaderClient {
             HandshakeError::Refused(_) if was_provisional => Err(Refusal::NotYet(
                 "the cluster has agreed on no id yet. Repeat the request".into(),
             )),
-            HandshakeError::Refused(_) => refused(format!("the node at {peer} has {why}")),
+            HandshakeError::Refused(_) => refused(format!("the node at {peer} has {reason}")),
             _ if is_former || voter && !members::is_voter(raft, id) => {
                 Err(Refusal::NotYet(format!(
-                    "node {id} at {peer} cannot be reached: {why}. It {NEWCOMER_UNREACHABLE}, with \
+                    "node {id} at {peer} cannot be reached: {reason}. It {NEWCOMER_UNREACHABLE}, with \
                  cluster.join = true and that address as its cluster.peer_listen. If it has \
                  started without cluster.join, it has formed a cluster of its own: stop it, and \
                  move its data away first"

@@ -158,15 +158,17 @@ impl LeaderClient {
             unconfirmed |= result == WriteResult::Unconfirmed;
             let time_left = match result {
                 WriteResult::Written { index, outcome } => return AppliedWrite::of(index, outcome),
-                WriteResult::DiskFull(why) if !unconfirmed => {
-                    return Err(RequestError::DiskFull(why));
+                WriteResult::DiskFull(reason) if !unconfirmed => {
+                    return Err(RequestError::DiskFull(reason));
                 }
-                WriteResult::Locked(why) if !unconfirmed => return Err(RequestError::Locked(why)),
-                WriteResult::Stalled(why) if !unconfirmed => {
-                    return Err(RequestError::Stalled(why));
+                WriteResult::Locked(reason) if !unconfirmed => {
+                    return Err(RequestError::Locked(reason));
+                }
+                WriteResult::Stalled(reason) if !unconfirmed => {
+                    return Err(RequestError::Stalled(reason));
                 }
                 WriteResult::NotLeader if !unconfirmed => match remaining(time_limit) {
-                    _ if self.why_not_member().is_some() => return Err(self.no_leader_error()),
+                    _ if self.inactive_reason().is_some() => return Err(self.no_leader_error()),
                     Duration::ZERO => return Err(self.no_leader_error()),
                     time_left => time_left,
                 },
@@ -254,7 +256,7 @@ impl LeaderClient {
                     }
                     return Ok(());
                 }
-                None if remaining(time_limit).is_zero() || self.why_not_member().is_some() => {
+                None if remaining(time_limit).is_zero() || self.inactive_reason().is_some() => {
                     return Err(self.no_leader_error());
                 }
                 None => self.wait_for_leader_change(remaining(time_limit)).await?,
@@ -338,10 +340,10 @@ impl LeaderClient {
 
     /// Why this node is not an active member; `None` for an active member. Only an active member
     /// has a reason to wait for a leader.
-    pub(crate) fn why_not_member(&self) -> Option<String> {
+    pub(crate) fn inactive_reason(&self) -> Option<String> {
         let local = self.context.peers.local();
-        if let Some(why) = local.cluster.barred() {
-            return Some(format!("this node takes no part in the cluster: {why}"));
+        if let Some(reason) = local.cluster.barred() {
+            return Some(format!("this node takes no part in the cluster: {reason}"));
         }
         let (has_membership, is_listed) = {
             let metrics = self.context.raft.server_metrics();
@@ -350,7 +352,7 @@ impl LeaderClient {
             let is_listed = stored.get_node(&metrics.id).is_some();
             (stored.log_id().is_some(), is_listed)
         };
-        let why = match (has_membership, is_listed && !local.cluster.is_removed()) {
+        let reason = match (has_membership, is_listed && !local.cluster.is_removed()) {
             // This node has no membership yet, but it does not wait to be added: it belongs to a
             // cluster already, and the leader will send it the first entry.
             (false, _) if !local.cluster.joins() => return None,
@@ -358,12 +360,12 @@ impl LeaderClient {
             (true, false) => "this node was removed from the cluster; ask a member of it",
             (true, true) => return None,
         };
-        Some(why.to_owned())
+        Some(reason.to_owned())
     }
 
     /// The error for a request that found no leader: none is reachable, or this node is no member.
     fn no_leader_error(&self) -> RequestError {
-        self.why_not_member()
+        self.inactive_reason()
             .map_or(RequestError::NoLeader, RequestError::NoMember)
     }
 
@@ -435,7 +437,7 @@ impl LeaderClient {
                 Ok(Err(_)) => Err(RequestError::Timeout),
                 Err(_) => Err(RequestError::Stopping),
             },
-            why = self.context.gate.long_blocked() => Err(why),
+            reason = self.context.gate.long_blocked() => Err(reason),
         }
     }
 }

@@ -22,8 +22,12 @@ impl Corruption {
     /// The corruption that a leader or a public method has reported as `error`, if any.
     pub(crate) fn parse(error: &RequestError) -> Option<Self> {
         match error {
-            RequestError::NoMember(why) if why.contains(CORRUPT) => Some(Self::Node(why.clone())),
-            RequestError::Stalled(why) if why.contains(CORRUPT) => Some(Self::Leader(why.clone())),
+            RequestError::NoMember(reason) if reason.contains(CORRUPT) => {
+                Some(Self::Node(reason.clone()))
+            }
+            RequestError::Stalled(reason) if reason.contains(CORRUPT) => {
+                Some(Self::Leader(reason.clone()))
+            }
             _ => None,
         }
     }
@@ -31,8 +35,8 @@ impl Corruption {
     /// Not a `From`, so that no `?` loses the type by accident.
     pub(crate) fn into_public(self) -> RequestError {
         match self {
-            Self::Node(why) => RequestError::NoMember(why),
-            Self::Leader(why) => RequestError::Stalled(why),
+            Self::Node(reason) => RequestError::NoMember(reason),
+            Self::Leader(reason) => RequestError::Stalled(reason),
         }
     }
 }
@@ -90,7 +94,7 @@ mod tests {
         };
         let refusal = state.decidable(2, &[conditional]);
         assert!(
-            matches!(&refusal, Err(WriteResult::Stalled(why)) if why.starts_with(RELEASED)),
+            matches!(&refusal, Err(WriteResult::Stalled(reason)) if reason.starts_with(RELEASED)),
             "{refusal:?}"
         );
     }

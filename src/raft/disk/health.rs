@@ -148,10 +148,10 @@ impl HealthChannel {
             }
         }
         match (&before.exhausted, &now.exhausted) {
-            (None, Some(why)) => tracing::error!(
+            (None, Some(reason)) => tracing::error!(
                 target: "aspen::storage::enospc_retry",
                 MESSAGE_ID = events::DISK_FULL,
-                "No write is confirmed: {why}"
+                "No write is confirmed: {reason}"
             ),
             (Some(_), None) => tracing::info!(
                 target: "aspen::storage::enospc_retry",

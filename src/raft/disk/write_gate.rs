@@ -86,7 +86,7 @@ impl WriteGate {
     pub(crate) async fn until_exhausted(&self) -> String {
         loop {
             match self.health().exhausted {
-                Some(why) => return why,
+                Some(reason) => return reason,
                 None => sleep(POLL_INTERVAL).await,
             }
         }
@@ -110,8 +110,8 @@ impl WriteGate {
         if let Some(lock) = health.lock.as_ref().filter(|it| self.condition.is_long(it)) {
             return Some(WriteResult::Locked(self.with_node_id(lock)));
         }
-        if let Some(why) = &health.exhausted {
-            return Some(WriteResult::DiskFull(self.with_node_id(why)));
+        if let Some(reason) = &health.exhausted {
+            return Some(WriteResult::DiskFull(self.with_node_id(reason)));
         }
         let stall = health.long_stall()?;
         Some(WriteResult::Stalled(self.with_node_id(stall)))
@@ -136,12 +136,12 @@ impl WriteGate {
                 }
                 Err(Lack::Full(full) | Lack::Claimed(full) | Lack::InWal(full)) => {
                     let is_delete = demands.first().is_some_and(|demand| !demand.adds);
-                    let why = if is_delete {
+                    let reason = if is_delete {
                         full.to_string()
                     } else {
                         self.describe(full)
                     };
-                    return Err(WriteResult::DiskFull(self.with_node_id(why)));
+                    return Err(WriteResult::DiskFull(self.with_node_id(reason)));
                 }
             }
             sleep(POLL_INTERVAL).await;

@@ -132,16 +132,16 @@ impl ClusterView {
     }
 
     /// Bars this process until it ends, and so closes its connections. The first reason is kept.
-    pub(crate) fn bar(&self, why: &str) {
+    pub(crate) fn bar(&self, reason: &str) {
         let mut state = self.state.write();
         if state.barred.is_none() {
-            state.barred = Some(why.to_owned());
+            state.barred = Some(reason.to_owned());
             drop(state);
             self.changes.send_replace(());
             tracing::error!(
                 target: TARGET, MESSAGE_ID = events::NODE_BARRED,
                 ASPEN_MEMBER = self.node,
-                "This node takes no part in the cluster: {why}"
+                "This node takes no part in the cluster: {reason}"
             );
         }
     }

@@ -169,18 +169,18 @@ pub(crate) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
 }
 
 /// Records that the original log of this data is missing. Every later start then bars the node for
-/// the reason `why`, until a new cluster is founded on the data.
-pub(crate) fn record_orphaned(log: &Log, why: &str) -> Result<(), StartError> {
-    Ok(log.set_meta(ORPHANED, why.as_bytes())?)
+/// this `reason`, until a new cluster is founded on the data.
+pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError> {
+    Ok(log.set_meta(ORPHANED, reason.as_bytes())?)
 }
 
 /// Like [`record_orphaned`], but does not wait for the disk.
-pub(crate) fn save_orphaned(log: &Log, why: &str) {
-    log.save_meta(ORPHANED, why.as_bytes(), Box::new(drop));
+pub(crate) fn save_orphaned(log: &Log, reason: &str) {
+    log.save_meta(ORPHANED, reason.as_bytes(), Box::new(drop));
 }
 
 /// The reason that [`record_orphaned`] has recorded, if any.
 pub(crate) fn orphaned(log: &Log) -> Result<Option<String>, StartError> {
-    let why = log.meta(ORPHANED)?.filter(|why| !why.is_empty());
-    Ok(why.map(|why| String::from_utf8_lossy(&why).into_owned()))
+    let reason = log.meta(ORPHANED)?.filter(|reason| !reason.is_empty());
+    Ok(reason.map(|reason| String::from_utf8_lossy(&reason).into_owned()))
 }

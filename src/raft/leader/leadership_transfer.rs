@@ -138,7 +138,7 @@ pub(super) fn is_reachable(silence: Option<Duration>, election_timeout: Duration
 }
 
 /// Why the leader considers a member unreachable or behind; `None` if it is neither.
-pub(super) fn why_unavailable(
+pub(super) fn unavailable_reason(
     context: &Context,
     metrics: &RaftMetrics<Types>,
     id: u64,
@@ -175,21 +175,21 @@ fn choose_successor(
     to: Option<u64>,
     excluded: &BTreeSet<u64>,
 ) -> Result<u64, Refusal> {
-    let why_unavailable = |id| match excluded.contains(&id) {
+    let unavailable_reason = |id| match excluded.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk takes no writes"
         )),
-        false => why_unavailable(context, metrics, id),
+        false => unavailable_reason(context, metrics, id),
     };
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     if let Some(id) = to {
         require_member(metrics, id)?;
         if !voters.contains(&id) {
-            let why =
+            let reason =
                 format!("node {id} is a learner, and only a voter can lead; make it a voter first");
-            return Err(Refusal::Refused(why));
+            return Err(Refusal::Refused(reason));
         }
-        return why_unavailable(id).map_or(Ok(id), |why| Err(Refusal::NotYet(why)));
+        return unavailable_reason(id).map_or(Ok(id), |reason| Err(Refusal::NotYet(reason)));
     }
     let others: Vec<u64> = voters.into_iter().filter(|id| *id != metrics.id).collect();
     if others.is_empty() {
@@ -197,9 +197,9 @@ fn choose_successor(
     }
     let (mut available, mut reasons) = (Vec::new(), Vec::new());
     for id in others {
-        match why_unavailable(id) {
+        match unavailable_reason(id) {
             None => available.push(id),
-            Some(why) => reasons.push(why),
+            Some(reason) => reasons.push(reason),
         }
     }
     let successor = available.into_iter().max_by_key(|id| matched(metrics, *id));
@@ -238,12 +238,12 @@ async fn wait_for_successor(
                 }
                 excluded.insert(successor);
             }
-            Err(Refusal::NotYet(why)) => {
+            Err(Refusal::NotYet(reason)) => {
                 if let Some(successor) = last_resort {
                     return Ok((successor, metrics));
                 }
                 if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) {
-                    return Err(Refusal::Refused(why));
+                    return Err(Refusal::Refused(reason));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -274,7 +274,7 @@ pub(crate) async fn try_transfer(context: &Context, eligible: impl Fn(u64) -> bo
     let mut available = addresses(membership);
     available.retain(|id, _| {
         let is_voter = membership.voter_ids().any(|voter| voter == *id);
-        *id != metrics.id && is_voter && why_unavailable(context, &metrics, *id).is_none()
+        *id != metrics.id && is_voter && unavailable_reason(context, &metrics, *id).is_none()
     });
     let mut writable = writable_nodes(context, available).await;
     writable.retain(|(id, _)| eligible(*id));
@@ -345,8 +345,8 @@ pub(crate) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
         "Node {leader} leads now, in term {term}"
     );
     if leader == me || to.is_some_and(|to| leader != to) {
-        let why = format!("node {leader} was elected instead of node {successor}; ask again");
-        return Err(Refusal::NotYet(why));
+        let reason = format!("node {leader} was elected instead of node {successor}; ask again");
+        return Err(Refusal::NotYet(reason));
     }
     Ok(Leadership { leader, term })
 }

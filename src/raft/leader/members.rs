@@ -19,7 +19,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leadership_transfer::{
-    self, is_established_leader, leader_metrics, matched, require_member, why_unavailable,
+    self, is_established_leader, leader_metrics, matched, require_member, unavailable_reason,
 };
 use crate::format::wire::peer::{MemberState, Refusal};
 use crate::raft::Member;
@@ -127,12 +127,12 @@ fn unavailable(
     nodes: &BTreeSet<u64>,
 ) -> Vec<String> {
     let followers = nodes.iter().filter(|id| **id != metrics.id);
-    let reasons = followers.filter_map(|id| why_unavailable(context, metrics, *id));
+    let reasons = followers.filter_map(|id| unavailable_reason(context, metrics, *id));
     reasons.collect()
 }
 
 /// Why these voters could not form a quorum now; `None` if they could.
-fn why_no_quorum(
+fn quorum_blocker(
     context: &Context,
     metrics: &ConsensusMetrics,
     voters: &BTreeSet<u64>,
@@ -153,10 +153,10 @@ fn why_no_quorum(
 async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        match why_no_quorum(context, &leader_metrics(&context.raft)?, voters) {
+        match quorum_blocker(context, &leader_metrics(&context.raft)?, voters) {
             None => return Ok(()),
-            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * context.election_timeout => {
-                return Err(Refusal::Refused(why));
+            Some(reason) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * context.election_timeout => {
+                return Err(Refusal::Refused(reason));
             }
             Some(_) => sleep(POLL_INTERVAL).await,
         }
@@ -164,7 +164,7 @@ async fn wait_for_quorum(context: &Context, voters: &BTreeSet<u64>) -> Result<()
 }
 
 /// Why node `id` must not restart now; `None` if it may.
-pub(crate) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
+pub(crate) fn restart_blocker(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
     let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
     if is_changing(&metrics) {
@@ -234,7 +234,7 @@ pub(crate) fn check_member(
     voter: bool,
     is_there: bool,
 ) -> Result<(), Refusal> {
-    let refused = |why: String| Err(Refusal::Refused(why));
+    let refused = |reason: String| Err(Refusal::Refused(reason));
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
     let mut others = membership.nodes().filter(|(other, _)| **other != id);
@@ -268,15 +268,15 @@ async fn wait_for_catch_up(context: &Context, id: u64) -> Result<(), Refusal> {
     let raft = &context.raft;
     let began = Instant::now();
     loop {
-        let Some(mut why) = why_unavailable(context, &leader_metrics(raft)?, id) else {
+        let Some(mut reason) = unavailable_reason(context, &leader_metrics(raft)?, id) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
             if context.state_machine.is_migrating() {
-                why += ", and gets no snapshot until the leader's live migration is done (aspenctl wait-migration)";
+                reason += ", and gets no snapshot until the leader's live migration is done (aspenctl wait-migration)";
             }
             return Err(Refusal::NotYet(format!(
-                "node {id} is a learner and becomes a voter when it has caught up; {why}. Repeat \
+                "node {id} is a learner and becomes a voter when it has caught up; {reason}. Repeat \
                  the request to continue"
             )));
         }

@@ -325,10 +325,10 @@ pub(crate) fn receive(
                     let has_room = gate.admit_replicated(&demands(&append), last_index).await;
                     has_room.then_some((append, messages))
                 }
-                Err(why) => {
-                    let what = format!("an append that was refused: {why}");
+                Err(reason) => {
+                    let what = format!("an append that was refused: {reason}");
                     local.refusals.log_invalid_message(from, &what);
-                    *refusal_slot.lock() = Some(why);
+                    *refusal_slot.lock() = Some(reason);
                     None
                 }
             }
@@ -336,8 +336,8 @@ pub(crate) fn receive(
     });
     let responses = raft.stream_append(appends).map(encode_response);
     let refusal = stream::poll_fn(move |_| {
-        let why = refusal_reason.lock().take();
-        std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
+        let reason = refusal_reason.lock().take();
+        std::task::Poll::Ready(reason.map(|reason| Err(Status::invalid_argument(reason))))
     });
     responses.chain(refusal).boxed()
 }

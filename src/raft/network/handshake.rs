@@ -51,9 +51,9 @@ pub(crate) enum HandshakeError {
     #[error("the handshake broke off")]
     Io(#[from] io::Error),
     /// TLS failed, for a known reason.
-    #[error("{why}")]
+    #[error("{reason}")]
     Channel {
-        why: &'static str,
+        reason: &'static str,
         source: io::Error,
     },
     /// A message is not the expected JSON.
@@ -79,7 +79,7 @@ impl HandshakeError {
     pub(crate) fn explained(self, local: &LocalNode) -> Self {
         match self {
             Self::Io(source) => match local.connector.explain(&source) {
-                Some(why) => Self::Channel { why, source },
+                Some(reason) => Self::Channel { reason, source },
                 None => Self::Io(source),
             },
             other => other,
@@ -104,8 +104,8 @@ pub(crate) async fn connect(
 ) -> Result<Box<dyn Connection>, HandshakeError> {
     let connected = timeout(TCP_CONNECT_TIME, local.connector.connect(address)).await;
     let connected = connected.unwrap_or_else(|_| {
-        let why = "name resolution or the network takes too long";
-        Err(io::Error::new(io::ErrorKind::TimedOut, why))
+        let reason = "name resolution or the network takes too long";
+        Err(io::Error::new(io::ErrorKind::TimedOut, reason))
     });
     connected.map_err(HandshakeError::Connect)
 }
@@ -140,8 +140,8 @@ pub(crate) async fn ask<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    if let Some(why) = local.cluster.barred() {
-        return Err(rejected(why));
+    if let Some(cause) = local.cluster.barred() {
+        return Err(rejected(cause));
     }
     let Some(cluster) = local.cluster.id_and_provisional() else {
         return Err(rejected("this node belongs to no cluster yet"));
@@ -169,7 +169,7 @@ where
             agreed,
             history,
         } => (protocol, process, cluster, agreed, history),
-        Verdict::OtherCluster(why) => return Err(HandshakeError::OtherCluster(sanitize(&why))),
+        Verdict::OtherCluster(cause) => return Err(HandshakeError::OtherCluster(sanitize(&cause))),
         Verdict::Refused(reason) => return Err(refused(&reason)),
         Verdict::Migrating(progress) => return Err(HandshakeError::Migrating(progress)),
         Verdict::Again => return Err(refused("it asks for the hello again and again")),
@@ -179,8 +179,8 @@ where
         }
     };
     if compatibility::common_protocol([protocol; 2]).is_none() {
-        let why = "it answers with a version of the peer protocol that this node does not speak";
-        return Err(rejected(why));
+        let cause = "it answers with a version of the peer protocol that this node does not speak";
+        return Err(rejected(cause));
     }
     if is_for_requests {
         match local.known.classify(to, process, &history) {
@@ -189,8 +189,9 @@ where
             ProcessClass::OlderCopy => return Err(rejected(older_copy_message(to))),
             ProcessClass::Duplicate => return Err(rejected(duplicate_message(to))),
             ProcessClass::Replaced => {
-                let why = format!("a later process of node {to} has replaced the one that answers");
-                return Err(rejected(why));
+                let cause =
+                    format!("a later process of node {to} has replaced the one that answers");
+                return Err(rejected(cause));
             }
         }
         let accepted = local

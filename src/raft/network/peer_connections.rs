@@ -212,8 +212,8 @@ impl Peers {
     }
 
     /// Returns the previous value.
-    pub(crate) fn replace_replication_stall(&self, why: Option<String>) -> Option<String> {
-        std::mem::replace(&mut self.0.replication_stall.lock(), why)
+    pub(crate) fn replace_replication_stall(&self, reason: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.0.replication_stall.lock(), reason)
     }
 
     /// The error of the last connection attempt, for each member that is unreachable. Former
@@ -234,8 +234,8 @@ impl Peers {
         time_limit: Duration,
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
-        if let Some(why) = self.0.local.cluster.barred() {
-            return Err(self.unreached(id, fallback_address, HandshakeError::Rejected(why)));
+        if let Some(reason) = self.0.local.cluster.barred() {
+            return Err(self.unreached(id, fallback_address, HandshakeError::Rejected(reason)));
         }
         let address = self.address(id, fallback_address);
         let slot = Arc::clone(self.0.slots.lock().entry(id).or_default());
@@ -323,8 +323,8 @@ impl Peers {
         let local = Arc::clone(self.local());
         // `mark_data_lost` also closes the connections to and from that node.
         tokio::spawn(async move {
-            if let Err(why) = local.known.mark_data_lost(id).await {
-                tracing::debug!(target: TARGET, "Cannot record that node {id} has lost entries: {why}");
+            if let Err(reason) = local.known.mark_data_lost(id).await {
+                tracing::debug!(target: TARGET, "Cannot record that node {id} has lost entries: {reason}");
             }
         });
         Err(PeerError::LostEntries { id })

@@ -53,12 +53,12 @@ impl Reachability {
 
     /// Notes why `peer` was not reached. Returns whether to log it: the reason differs from the
     /// last logged one, and the limit allows another line.
-    pub(super) fn failed(&self, peer: &str, why: &str) -> bool {
+    pub(super) fn failed(&self, peer: &str, cause: &str) -> bool {
         let mut state = self.0.lock();
-        let reason = Some(without_digits(why));
+        let reason = Some(without_digits(cause));
         let last = state.last_attempt(peer);
-        last.failure = Some(why.to_owned());
-        if last.logged == reason || state.limit.check(peer, why) != LogDecision::New {
+        last.failure = Some(cause.to_owned());
+        if last.logged == reason || state.limit.check(peer, cause) != LogDecision::New {
             return false;
         }
         state.last_attempt(peer).logged = reason;
@@ -125,7 +125,7 @@ mod tests {
     fn a_peer_with_a_new_reason_each_time_does_not_fill_the_log() {
         let peers = Reachability::default();
         let reasons = (0..100).map(|n| "x".repeat(n + 1));
-        let logged = reasons.filter(|why| peers.failed("3", why)).count();
+        let logged = reasons.filter(|reason| peers.failed("3", reason)).count();
         assert_eq!(logged, 8);
         assert!(peers.reached("3"));
     }
@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn the_same_failure_of_a_flapping_peer_is_not_logged_each_time() {
         let peers = Reachability::default();
-        let why = "node 3 at 10.0.0.3:7000 cannot be reached";
-        assert!(peers.failed("3", why) && peers.reached("3"));
+        let reason = "node 3 at 10.0.0.3:7000 cannot be reached";
+        assert!(peers.failed("3", reason) && peers.reached("3"));
         for _ in 0..10 {
-            assert!(!peers.failed("3", why));
-            assert_eq!(peers.failure("3").as_deref(), Some(why));
+            assert!(!peers.failed("3", reason));
+            assert_eq!(peers.failure("3").as_deref(), Some(reason));
             assert!(!peers.reached("3"));
             assert_eq!(peers.failure("3"), None);
         }

@@ -38,13 +38,13 @@ impl Default for Refusals {
 
 impl Refusals {
     /// What to log when `peer` is refused, if anything.
-    pub(crate) fn line_for(&self, peer: &str, why: &str) -> Option<String> {
-        let why: String = why.chars().take(MAX_CHARACTERS).collect();
+    pub(crate) fn line_for(&self, peer: &str, reason: &str) -> Option<String> {
+        let reason: String = reason.chars().take(MAX_CHARACTERS).collect();
         let mut limits = self.0.lock();
-        match limits.per_peer.check(peer, &why) {
-            LogDecision::New => Some(why),
+        match limits.per_peer.check(peer, &reason) {
+            LogDecision::New => Some(reason),
             LogDecision::Known => None,
-            LogDecision::TooMany => limits.summary_line(why),
+            LogDecision::TooMany => limits.summary_line(reason),
         }
     }
 
@@ -61,9 +61,9 @@ impl Refusals {
     }
 
     /// What to log when an unidentified peer is refused, if anything.
-    pub(crate) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
-        let why = why.chars().take(MAX_CHARACTERS).collect();
-        self.0.lock().summary_line(why)
+    pub(crate) fn line_for_unknown_peer(&self, reason: &str) -> Option<String> {
+        let reason = reason.chars().take(MAX_CHARACTERS).collect();
+        self.0.lock().summary_line(reason)
     }
 
     /// Forgets the reasons that were logged for `peer`, so that they may be logged again.
@@ -73,10 +73,10 @@ impl Refusals {
 }
 
 impl RefusalLimits {
-    fn summary_line(&mut self, why: String) -> Option<String> {
+    fn summary_line(&mut self, reason: String) -> Option<String> {
         Some(match self.summary.allow()? {
-            0 => why,
-            more => format!("{why}; {more} other refusals were not logged"),
+            0 => reason,
+            more => format!("{reason}; {more} other refusals were not logged"),
         })
     }
 }
@@ -92,8 +92,8 @@ mod tests {
     fn a_reason_that_differs_in_numbers_only_is_logged_once() {
         let refusals = Refusals::default();
         let is_logged = |peer, time: u64| {
-            let why = format!("certificate expired: verification time {time}");
-            refusals.line_for(peer, &why).is_some()
+            let reason = format!("certificate expired: verification time {time}");
+            refusals.line_for(peer, &reason).is_some()
         };
         assert!(is_logged("10.0.0.3", 1_795_602_143));
         assert!(!is_logged("10.0.0.3", 1_795_602_144));
@@ -109,8 +109,8 @@ mod tests {
         let refusals = Refusals::default();
         let mut reported = 0;
         for n in 0..10_000_usize {
-            let why = "x".repeat(1 + n % 4000);
-            let line = refusals.line_for("10.0.0.3", &why);
+            let reason = "x".repeat(1 + n % 4000);
+            let line = refusals.line_for("10.0.0.3", &reason);
             refusals.forget("10.0.0.3");
             reported += line.map_or(0, |text| {
                 assert!(text.len() <= MAX_CHARACTERS);

@@ -165,12 +165,12 @@ pub(crate) fn receive(
     tokio::spawn(async move {
         if let Err(status) = receive_and_install(&receiver, from, messages, &responses).await {
             let subject = format!("snapshot of {from}");
-            if let Some(why) = receiver.local.refusals.line_for(&subject, status.message()) {
+            if let Some(reason) = receiver.local.refusals.line_for(&subject, status.message()) {
                 tracing::warn!(
                     target: "aspen::raft::network::snapshot",
                     MESSAGE_ID = events::SNAPSHOT_FAILED,
                     ASPEN_MEMBER = from,
-                    "The snapshot from node {from} was not installed: {why}"
+                    "The snapshot from node {from} was not installed: {reason}"
                 );
             }
             let _ = responses.send(Err(status)).await;
@@ -239,7 +239,7 @@ fn check_offer(
     from: u64,
     head: &SnapshotHead,
 ) -> Result<Option<Vote>, Status> {
-    let invalid = |why: &str| Err(Status::invalid_argument(why));
+    let invalid = |reason: &str| Err(Status::invalid_argument(reason));
     if !head.vote.committed || head.vote.node_id != from {
         return invalid("it is not from the leader that it names");
     }
@@ -332,8 +332,8 @@ async fn install(
         blocking(move || {
             durable::fsync(&file, &path).map_err(internal_error)?;
             check(&path).map_err(|error| match error.corruption() {
-                Some(why) => Status::data_loss(format!(
-                    "it is corrupt ({why}); run `aspenctl scrub` on node {from}"
+                Some(reason) => Status::data_loss(format!(
+                    "it is corrupt ({reason}); run `aspenctl scrub` on node {from}"
                 )),
                 None => internal_error(error),
             })

@@ -181,7 +181,7 @@ impl Node {
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
         match self.0.client.command(command, Duration::ZERO).await? {
-            CommandOutcome::Restart(why_not) => Ok(why_not),
+            CommandOutcome::Restart(reason) => Ok(reason),
             _ => Err(CommandError::Unconfirmed),
         }
     }

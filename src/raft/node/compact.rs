@@ -22,8 +22,8 @@ impl Node {
 
     async fn compact_in_turn(&self) -> Result<Compacted, CommandError> {
         let Some(turn) = self.0.snapshot_files.begin_compaction().await else {
-            let why = "a compaction is under way; /status shows its progress";
-            return Err(CommandError::NotYet(why.to_owned()));
+            let reason = "a compaction is under way; /status shows its progress";
+            return Err(CommandError::NotYet(reason.to_owned()));
         };
         let node = self.clone();
         // The thread keeps the turn, even if the caller no longer waits for the result.

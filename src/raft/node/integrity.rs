@@ -71,7 +71,7 @@ impl Node {
     ) -> Result<QueryResult, ServeError> {
         let is_corruption = match &error {
             ServeError::Other(RequestError::Storage(error)) => error.corruption().is_some(),
-            ServeError::Corrupt(_) => self.0.client.why_not_member().is_none(),
+            ServeError::Corrupt(_) => self.0.client.inactive_reason().is_none(),
             ServeError::Other(_) => false,
         };
         if !is_corruption {
@@ -155,7 +155,8 @@ impl Node {
     pub(crate) async fn scrub(&self, accept: bool) -> Result<Scrubbed, CommandError> {
         let context = &self.0.context;
         let corruption = &context.condition.corruption;
-        let refused = |why: &str| CommandError::Refused(format!("no row was accepted: {why}"));
+        let refused =
+            |reason: &str| CommandError::Refused(format!("no row was accepted: {reason}"));
         if !accept || corruption.now().is_none() {
             let scrubbed = self.scrub_once(false).await?;
             if !accept || scrubbed.damage.is_none() && corruption.is_alone() {
@@ -166,7 +167,7 @@ impl Node {
             }
         }
         let checked = accept::require_no_intact_member(context).await;
-        checked.map_err(|why| refused(&why))?;
+        checked.map_err(|reason| refused(&reason))?;
         let scrubbed = self.scrub_once(true).await?;
         if scrubbed.damage.is_none() {
             accept::wait_for_members(context).await;

@@ -139,7 +139,7 @@ impl Node {
         let files = SnapshotFiles::new(&state_machine, &condition, dir.copy_path()).into();
         let peers = tokio::select! {
             peers = consensus::peers(&options, &opened, dir.raft_log()) => peers?,
-            why = gate.until_exhausted() => return Err(StartError::Full(why)),
+            reason = gate.until_exhausted() => return Err(StartError::Full(reason)),
         };
         peers.local().http.set(options.id, options.http.clone());
         let listener = server::listen(peers.local(), &options).await?;
@@ -222,7 +222,7 @@ impl Node {
         tokio::select! {
             biased;
             done = log_compaction::snapshot_up_to(raft, applied.map(|id| id.index)) => done?,
-            why = self.0.context.gate.long_blocked() => return Err(why),
+            reason = self.0.context.gate.long_blocked() => return Err(reason),
         }
         let metrics = raft.metrics().borrow_watched().clone();
         Ok(SnapshotDone {
@@ -243,8 +243,8 @@ impl Node {
     pub(crate) async fn make_backup(&self) -> Result<BackupFile, ServeError> {
         // The data of a node that is not an active member may be empty or outdated. Refuse the
         // backup, because an operator would mistake it for the newest good one.
-        if let Some(why) = self.0.client.why_not_member() {
-            return Err(RequestError::NoMember(why).into());
+        if let Some(reason) = self.0.client.inactive_reason() {
+            return Err(RequestError::NoMember(reason).into());
         }
         self.require_servable(Consistency::Stale)?;
         let copy = self.0.snapshot_files.make_backup().await;
@@ -286,11 +286,11 @@ impl Node {
         self.require_servable(Consistency::Linearizable)
             .map_err(Corruption::into_public)?;
         let gate = &self.0.context.gate;
-        if let Some(why) = gate.health().unresponsive() {
-            return Err(RequestError::Stalled(gate.with_node_id(why)));
+        if let Some(reason) = gate.health().unresponsive() {
+            return Err(RequestError::Stalled(gate.with_node_id(reason)));
         }
-        if let Some(why) = self.0.context.peers.replication_stall() {
-            return Err(RequestError::Stalled(why));
+        if let Some(reason) = self.0.context.peers.replication_stall() {
+            return Err(RequestError::Stalled(reason));
         }
         let majority = Confirmation::Majority;
         self.0.client.confirm(majority, Duration::ZERO).await

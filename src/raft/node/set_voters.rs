@@ -27,8 +27,8 @@ impl Node {
             };
         }
         if members.voters() != *voters {
-            let why = "another request changed the voters meanwhile: look at /status";
-            return Err(CommandError::NotYet(why.into()));
+            let reason = "another request changed the voters meanwhile: look at /status";
+            return Err(CommandError::NotYet(reason.into()));
         }
         Ok(members)
     }
@@ -41,13 +41,13 @@ fn plan(
     own_id: u64,
 ) -> Result<Vec<Member>, CommandError> {
     if !(1..=MAX_VOTERS).contains(&voters.len()) {
-        let why = format!("a cluster needs 1 to {MAX_VOTERS} voters");
-        return Err(CommandError::Refused(why));
+        let reason = format!("a cluster needs 1 to {MAX_VOTERS} voters");
+        return Err(CommandError::Refused(reason));
     }
     let all = || members.members.iter();
     if let Some(id) = voters.iter().find(|id| all().all(|it| it.id != **id)) {
-        let why = format!("node {id} is not a member; add it as a learner first");
-        return Err(CommandError::NoMember(why));
+        let reason = format!("node {id} is not a member; add it as a learner first");
+        return Err(CommandError::NoMember(reason));
     }
     let changing = all().filter(|it| it.voter != voters.contains(&it.id));
     let (mut leaving, joining): (Vec<_>, Vec<_>) = changing.cloned().partition(|it| it.voter);
@@ -57,8 +57,8 @@ fn plan(
     for learner in joining {
         while count >= MAX_VOTERS {
             if learner.reachable != Some(true) {
-                let why = format!("node {} does not answer the leader", learner.id);
-                return Err(CommandError::NotYet(why));
+                let reason = format!("node {} does not answer the leader", learner.id);
+                return Err(CommandError::NotYet(reason));
             }
             let Some(voter) = leaving.next().filter(|it| it.id != own_id) else {
                 return Err(CommandError::Refused(format!(

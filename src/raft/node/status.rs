@@ -251,9 +251,11 @@ impl Node {
                 .then_some(disk_usage.copy),
             log_bytes: disk_usage.log,
             disk: disk_usage.free,
-            full: health.full().map(|why| gate.with_node_id(why)),
+            full: health.full().map(|reason| gate.with_node_id(reason)),
             locked: health.lock.as_ref().map(|lock| gate.with_node_id(lock)),
-            stalled: health.unresponsive().map(|why| gate.with_node_id(why)),
+            stalled: health
+                .unresponsive()
+                .map(|reason| gate.with_node_id(reason)),
             peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
             integrity: self.integrity(),

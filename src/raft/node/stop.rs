@@ -62,9 +62,9 @@ impl Node {
         let _ = decided.await;
         match leadership_transfer::transfer(&node.context, None).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
-            Err(Refusal::Refused(why)) => tracing::info!(
+            Err(Refusal::Refused(reason)) => tracing::info!(
                 target: "aspen::raft::node::stop",
-                "Leadership is not handed over: {why}"
+                "Leadership is not handed over: {reason}"
             ),
             Err(refusal) => tracing::warn!(
                 target: "aspen::raft::node::stop",

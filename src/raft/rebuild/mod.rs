@@ -62,8 +62,8 @@ impl Rebuild {
             return self.replace_legacy_state(backup, &stored.state, control);
         }
         if base.is_none() && !stored.is_whole() {
-            let why = "the Raft log no longer has every entry";
-            return Err(RebuildError::Misfit(why.to_owned()));
+            let reason = "the Raft log no longer has every entry";
+            return Err(RebuildError::Misfit(reason.to_owned()));
         }
         // The copy ends a live migration, which would only copy the rows once more.
         let target = if stored.is_migrating {

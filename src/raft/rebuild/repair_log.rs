@@ -31,8 +31,8 @@ const READ_ATTEMPTS: usize = 3;
 /// Why a state machine cannot be rebuilt.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RebuildError {
-    #[error("{} cannot be repaired from its Raft log: {why}", dir.display())]
-    Unsupported { dir: PathBuf, why: &'static str },
+    #[error("{} cannot be repaired from its Raft log: {reason}", dir.display())]
+    Unsupported { dir: PathBuf, reason: &'static str },
     #[error("{0}")]
     Misfit(String),
     #[error(transparent)]
@@ -85,9 +85,9 @@ impl RepairLog {
     }
 
     fn read_once(dir: &DataDir) -> Result<Self, RebuildError> {
-        let unsupported = |why| {
+        let unsupported = |reason| {
             let dir = dir.path().to_owned();
-            Err(RebuildError::Unsupported { dir, why })
+            Err(RebuildError::Unsupported { dir, reason })
         };
         let was_redb = durable::exists(&DataDir::new(dir.path().join(UNFINISHED)).redb());
         let state = match (durable::exists(&dir.sqlite()), durable::exists(&dir.redb())) {
@@ -199,7 +199,7 @@ impl RepairLog {
 
     /// The last entry of the state machine `path`, if this log continues it. Reads a few of its records.
     pub(crate) fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
-        let misfit = |why: &str| RebuildError::Misfit(format!("{} {why}", path.display()));
+        let misfit = |reason: &str| RebuildError::Misfit(format!("{} {reason}", path.display()));
         let source = Source::peek(path, FileRole::StateMachine).map_err(MigrationError::from)?;
         let metadata = source
             .metadata_without_ttls()

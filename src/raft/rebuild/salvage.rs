@@ -98,13 +98,13 @@ impl Survey {
             .retain(|key, _| expiring.contains(key) && !salvaged.corrupt.contains(key));
         // Intact rows that do not fit the log are a misplaced file, and the right one may still exist.
         if salvaged.matches_checksum == Some(true)
-            && let Err(RebuildError::Misfit(why)) = log.continues(&log.state)
+            && let Err(RebuildError::Misfit(reason)) = log.continues(&log.state)
             && Source::peek(&log.state, FileRole::StateMachine)
                 .and_then(|mut state| state.check_integrity(FileRole::StateMachine))
                 .is_ok()
         {
             return Err(RebuildError::Misfit(format!(
-                "{why}. The file is not corrupt, so there is nothing to salvage; aspen-node --dry-run says what to do"
+                "{reason}. The file is not corrupt, so there is nothing to salvage; aspen-node --dry-run says what to do"
             )));
         }
         let applied = last_applied(&salvaged.other.records);

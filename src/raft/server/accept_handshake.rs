@@ -46,10 +46,10 @@ where
         Ok(common) => match &hello.purpose {
             Purpose::Requests => classify_and_accept(stream, &hello, common, peers).await?,
             Purpose::Identify => accepted(local, common),
-            Purpose::Bar(target, why) => {
+            Purpose::Bar(target, reason) => {
                 if target.session == local.process().session && local.cluster.is_member(hello.from)
                 {
-                    local.cluster.bar(&sanitize(why));
+                    local.cluster.bar(&sanitize(reason));
                 }
                 accepted(local, common)
             }
@@ -210,7 +210,7 @@ fn check_hello(
     certificates: Option<&PeerCertificates>,
 ) -> Result<Common, Verdict> {
     let local = peers.local();
-    let refused = |why| Err(Verdict::Refused(why));
+    let refused = |reason| Err(Verdict::Refused(reason));
     let (own, from) = (local.id(), hello.from);
     let Some(protocol) = compatibility::common_protocol(hello.protocols) else {
         let ([their_min, their_max], [our_min, our_max]) =
@@ -221,8 +221,8 @@ fn check_hello(
              skipping any"
         ));
     };
-    if let Some(why) = feature_level_mismatch(hello, local) {
-        return refused(why);
+    if let Some(reason) = feature_level_mismatch(hello, local) {
+        return refused(reason);
     }
     if certificates.is_some_and(|certificates| !certificates.is_for_node(from)) {
         return refused(format!(
@@ -231,12 +231,12 @@ fn check_hello(
         ));
     }
     // A barred node still answers a hello that only asks for its identity.
-    if let Some(why) = local
+    if let Some(reason) = local
         .cluster
         .barred()
         .filter(|_| hello.purpose != Purpose::Identify)
     {
-        return refused(why);
+        return refused(reason);
     }
     if hello.to != own {
         return refused(format!(
@@ -261,8 +261,8 @@ fn check_hello(
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
                 // clusters from serving clients at once. A barred node serves no clients, so it
                 // answers with a plain refusal.
-                Verdict::OtherCluster(why) if local.cluster.barred().is_some() => {
-                    Verdict::Refused(why)
+                Verdict::OtherCluster(reason) if local.cluster.barred().is_some() => {
+                    Verdict::Refused(reason)
                 }
                 verdict => verdict,
             })?

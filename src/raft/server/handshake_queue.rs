@@ -94,9 +94,9 @@ impl HandshakeQueue {
         };
         let PendingPeer { from, task } = self.pending_peers.remove(index);
         task.abort();
-        let why = "it did not identify itself while many other connections were waiting";
+        let reason = "it did not identify itself while many other connections were waiting";
         let refusals = &self.service.local().refusals;
-        log_refusal(from, refusals.line_for_unknown_peer(why));
+        log_refusal(from, refusals.line_for_unknown_peer(reason));
     }
 }
 
@@ -139,8 +139,8 @@ async fn run_handshake(
     let (mut stream, certificates) = match accepted {
         Ok(accepted) => accepted,
         Err(error) => {
-            let why = Chain(&error.explained(local)).to_string();
-            log_refusal(from, local.refusals.line_for_unknown_peer(&why));
+            let reason = Chain(&error.explained(local)).to_string();
+            log_refusal(from, local.refusals.line_for_unknown_peer(&reason));
             return None;
         }
     };
@@ -175,22 +175,22 @@ async fn run_handshake(
             None
         }
         Err(error) => {
-            let why = Chain(&error).to_string();
-            log_refusal(from, local.refusals.line_for(&network, &why));
+            let reason = Chain(&error).to_string();
+            log_refusal(from, local.refusals.line_for(&network, &reason));
             None
         }
     }
 }
 
-/// Logs a refusal. `why` is `None` if the line is suppressed, so that repeats do not flood the text
+/// Logs a refusal. `reason` is `None` if the line is suppressed, so that repeats do not flood the text
 /// log.
-fn log_refusal(from: IpAddr, why: Option<String>) {
-    if let Some(why) = why {
+fn log_refusal(from: IpAddr, reason: Option<String>) {
+    if let Some(reason) = reason {
         tracing::warn!(
             target: "aspen::raft::server::handshake_queue",
             MESSAGE_ID = events::PEER_REFUSED,
             ASPEN_PEER_ADDRESS = %from,
-            "A peer at {from} was refused: {why}"
+            "A peer at {from} was refused: {reason}"
         );
     }
 }

@@ -91,8 +91,8 @@ impl StreamingService<Bytes> for Rpc {
         let path = std::mem::take(&mut self.path);
         Box::pin(async move {
             let messages = request.into_inner();
-            if let Some(why) = service.local().cluster.barred() {
-                return Err(Status::failed_precondition(why));
+            if let Some(reason) = service.local().cluster.barred() {
+                return Err(Status::failed_precondition(reason));
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
             let responses = match path.as_str() {
@@ -311,8 +311,8 @@ impl Service {
             }
             Call::Write(requests) => {
                 // The forwarding node should have refused a write that exceeds the limits.
-                if let Some(why) = requests.iter().find_map(|r| limits::check_request(r).err()) {
-                    return Err(self.refused(from, &format!("a write that is refused: {why}")));
+                if let Some(reason) = requests.iter().find_map(|r| limits::check_request(r).err()) {
+                    return Err(self.refused(from, &format!("a write that is refused: {reason}")));
                 }
                 let results = self.leader.propose_for_others(requests).await;
                 Ok(Answer::Written(results))

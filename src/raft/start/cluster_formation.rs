@@ -105,8 +105,8 @@ impl Formation {
         condition.run.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
             let barred = peers.handshake_with_initial_members(&members).await;
-            if let Some(why) = &barred {
-                peers.local().cluster.bar(why);
+            if let Some(reason) = &barred {
+                peers.local().cluster.bar(reason);
             }
             condition
                 .run

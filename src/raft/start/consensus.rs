@@ -75,8 +75,8 @@ pub(crate) fn open_log(
         orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
         // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
         // operator's only copy. On such data the node starts, but is barred.
-        if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
-            return Err(StartError::NoLog(why));
+        if let Some(reason) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
+            return Err(StartError::NoLog(reason));
         }
         warn_of_missing_log(path, position);
     }
@@ -92,8 +92,8 @@ pub(crate) fn open_log(
         // before it recorded that the original log is missing, so repeat the check.
         orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
     }
-    if let Some(why) = orphan_reason {
-        records::record_orphaned(&log, &why)?;
+    if let Some(reason) = orphan_reason {
+        records::record_orphaned(&log, &reason)?;
     }
     checks::check_owner(
         recorded.as_ref(),
@@ -276,8 +276,8 @@ pub(crate) async fn peers(
                 .cluster
                 .set_id(&identity.cluster_id, identity.provisional);
         }
-        if let Some(why) = records::orphaned(&log)? {
-            local.cluster.bar(&why);
+        if let Some(reason) = records::orphaned(&log)? {
+            local.cluster.bar(&reason);
         }
         Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
     });
@@ -308,10 +308,10 @@ impl Startup {
                 started.map_err(StartError::raft)?.map_err(or_corruption)
             }
             // No client is served yet, so the node has no reason to wait for space.
-            why = gate.until_exhausted() => {
+            reason = gate.until_exhausted() => {
                 condition.stop();
                 starting.abort();
-                Err(StartError::Full(why))
+                Err(StartError::Full(reason))
             }
         }
     }

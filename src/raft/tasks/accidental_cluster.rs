@@ -48,14 +48,14 @@ pub(crate) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
     if !is_listed || local.cluster.member_ids() != [own] {
         return;
     }
-    let why = format!(
+    let cause = format!(
         "node {from} lists node {own} as a member of cluster {}, but the data directory of node \
          {own} was emptied or replaced. {}. Only if that cluster is given up, keep this node on its \
          own: stop it, and run `aspenctl new-cluster`",
         sanitize(&hello.cluster),
         next_step(&NodeState::LostMember)
     );
-    let reason = why.clone();
+    let reason = cause.clone();
     let is_accident = blocking(move || {
         let identity = records::recorded(&log, &path).ok().flatten();
         let is_accident = identity.is_some_and(|identity| identity.since.is_none());
@@ -66,6 +66,6 @@ pub(crate) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
         is_accident
     });
     if is_accident.await.unwrap_or(false) {
-        local.cluster.bar(&why);
+        local.cluster.bar(&cause);
     }
 }

@@ -56,12 +56,12 @@ pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
             // id is final, and the state machine has the old cluster's id until it applies the new
             // one.
             if local.cluster.is_provisional()
-                && let Err(why) = local.cluster.record_id(&cluster, true).await
+                && let Err(reason) = local.cluster.record_id(&cluster, true).await
             {
                 // If the id cannot be recorded now, the next start records it.
                 tracing::debug!(
                     target: "aspen::raft::cluster_id",
-                    "The cluster's id {cluster} is not recorded: {why}"
+                    "The cluster's id {cluster} is not recorded: {reason}"
                 );
             }
             return;

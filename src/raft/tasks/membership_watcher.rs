@@ -145,7 +145,8 @@ async fn notice_removal(leader: &LeaderClient) {
         sleep(REMOVAL_POLL_INTERVAL).await;
         let metrics = context.raft.metrics().borrow_watched().clone();
         let known = leadership_transfer::known_leader(&metrics, local, context.election_timeout);
-        let is_learner = metrics.state == ServerState::Learner && leader.why_not_member().is_none();
+        let is_learner =
+            metrics.state == ServerState::Learner && leader.inactive_reason().is_none();
         if !is_learner || known.is_some() {
             continue;
         }

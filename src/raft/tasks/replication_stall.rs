@@ -138,15 +138,18 @@ impl Monitor {
 
     fn report_stall(&self, missed: &str) {
         let Context { id, peers, .. } = &self.context;
-        let why = format!(
+        let reason = format!(
             "node {id} cannot replicate: its small packets reach {missed}, but its large ones do \
              not. Check the MTU and the firewalls between the nodes"
         );
-        if peers.replace_replication_stall(Some(why.clone())).is_none() {
+        if peers
+            .replace_replication_stall(Some(reason.clone()))
+            .is_none()
+        {
             tracing::warn!(
                 target: TARGET, MESSAGE_ID = events::REPLICATION_STALLED,
                 ASPEN_TERM = self.metrics().current_term,
-                "Writes are blocked, and another node leads if one can: {why}"
+                "Writes are blocked, and another node leads if one can: {reason}"
             );
         }
     }

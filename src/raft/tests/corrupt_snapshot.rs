@@ -88,11 +88,11 @@ async fn assert_refused(at_sender: bool) {
         }
     };
     let message = crate::telemetry::Chain(&refused).to_string();
-    let why = match at_sender {
+    let reason = match at_sender {
         true => format!("run `aspenctl scrub` on node {from}"),
         false => "do not give its digest".to_owned(),
     };
-    assert!(message.contains(&why), "{message}");
+    assert!(message.contains(&reason), "{message}");
     let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();
     assert!(!DataDir::new(dir).received_path().exists());
     set(cluster.node(to), "after", "value").await.unwrap();

@@ -93,14 +93,14 @@ async fn new_nodes_form_no_cluster_with_one_that_has_its_own() {
     }
     for id in [2, 3] {
         cluster.until_membership(id, "barred").await;
-        let why = cluster.node(id).status().barred.unwrap();
+        let reason = cluster.node(id).status().barred.unwrap();
         assert!(
-            why.contains(&format!("aspenctl members add {id} 127.")),
-            "{why}"
+            reason.contains(&format!("aspenctl members add {id} 127.")),
+            "{reason}"
         );
         // Regression: the message quoted node 1, which advised the opposite.
         for contradiction in ["keep the data", "an id that was never used"] {
-            assert!(!why.contains(contradiction), "{why}");
+            assert!(!reason.contains(contradiction), "{reason}");
         }
     }
     // They formed one after they had been restarted.
@@ -142,8 +142,8 @@ async fn the_id_of_a_node_that_was_removed_is_not_given_to_another() {
     let early = cluster.add(leader, removed, true).await;
     assert!(matches!(early, Err(CommandError::NotYet(_))), "{early:?}");
     view.set_id(&id, false);
-    let why = refused(cluster.until_decided(leader, removed).await);
-    assert!(why.contains("an id that was never used"), "{why}");
+    let reason = refused(cluster.until_decided(leader, removed).await);
+    assert!(reason.contains("an id that was never used"), "{reason}");
     assert_eq!(cluster.voters(leader).await.len(), 2);
 }
 

@@ -113,7 +113,7 @@ async fn a_transfer_without_a_target_picks_a_voter_and_a_wrong_target_changes_no
         tokio::task::block_in_place(|| {
             let asked = leader.transfer_leadership(Some(away));
             match tokio::runtime::Handle::current().block_on(asked) {
-                Err(CommandError::Refused(why)) => Some(why),
+                Err(CommandError::Refused(reason)) => Some(reason),
                 // The leader does not know yet that this node is away.
                 _ => None,
             }

@@ -64,12 +64,12 @@ impl Cluster {
     }
 }
 
-/// Checks that a non-member refuses a write and gives `why` as the reason. Regression test: it
+/// Checks that a non-member refuses a write and gives this `reason`. Regression test: it
 /// answered after seconds that there was no leader, as if a retry could help.
-pub(super) async fn assert_refuses_as_non_member(node: &Node, why: &str) {
+pub(super) async fn assert_refuses_as_non_member(node: &Node, reason: &str) {
     let result = set(node, "key", "value").await.map(|written| written.index);
     assert!(
-        matches!(&result, Err(RequestError::NoMember(text)) if text.contains(why)),
+        matches!(&result, Err(RequestError::NoMember(text)) if text.contains(reason)),
         "{result:?}"
     );
     let read = node
@@ -86,7 +86,7 @@ pub(super) async fn assert_refuses_as_non_member(node: &Node, why: &str) {
 
 pub(super) fn refused<T: std::fmt::Debug>(result: Result<T, CommandError>) -> String {
     match result {
-        Err(CommandError::Refused(why)) => why,
+        Err(CommandError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
@@ -150,8 +150,8 @@ async fn a_dead_node_is_removed_and_another_one_takes_its_place() {
     let leader = cluster.leader().await;
     let alive = cluster.follower().await;
     // Without it and the one that is left, nobody could decide.
-    let why = eventually_refused(&cluster, leader, alive, dead).await;
-    assert!(why.contains(&format!("node {dead}")), "{why}");
+    let reason = eventually_refused(&cluster, leader, alive, dead).await;
+    assert!(reason.contains(&format!("node {dead}")), "{reason}");
     cluster.node(alive).remove_member(dead).await.unwrap();
     let new = cluster.newcomer(Backend::Sqlite).await;
     cluster.add(alive, new, true).await.unwrap();
@@ -207,8 +207,8 @@ async fn an_unsafe_membership_change_is_refused_and_nothing_changes() {
             .await
             .unwrap();
     }
-    let why = refused(node.set_member(11, "127.0.0.1:11".into(), false).await);
-    assert!(why.contains("10 members"), "{why}");
+    let reason = refused(node.set_member(11, "127.0.0.1:11".into(), false).await);
+    assert!(reason.contains("10 members"), "{reason}");
     for id in 2..=10 {
         node.remove_member(id).await.unwrap();
     }
@@ -220,8 +220,8 @@ async fn a_sixth_voter_is_refused() {
     let cluster = Cluster::all(&[Backend::Memory; 5]).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
-    let why = refused(node.set_member(6, "127.0.0.1:6".into(), true).await);
-    assert!(why.contains("5 voters"), "{why}");
+    let reason = refused(node.set_member(6, "127.0.0.1:6".into(), true).await);
+    assert!(reason.contains("5 voters"), "{reason}");
     assert_eq!(node.members().await.unwrap().members.len(), 5);
 }
 
@@ -252,8 +252,8 @@ async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     let (mut cluster, leader) = with_a_lost_disk().await;
     cluster.start(3).await;
     cluster.until_membership(3, "barred").await;
-    let why = cluster.node(3).status().barred.unwrap();
-    assert!(why.contains("To replace the member"), "{why}");
+    let reason = cluster.node(3).status().barred.unwrap();
+    assert!(reason.contains("To replace the member"), "{reason}");
     assert_refuses_as_non_member(cluster.node(3), "takes no part").await;
     // With it there would be a majority, without it there is none.
     let other = 3 - leader;
@@ -307,7 +307,7 @@ async fn a_node_may_restart_while_the_others_are_a_majority_and_well() {
     for id in [leader, other] {
         let node = cluster.node(id).clone();
         eventually_async("a reason", || async {
-            matches!(node.may_restart().await, Ok(Some(why)) if why.contains(&format!("node {away}")))
+            matches!(node.may_restart().await, Ok(Some(reason)) if reason.contains(&format!("node {away}")))
         })
         .await;
     }
@@ -382,8 +382,8 @@ async fn in_a_change(sets: &[&[u64]]) -> (Cluster, u64, u64) {
     .await;
     // The list has the new voter already.
     assert_eq!(cluster.voters(other).await, [1, 2, 3, new]);
-    let why = cluster.node(leader).may_restart().await.unwrap();
-    assert_eq!(why.as_deref(), Some("a change of members is under way"));
+    let reason = cluster.node(leader).may_restart().await.unwrap();
+    assert_eq!(reason.as_deref(), Some("a change of members is under way"));
     (cluster, leader, away)
 }
 

@@ -103,8 +103,8 @@ async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {
     }
     cluster.start(1).await;
     cluster.until_membership(1, "barred").await;
-    let why = cluster.node(1).status().barred.unwrap();
-    assert!(why.contains("keep this data directory"), "{why}");
+    let reason = cluster.node(1).status().barred.unwrap();
+    assert!(reason.contains("keep this data directory"), "{reason}");
     let kept = cluster.node(1).get("key-4".into(), Consistency::Stale);
     assert_eq!(kept.await.unwrap().as_deref(), Some("answered"));
 }
@@ -129,8 +129,8 @@ async fn an_older_copy_of_a_member_does_not_elect_a_node_that_lacks_confirmed_en
     for _ in 0..3 {
         cluster.start(3).await;
         cluster.until_membership(3, "barred").await;
-        let why = cluster.node(3).status().barred.unwrap();
-        assert!(why.contains("Put the newer directory back"), "{why}");
+        let reason = cluster.node(3).status().barred.unwrap();
+        assert!(reason.contains("Put the newer directory back"), "{reason}");
         cluster.stop(3).await;
     }
     cluster.dirs[2] = newer;
@@ -186,8 +186,8 @@ async fn an_older_copy_is_barred_although_it_has_heard_from_a_deposed_leader() {
         (barred.is_some() || is_accepted).then_some(barred)
     })
     .await;
-    let why = barred.expect("node 2 has accepted the older copy");
-    assert!(why.contains("Put the newer directory back"), "{why}");
+    let reason = barred.expect("node 2 has accepted the older copy");
+    assert!(reason.contains("Put the newer directory back"), "{reason}");
 }
 
 /// Two nodes led in one term, and took each other's confirmed writes back.

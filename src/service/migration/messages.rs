@@ -176,25 +176,25 @@ fn log_config_lacks_record(error: &RewriteError) {
     );
 }
 
-fn log_read_in_key_order(source: &Path, why: &Unsortable) {
-    if suggests_a_fault(why) {
-        return warn_sorting_failed(source, why);
+fn log_read_in_key_order(source: &Path, reason: &Unsortable) {
+    if suggests_a_fault(reason) {
+        return warn_sorting_failed(source, reason);
     }
-    let (source, why) = (source.display(), Chain(why));
+    let (source, reason) = (source.display(), Chain(reason));
     tracing::info!(
         target: "aspen::migration",
         ASPEN_SOURCE = %source,
-        "{source} is larger than memory and is read in key order, which takes longer: {why}"
+        "{source} is larger than memory and is read in key order, which takes longer: {reason}"
     );
 }
 
-fn warn_sorting_failed(source: &Path, why: &Unsortable) {
-    let (source, why) = (source.display(), Chain(why));
+fn warn_sorting_failed(source: &Path, reason: &Unsortable) {
+    let (source, reason) = (source.display(), Chain(reason));
     tracing::warn!(
         target: "aspen::migration",
         MESSAGE_ID = events::SORTING_FAILED,
         ASPEN_SOURCE = %source,
-        "{source} is read in key order instead, which takes longer: {why}"
+        "{source} is read in key order instead, which takes longer: {reason}"
     );
 }
 
@@ -249,14 +249,17 @@ mod tests {
     /// Regression test: a corrupt file for sorting was logged like a lack of space, at `info`.
     #[test]
     fn corruption_of_sorted_rows_is_a_warning_and_a_lack_of_space_is_not() {
-        for (why, level) in [
+        for (reason, level) in [
             (Unsortable::Io(io::Error::other("different bytes")), " WARN"),
             (Unsortable::Different, " WARN"),
             (Unsortable::Io(io::ErrorKind::StorageFull.into()), " INFO"),
             (Unsortable::NoRoom(1), " INFO"),
         ] {
             let source = Path::new("/data/state-machine.redb");
-            let event = MigrationEvent::ReadInKeyOrder { source, why: &why };
+            let event = MigrationEvent::ReadInKeyOrder {
+                source,
+                why: &reason,
+            };
             let lines = text_of("info", || log(&event, Path::new("/data")));
             assert!(lines[0].starts_with(level), "{lines:?}");
         }

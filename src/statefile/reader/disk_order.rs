@@ -65,8 +65,8 @@ impl Source {
     }
 
     /// Lets the engine read the rows from now on, and frees the space that sorting used.
-    pub(crate) fn give_up_sorting(&mut self, why: Unsortable) {
-        self.set_sorting(Sorting::LeftToEngine(why));
+    pub(crate) fn give_up_sorting(&mut self, reason: Unsortable) {
+        self.set_sorting(Sorting::LeftToEngine(reason));
     }
 
     fn set_sorting(&mut self, sorting: Sorting) {
@@ -94,7 +94,7 @@ impl Source {
     /// Why the rows could not be sorted; `None` unless sorting was given up.
     pub(crate) fn left_to_engine(&self) -> Option<&Unsortable> {
         match &self.sorting {
-            Sorting::LeftToEngine(why) => Some(why),
+            Sorting::LeftToEngine(reason) => Some(reason),
             _ => None,
         }
     }
@@ -112,7 +112,7 @@ impl Source {
             };
             self.set_sorting(match sorted {
                 Ok(sorted) => Sorting::Done(sorted),
-                Err(why) => Sorting::LeftToEngine(why),
+                Err(reason) => Sorting::LeftToEngine(reason),
             });
         }
         matches!(self.sorting, Sorting::Done(_))
@@ -137,7 +137,7 @@ impl Source {
         });
         let source = match scanned {
             _ if self.stop.load(Ordering::Relaxed) => return Err(SourceError::Stopped),
-            Err(why) => why,
+            Err(reason) => reason,
             Ok(()) if differs || (!ended_early && number != rows) => Unsortable::Different,
             Ok(()) => return Ok(()),
         };

@@ -108,9 +108,9 @@ impl SourceError {
     pub(crate) fn corrupt_range(&self) -> Option<String> {
         match self {
             Self::Damaged {
-                source: EngineError::Redb(why),
+                source: EngineError::Redb(reason),
                 ..
-            } if why.is::<CorruptRange>() => Some(why.to_string()),
+            } if reason.is::<CorruptRange>() => Some(reason.to_string()),
             _ => None,
         }
     }

@@ -190,8 +190,8 @@ fn number(bytes: &[u8]) -> Result<u64, EngineError> {
     bytes.try_into().map(u64::from_le_bytes).map_err(invalid)
 }
 
-fn invalid(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> EngineError {
-    EngineError::Redb(why.into())
+fn invalid(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> EngineError {
+    EngineError::Redb(reason.into())
 }
 
 fn stopped(_: StopScan) -> EngineError {

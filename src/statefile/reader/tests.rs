@@ -265,10 +265,10 @@ fn an_index_that_has_the_rows_of_its_table_in_another_order_is_found() {
     // Without the check, which would find it before.
     assert!(source.sort(), "{:?}", source.sorting);
     let error = scan(&source).unwrap_err();
-    let SourceError::Unsortable { source: why, .. } = error else {
+    let SourceError::Unsortable { source: reason, .. } = error else {
         panic!("{error}");
     };
-    assert!(matches!(why, Unsortable::OutOfOrder), "{why}");
+    assert!(matches!(reason, Unsortable::OutOfOrder), "{reason}");
 }
 
 #[test]

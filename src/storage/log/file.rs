@@ -111,8 +111,8 @@ impl LogFile {
                 version,
             },
             // Opening writes to the file. A full disk is no sign of corruption.
-            redb::Error::Io(why) if durable::is_full(&why) => {
-                LogError::of("write", path, why.into())
+            redb::Error::Io(reason) if durable::is_full(&reason) => {
+                LogError::of("write", path, reason.into())
             }
             error => cannot_open(path, error),
         })?;

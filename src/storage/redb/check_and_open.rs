@@ -115,7 +115,7 @@ pub(super) fn open_for_reading(
         redb::Error::Io(error)
             if error
                 .get_ref()
-                .is_some_and(|why| why.is::<FileCorruption>()) =>
+                .is_some_and(|reason| reason.is::<FileCorruption>()) =>
         {
             redb::Error::Corrupted(error.to_string())
         }

@@ -257,7 +257,9 @@ fn open(
 ) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| match &source {
         // Opening writes to the file. A full disk is no sign of corruption.
-        redb::Error::Io(why) if durable::is_full(why) => StorageError::redb("write", path, source),
+        redb::Error::Io(reason) if durable::is_full(reason) => {
+            StorageError::redb("write", path, source)
+        }
         _ => StorageError::OpenRedb {
             path: path.to_owned(),
             source: Box::new(source),

@@ -73,8 +73,8 @@ impl PinnedCommit {
     }
 }
 
-fn corrupted(why: impl ToString) -> redb::Error {
-    redb::Error::Corrupted(why.to_string())
+fn corrupted(reason: impl ToString) -> redb::Error {
+    redb::Error::Corrupted(reason.to_string())
 }
 
 fn unreadable(error: TreeError) -> redb::Error {

@@ -92,8 +92,8 @@ impl RedbEngine {
         self.replace_with(to, new, |old, copy| {
             // The file decides: `applied` in memory follows a commit only a moment later.
             let DatabaseState::Open(old) = old else {
-                let why = "an error has closed the state machine meanwhile";
-                return Err(StorageError::Behind(why.to_owned()));
+                let reason = "an error has closed the state machine meanwhile";
+                return Err(StorageError::Behind(reason.to_owned()));
             };
             let last = read_applied(old, &self.path)?.last_applied;
             catch_up(&mut follower, copy, last)?;

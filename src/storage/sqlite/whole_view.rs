@@ -216,12 +216,12 @@ impl SqliteView<'_> {
         let stopped = digesting.step;
         let mut add_pair = |key: &str, value: &str| digesting.pair(key, value);
         match self.reader.scan_sorted(stopped, &mut add_pair) {
-            Err(why) if !stopped() => {
+            Err(reason) if !stopped() => {
                 tracing::info!(
                     target: "aspen::storage::sqlite::digest",
                     "The state machine is larger than memory, and its digest reads it in key order, \
                      which takes longer: {}",
-                    Chain(&why)
+                    Chain(&reason)
                 );
                 *digesting = Digesting::new(stopped);
                 false

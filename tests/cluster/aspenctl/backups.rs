@@ -91,8 +91,8 @@ fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
     let doubtful = ctl(&cluster, &[3], &backup, "");
     assert_eq!(printed(&doubtful, 75), "");
     let report = text(&doubtful);
-    let why = format!("may lack the cluster's latest writes, since http://{cut_off} ");
-    assert!(report.contains(&why), "{report}");
+    let reason = format!("may lack the cluster's latest writes, since http://{cut_off} ");
+    assert!(report.contains(&reason), "{report}");
     assert_eq!(listing(&dir).len(), 2);
     assert_eq!(listing(&hook_dir), listing(&dir));
     let has_backup_metric = |id| {

@@ -65,12 +65,12 @@ impl Machines {
     }
 
     #[track_caller]
-    fn assert_unhealthy(&self, machine: u64, why: &str) {
+    fn assert_unhealthy(&self, machine: u64, reason: &str) {
         let health = || ask(self.api(machine), "GET", "/health", None);
         let health = until(health, |response| response.status == 503).json();
         assert_eq!(health["status"], "unhealthy");
         let message = health["checks"]["membership"]["message"].as_str().unwrap();
-        assert!(message.contains(why), "{message}");
+        assert!(message.contains(reason), "{message}");
     }
 }
 
@@ -193,13 +193,13 @@ fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
     put(machines.api(3), "key", "value");
     third.stop().with(0);
     let _older = ready(machines.launch(3, 3).env("ASPEN_DATA_DIR", &copy));
-    let why = "runs on a copy of its data directory";
-    machines.assert_unhealthy(3, why);
+    let reason = "runs on a copy of its data directory";
+    machines.assert_unhealthy(3, reason);
     for (output, code) in [(machines.ctl(1, &["digest"]), 69), (machines.add(3, 3), 65)] {
         assert_eq!(printed(&output, code), "");
-        assert!(text(&output).contains(why), "{output:?}");
+        assert!(text(&output).contains(reason), "{output:?}");
     }
-    let status = until_printed(|| machines.ctl(1, &["status", "--json"]), 1, why);
+    let status = until_printed(|| machines.ctl(1, &["status", "--json"]), 1, reason);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     assert!(
         status["members"][2].get("lag").unwrap().is_null(),

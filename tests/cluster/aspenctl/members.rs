@@ -19,9 +19,9 @@ fn one_endpoint_is_enough_to_see_and_to_compare_all_members() {
     cluster.kill(down);
     // Two equal digests are not enough while the third member is missing.
     for endpoints in [&cluster.ids()[..], &cluster.ids()[..1]] {
-        let why = format!("node {down} does not: http://");
+        let reason = format!("node {down} does not: http://");
         let digest = || ctl(&cluster, endpoints, &["digest"], "");
-        assert_eq!(until_printed(digest, 69, &why), "");
+        assert_eq!(until_printed(digest, 69, &reason), "");
     }
 }
 

@@ -25,9 +25,9 @@ fn write_certificate(dir: &Path, is_ca: IsCa) {
 }
 
 #[track_caller]
-fn assert_refused(output: &Output, why: &str) {
+fn assert_refused(output: &Output, reason: &str) {
     assert_eq!(printed(output, 69), "");
-    assert!(text(output).contains(why), "{output:?}");
+    assert!(text(output).contains(reason), "{output:?}");
 }
 
 #[test]

@@ -228,10 +228,13 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
     ] {
         let shown = authority.sign_for("other", vec![host.to_owned()], uses, 4000);
         let response = response_to((&cluster, &id), &authority, &shown, 3);
-        let Verdict::Refused(why) = response else {
+        let Verdict::Refused(reason) = response else {
             panic!("{host}: {response:?}");
         };
-        assert!(why.contains("certificate of node 3 must"), "{host}: {why}");
+        assert!(
+            reason.contains("certificate of node 3 must"),
+            "{host}: {reason}"
+        );
     }
     until_logged(&cluster, 1, "certificate of node 3 must");
     assert_eq!(cluster.logged(1, "certificate of node 3 must"), 1);

@@ -55,11 +55,11 @@ fn with_tree(make: impl Fn(&mut dyn FnMut(&[u8]) -> Child) -> Child) -> [Result<
     [attempt(&closed.0), sorted, attempt(&open.0)]
 }
 
-fn assert_refused(found: [Result<Found, String>; 3], why: &str) {
+fn assert_refused(found: [Result<Found, String>; 3], reason: &str) {
     for found in found {
         let message = found.unwrap_err();
         assert!(
-            message.contains("is corrupt") && message.contains(why),
+            message.contains("is corrupt") && message.contains(reason),
             "{message}"
         );
     }

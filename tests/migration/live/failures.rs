@@ -6,12 +6,15 @@ use common::disk::{Disk, is_root};
 
 use super::*;
 
-fn assert_fails(address: SocketAddr, why: &str) {
+fn assert_fails(address: SocketAddr, reason: &str) {
     let waited = ctl_at(address, "wait-migration");
-    assert!(waited.code == 75 && waited.err.contains(why), "{waited:?}");
+    assert!(
+        waited.code == 75 && waited.err.contains(reason),
+        "{waited:?}"
+    );
     let reported = ctl_at(address, "status");
     assert!(
-        reported.code == 1 && reported.out.contains(why),
+        reported.code == 1 && reported.out.contains(reason),
         "{reported:?}"
     );
     assert!(

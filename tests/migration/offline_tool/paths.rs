@@ -174,8 +174,8 @@ fn a_target_whose_directory_is_missing_is_an_error_that_names_it() {
     for options in [[].as_slice(), &["--dry-run"], &["--for-legacy"]] {
         let run = run(tool(&work, REDB, "missing/state-machine.db").args(options));
         assert_eq!(run.code, 74, "{}", run.err);
-        let why = "there is no directory missing; make it (mkdir)";
-        assert!(run.err.contains(why), "{}", run.err);
+        let reason = "there is no directory missing; make it (mkdir)";
+        assert!(run.err.contains(reason), "{}", run.err);
     }
     assert_eq!(listing(&work), ["data"]);
 }

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 #[track_caller]
 pub(super) fn assert_refused(response: &Response, status: u16, words: &str) {
     let body = response.json();
-    let says_why = body["error"].as_str().is_some_and(|it| it.contains(words));
-    assert!(response.status == status && says_why, "{response:?}");
+    let gives_reason = body["error"].as_str().is_some_and(|it| it.contains(words));
+    assert!(response.status == status && gives_reason, "{response:?}");
 }
 
 fn exchanges() -> Vec<Value> {

@@ -405,7 +405,7 @@ impl<'a> Call<'a> {
         let mut silent = Vec::new();
         for failure in failures {
             match failure.cause {
-                Cause::NoAnswer(why) => silent.extend(why),
+                Cause::NoAnswer(reason) => silent.extend(reason),
                 _ => return failure,
             }
         }

@@ -66,9 +66,9 @@ impl<'a> RowDecoder<'a> {
             None => Err("is missing".to_owned()),
             Some(value) => text_of(value, format != ImportFormat::Json),
         };
-        let why = match (text_of(row.key, format == ImportFormat::Etcd), value) {
-            (Err(why), _) => format!("its key {why}"),
-            (Ok(key), Err(why)) => format!("the value of {key:?} {why}"),
+        let reason = match (text_of(row.key, format == ImportFormat::Etcd), value) {
+            (Err(reason), _) => format!("its key {reason}"),
+            (Ok(key), Err(reason)) => format!("the value of {key:?} {reason}"),
             (Ok(key), Ok(value)) => match limits::check_pair(&key, &value) {
                 Ok(()) => {
                     return (self.take)(Decoded::Pair(Pair {
@@ -80,7 +80,7 @@ impl<'a> RowDecoder<'a> {
                 Err(invalid) => invalid.to_string(),
             },
         };
-        let skipped = format!("{place} cannot be imported: {why}");
+        let skipped = format!("{place} cannot be imported: {reason}");
         (self.take)(Decoded::Skipped(skipped))
     }
 }

@@ -128,8 +128,8 @@ pub(crate) fn import(
         Err(RowsError::OtherFormat(what)) => Err(CtlError::Data(format!(
             "nothing is imported, because {file} {what}"
         ))),
-        Err(RowsError::Invalid(place, why)) => Err(CtlError::Data(format!(
-            "{place} of {file} {why}; the {imported} keys before it are imported"
+        Err(RowsError::Invalid(place, reason)) => Err(CtlError::Data(format!(
+            "{place} of {file} {reason}; the {imported} keys before it are imported"
         ))),
         Ok(()) if skipped > 0 => Err(CtlError::Data(format!(
             "skipped {skipped} of the rows of {file}, for the reasons above; {} imported",

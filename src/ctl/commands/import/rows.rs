@@ -201,7 +201,7 @@ impl RowWalk<'_> {
         let text = error.to_string();
         let what = text.rsplit_once(" at line ").map_or(&*text, |it| it.0);
         let (place, line) = (self.open_row.unwrap_or(self.place()), self.line.get());
-        let why = match error.classify() {
+        let reason = match error.classify() {
             Category::Io if error.io_error_kind() != Some(io::ErrorKind::InvalidData) => {
                 return RowsError::Io(error.into());
             }
@@ -215,7 +215,7 @@ impl RowWalk<'_> {
             _ if line == place.line => format!("is not valid JSON: {what}"),
             _ => format!("is not valid JSON: {what} in line {line}"),
         };
-        RowsError::Invalid(place, why)
+        RowsError::Invalid(place, reason)
     }
 }
 

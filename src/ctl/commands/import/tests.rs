@@ -22,7 +22,7 @@ fn outcome(file: impl AsRef<[u8]>, format: Option<ImportFormat>) -> (Vec<String>
         Ok(())
     });
     match read {
-        Err(RowsError::Invalid(place, why)) => said.push(format!("{place} {why}")),
+        Err(RowsError::Invalid(place, reason)) => said.push(format!("{place} {reason}")),
         Err(RowsError::OtherFormat(what)) => said.push(what),
         read => read.unwrap(),
     }

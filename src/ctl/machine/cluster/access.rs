@@ -110,8 +110,8 @@ impl ClusterAccess {
             )
         })?;
         if !compared.same() {
-            let why = "the members hold different data; aspenctl digest says more";
-            return Err(CtlError::Data(why.to_owned()));
+            let reason = "the members hold different data; aspenctl digest says more";
+            return Err(CtlError::Data(reason.to_owned()));
         }
         Ok(())
     }
@@ -147,9 +147,9 @@ impl ClusterAccess {
                 (_, Some(role)) => role,
                 (Some(_), None) => Role::Learner,
                 (None, None) => {
-                    let why =
+                    let reason =
                         format!("the cluster has removed node {id}; aspenctl join adds it again");
-                    return Err(CtlError::Data(why));
+                    return Err(CtlError::Data(reason));
                 }
             };
             let body = json!(NewMember {
@@ -191,7 +191,7 @@ impl ClusterAccess {
     /// The response of the leader, or else of a member that knows one. No member can forward a request to a
     /// leader that has moved.
     fn ask_any<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
-        let mut why = Vec::new();
+        let mut reason = Vec::new();
         let mut refusal = None;
         let mut has_response = false;
         let mut responses = Vec::from_iter(self.statuses());
@@ -207,9 +207,9 @@ impl ClusterAccess {
                     let client = self.client_of(&address)?;
                     return client.ask_one(&client.endpoints()[0], request);
                 }
-                Ok(status) => why.push(why_no_leader(&status)),
+                Ok(status) => reason.push(no_leader_reason(&status)),
                 Err(error) => {
-                    why.push(error.node_message());
+                    reason.push(error.node_message());
                     if matches!(error, CtlError::Refused { status: 401, .. }) {
                         refusal = Some(error);
                     }
@@ -219,13 +219,13 @@ impl ClusterAccess {
         match refusal {
             // The members have other tokens, which no wait changes.
             Some(error) if !has_response => Err(error),
-            _ => Err(CtlError::Transient(why.join("; "))),
+            _ => Err(CtlError::Transient(reason.join("; "))),
         }
     }
 }
 
 /// A closed peer port is the usual reason while all members run, so the text names those ports.
-pub(in crate::ctl::machine) fn why_no_leader(status: &Status) -> String {
+pub(in crate::ctl::machine) fn no_leader_reason(status: &Status) -> String {
     let id = status.node_id;
     let others = status.members.iter().filter(|member| member.id != id);
     let peers = Vec::from_iter(others.map(|member| member.address.as_str())).join(", ");

@@ -142,7 +142,7 @@ impl Credential {
             {
                 return Err(Refusal::Settings {
                     unit: unit.to_owned(),
-                    why: format!(
+                    reason: format!(
                         "{set} would override the new {key}. Move its value to /etc/credstore, and restart the node"
                     ),
                 });

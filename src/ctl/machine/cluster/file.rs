@@ -91,9 +91,9 @@ fn parse_member(text: &str) -> Result<NamedMember, String> {
 pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError> {
     let bytes = durable::read_file_or_pipe(standard_stream::or_standard_input(path), MAX_BYTES);
     let bytes = bytes.map_err(CtlError::file("read", path))?;
-    let invalid = |why| Refusal::ClusterFile {
+    let invalid = |reason| Refusal::ClusterFile {
         path: path.to_owned(),
-        why,
+        reason,
     };
     let file = ClusterFile::parse(&bytes).map_err(invalid)?;
     if file
@@ -101,8 +101,8 @@ pub(in crate::ctl::machine) fn read(path: &Path) -> Result<ClusterFile, CtlError
         .as_ref()
         .is_some_and(|ca| certificates::key_of(ca).is_err())
     {
-        let why = "ca_key and ca_certificate are corrupt, or do not belong together; copy the file again. Only a CA that aspenctl has generated can be used";
-        return Err(invalid(why.to_owned()).into());
+        let reason = "ca_key and ca_certificate are corrupt, or do not belong together; copy the file again. Only a CA that aspenctl has generated can be used";
+        return Err(invalid(reason.to_owned()).into());
     }
     Ok(file)
 }

@@ -42,8 +42,8 @@ pub(in crate::ctl) fn begin_as_member() -> Result<(), CtlError> {
     output::begin_report();
     // A terminal would echo the secrets, and never pass on the end of the input.
     if io::stdin().is_terminal() {
-        let why = "the command of --via must not allocate a terminal; use ssh -T, and not -t";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "the command of --via must not allocate a terminal; use ssh -T, and not -t";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     Ok(())
 }
@@ -76,7 +76,7 @@ pub(in crate::ctl::machine) type MemberReports<F> = BTreeMap<u64, MemberReport<F
 /// Why a member's command has failed.
 #[derive(Debug, PartialEq, Eq)]
 struct MemberFailure {
-    why: String,
+    reason: String,
     exit: u8,
 }
 
@@ -123,7 +123,7 @@ impl RemoteMachines {
         }
         let refusals = failures
             .into_iter()
-            .map(|MemberFailure { why, exit }| Refusal::OfMember { why, exit });
+            .map(|MemberFailure { reason, exit }| Refusal::OfMember { reason, exit });
         Err(CtlError::Machine(refusals.collect()))
     }
 
@@ -148,7 +148,8 @@ impl RemoteMachines {
             return Ok(());
         };
         Err(CtlError::Partial {
-            message: Vec::from_iter(failures.iter().map(|failure| failure.why.as_str())).join("\n"),
+            message: Vec::from_iter(failures.iter().map(|failure| failure.reason.as_str()))
+                .join("\n"),
             exit: cause.exit,
         })
     }
@@ -167,9 +168,9 @@ impl RemoteMachines {
         for (id, result) in ids.iter().zip(results) {
             match result?.into_report() {
                 Ok(report) => drop(reports.insert(*id, report)),
-                Err(MemberFailure { why, exit }) => {
-                    let why = format!("node {id} on {}: {why}", self.hosts[id]);
-                    failures.push(MemberFailure { why, exit });
+                Err(MemberFailure { reason, exit }) => {
+                    let reason = format!("node {id} on {}: {reason}", self.hosts[id]);
+                    failures.push(MemberFailure { reason, exit });
                 }
             }
         }
@@ -253,18 +254,18 @@ impl EndedCommand {
             return Err(other_version(&format!("of release {version}")));
         }
         let unreadable = |error: serde_json::Error| MemberFailure {
-            why: format!("its report cannot be read: {error}"),
+            reason: format!("its report cannot be read: {error}"),
             exit: Exit::TemporaryFailure.code(),
         };
         let whole: Value = serde_json::from_str(json).map_err(unreadable)?;
         if let Ok(failure) = FailureReport::deserialize(&whole) {
-            let why = if failure.problems.is_empty() {
+            let reason = if failure.problems.is_empty() {
                 failure.error
             } else {
                 failure.problems.join("\n")
             };
             return Err(MemberFailure {
-                why,
+                reason,
                 exit: failure.exit_code,
             });
         }
@@ -280,14 +281,14 @@ impl EndedCommand {
         let last_lines = self.errors[self.errors.len().saturating_sub(LAST_LINES)..].join(" ");
         if self.status.success() {
             return MemberFailure {
-                why: format!(
+                reason: format!(
                     "the command of --via ended without a report from aspenctl. It must run its arguments on that host, as 'ssh {{host}}' does. {last_lines}"
                 ),
                 exit: Exit::Usage.code(),
             };
         }
         MemberFailure {
-            why: format!("the command failed ({}): {last_lines}", self.status),
+            reason: format!("the command failed ({}): {last_lines}", self.status),
             exit: Exit::TemporaryFailure.code(),
         }
     }
@@ -295,7 +296,7 @@ impl EndedCommand {
 
 fn other_version(which: &str) -> MemberFailure {
     MemberFailure {
-        why: format!(
+        reason: format!(
             "its aspenctl is {which}, and this one is {VERSION}. Install the same release on all machines"
         ),
         exit: Exit::Config.code(),

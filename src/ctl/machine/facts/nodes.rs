@@ -66,7 +66,7 @@ impl MachineFacts {
             let name = unit.name.clone();
             match FoundNode::of(unit, process) {
                 Ok(node) => nodes.extend(node),
-                Err(why) => broken_units.push((name, why)),
+                Err(reason) => broken_units.push((name, reason)),
             }
         }
         // A legacy unit whose data another process uses has been replaced.
@@ -238,7 +238,7 @@ impl FoundNode {
         }
         Err(Refusal::Settings {
             unit: self.unit.name.clone(),
-            why: format!(
+            reason: format!(
                 "they name the data directory {}, but the node runs on {}. Correct them",
                 configured.display(),
                 self.data_dir.display()

@@ -175,7 +175,7 @@ impl JoinFacts {
             return self.found(request);
         };
         if cluster.members.is_none() {
-            return Err(self.why_no_cluster());
+            return Err(self.no_cluster_reason());
         }
         if self.own.exists && !request.may_replace {
             return Err(Refusal::OtherData);
@@ -225,18 +225,18 @@ impl JoinFacts {
             .filter(|(_, problem)| accepts(problem));
         problems.find_map(|(id, problem)| match (*id, problem.clone()) {
             (_, Problem::Silent(_)) => None,
-            (id, Problem::Rejects(why)) => Some(Refusal::Stranger { id, why }),
-            (id, Problem::Untrusted(why)) => Some(Refusal::UntrustedMember { id, why }),
-            (id, Problem::Unusable(why)) => Some(Refusal::MemberUnreachable { id, why }),
+            (id, Problem::Rejects(reason)) => Some(Refusal::Stranger { id, reason }),
+            (id, Problem::Untrusted(reason)) => Some(Refusal::UntrustedMember { id, reason }),
+            (id, Problem::Unusable(reason)) => Some(Refusal::MemberUnreachable { id, reason }),
         })
     }
 
     /// A member that refuses this machine says more than those that are silent.
-    fn why_no_cluster(&self) -> Refusal {
+    fn no_cluster_reason(&self) -> Refusal {
         self.refusal_by(|_| true).unwrap_or_else(|| {
             let problems = self.probes.problems.iter();
             let reasons = problems.filter_map(|(_, problem)| match problem {
-                Problem::Silent(why) => Some(why.clone()),
+                Problem::Silent(reason) => Some(reason.clone()),
                 _ => None,
             });
             Refusal::NoLeader(reasons.collect())
@@ -255,7 +255,7 @@ impl JoinFacts {
         let has_run =
             has_grown || self.own.exists || self.is_joining || self.file.cluster_id.is_some();
         if has_run || request.may_replace || self.refusal_by(|_| true).is_some() {
-            return Err(self.why_no_cluster());
+            return Err(self.no_cluster_reason());
         }
         if self.file.members.len() > MAX_VOTERS {
             return Err(Refusal::TooManyFounders);
@@ -279,7 +279,7 @@ impl JoinFacts {
                     " --finish"
                 };
                 return Err(Refusal::RotationUnfinished {
-                    why: format!(
+                    reason: format!(
                         "the file has another {} than this node, where a rotation is under way",
                         credential.key()
                     ),
@@ -485,7 +485,7 @@ impl JoinFacts {
         let mut others = cluster.lines.clone();
         others.remove(&self.line);
         if others.is_empty() {
-            return Err(self.why_no_cluster());
+            return Err(self.no_cluster_reason());
         }
         // One member may have a certificate of the operator's, which the file's CA does not cover.
         if let Some(refusal) = self.refusal_by(|problem| !matches!(problem, Problem::Untrusted(_)))

@@ -116,9 +116,9 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let begins_cluster = decision.action == JoinAction::Found && facts.own.peers.is_empty();
     if begins_cluster
         && let Some(loaded) = &own.loaded
-        && let Some(why) = against_founding(loaded, &own.service.unit())
+        && let Some(reason) = against_founding(loaded, &own.service.unit())
     {
-        return Err(CtlError::Data(why));
+        return Err(CtlError::Data(reason));
     }
     let mut config = config::read(line, &own, &decision)?;
     config.needs_restart |= begins_cluster;

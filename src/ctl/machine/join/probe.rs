@@ -9,7 +9,7 @@ use crate::config::cluster_file::ClusterFile;
 use crate::ctl::connection::client::ask_in_parallel;
 use crate::ctl::connection::tls::ClientTls;
 use crate::ctl::error::CtlError;
-use crate::ctl::machine::cluster::access::{ClusterAccess, why_no_leader};
+use crate::ctl::machine::cluster::access::{ClusterAccess, no_leader_reason};
 use crate::ctl::machine::cluster::certificates::{self, FoundCertificate};
 use crate::ctl::machine::cluster::credentials::{
     self, Credential, CredentialPair, accepts_secret, accepts_token,
@@ -53,7 +53,7 @@ pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> 
     );
     let found = ask_in_parallel(&lines, |&line| match response_of(line) {
         Some(Ok(status)) if cluster.lines.contains(&line) => try_member(file, line, status),
-        Some(Ok(status)) => Ok(Some(Problem::Silent(why_no_leader(status)))),
+        Some(Ok(status)) => Ok(Some(Problem::Silent(no_leader_reason(status)))),
         Some(Err(error)) => Ok(Some(problem_of_error(file, line, error))),
         None => Ok(None),
     });
@@ -105,10 +105,10 @@ fn has_setting(status: &Status, key: &str) -> Option<bool> {
 }
 
 fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem {
-    let why = error.node_message();
+    let reason = error.node_message();
     let peer = &file.members[&line].peer;
     match error {
-        CtlError::Refused { status: 503, .. } => Problem::Silent(why),
+        CtlError::Refused { status: 503, .. } => Problem::Silent(reason),
         // The general advice for this status is about --token-file.
         CtlError::Refused {
             endpoint,
@@ -129,17 +129,17 @@ fn problem_of_error(file: &ClusterFile, line: u64, error: &CtlError) -> Problem 
             if credentials::connect(peer).is_ok() && is_silent() {
                 let http = http_of(file, line);
                 return Problem::Unusable(format!(
-                    "its peer port {peer} answers, but its API does not ({why}). Open {http} to this machine"
+                    "its peer port {peer} answers, but its API does not ({reason}). Open {http} to this machine"
                 ));
             }
-            Problem::Silent(why)
+            Problem::Silent(reason)
         }
-        _ => Problem::Untrusted(why),
+        _ => Problem::Untrusted(reason),
     }
 }
 
 fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<Problem>, CtlError> {
-    let rejects = |why| Ok(Some(Problem::Rejects(why)));
+    let rejects = |reason| Ok(Some(Problem::Rejects(reason)));
     let access = ClusterAccess::to_lines(file, [line]);
     let in_file = credentials::by_key(file);
     for credential in [Credential::AdminToken, Credential::Token] {
@@ -166,5 +166,5 @@ fn try_member(file: &ClusterFile, line: u64, status: &Status) -> Result<Option<P
     Ok(status
         .leader
         .is_none()
-        .then(|| Problem::Silent(why_no_leader(status))))
+        .then(|| Problem::Silent(no_leader_reason(status))))
 }

@@ -110,8 +110,8 @@ fn salvage(dir: &DataDir, log: &RepairLog) -> Result<Base, CtlError> {
             (vote.node_id, "a legacy node".to_owned())
         }
         _ => {
-            let why = "the Raft log does not say which node it belongs to";
-            return Err(CtlError::Data(why.to_owned()));
+            let reason = "the Raft log does not say which node it belongs to";
+            return Err(CtlError::Data(reason.to_owned()));
         }
     };
     let own = members.as_ref().and_then(|members| members.get(&node_id));
@@ -298,7 +298,7 @@ fn no_backup_fits(dir: &DataDir, log: &RepairLog, searched: &str, rejected: &[St
         None => "no intact backup fits the Raft log. Nothing was changed.".to_owned(),
     }];
     lines.push(format!("  looked at {searched}"));
-    lines.extend(rejected.iter().map(|why| format!("  {why}")));
+    lines.extend(rejected.iter().map(|reason| format!("  {reason}")));
     if log.is_whole() {
         lines.push("The log has every entry, so no backup is needed: leave out --from".to_owned());
     } else {

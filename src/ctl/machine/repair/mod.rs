@@ -59,9 +59,9 @@ pub(crate) fn run(options: &RepairOptions, json: bool) -> Result<bool, CtlError>
         return repair(&own.data_dir(), Some(&own), options, json);
     }
     if !systemd::is_running() {
-        let why = "this machine does not run systemd: stop the node, and name its data directory \
+        let reason = "this machine does not run systemd: stop the node, and name its data directory \
                    with --data-dir";
-        return Err(CtlError::Usage(why.to_owned()));
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     let _lock = take_machine(&options.consent)?;
     let unit = options.unit.as_deref().map(full_unit_name);

@@ -87,12 +87,12 @@ fn warn_of_second_node(
         && !process.has_own_network
         && process.listens_on.iter().any(overlaps)
     {
-        let why = format!(
+        let reason = format!(
             "{name} has the address {listen} of {}. {advice}",
             own.service.unit()
         );
         return Err(Refusal::Start {
-            why,
+            reason,
             exit: Exit::Io,
         });
     }
@@ -256,18 +256,18 @@ fn left_behind(facts: &RestoreFacts, restored: &str) -> BTreeSet<String> {
 /// The absolute path of the backup.
 fn backup_path(named: &Path, dir: &DataDir) -> Result<PathBuf, CtlError> {
     if standard_stream::is_input(named) {
-        let why = "--replace verifies the backup before it stops the node, so it needs a file";
-        return Err(CtlError::Usage(why.to_owned()));
+        let reason = "--replace verifies the backup before it stops the node, so it needs a file";
+        return Err(CtlError::Usage(reason.to_owned()));
     }
     let absolute = std::path::absolute(named).map_err(CtlError::file("find", named))?;
     let path = verify_backup::resolve_path(&verify_backup::newest_in(&absolute)?)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if durable::is_same_dir(durable::parent(&path), dir.path()) && data::is_replaced(&name) {
-        let why = format!(
+        let reason = format!(
             "{} is the node's own file; copy it elsewhere first",
             path.display()
         );
-        return Err(CtlError::Usage(why));
+        return Err(CtlError::Usage(reason));
     }
     Ok(path)
 }

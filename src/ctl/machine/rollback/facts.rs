@@ -214,14 +214,14 @@ fn require_same_data(note: &UpgradeNote, machine: &MachineFacts) -> Result<(), R
     }
     if durable::has_node_data(&note.data_dir) {
         let (former, present) = (note.data_dir.display(), service.data_dir.display());
-        let why = format!(
+        let reason = format!(
             "they lead to {present}, but the upgrade left the data in {former}, and both hold a store. \
              Overwrite neither. If the configuration was replaced by mistake, save any new keys (aspenctl \
              export), set node.data_dir to {former}, and restart the node. Only if you have copied the \
              data to {present} on purpose, set the old files in {former} aside"
         );
         let unit = note.new_unit();
-        return Err(Refusal::Settings { unit, why });
+        return Err(Refusal::Settings { unit, reason });
     }
     Err(Refusal::DataMoved {
         former: note.data_dir.clone(),

@@ -16,9 +16,9 @@ use crate::fs::{durable, names};
 /// Returns where the legacy node is going to listen.
 pub(super) fn check(note: &UpgradeNote, files: &FileListing) -> Result<SocketAddr, Refusal> {
     let legacy = &note.legacy;
-    let broken = |why| Refusal::BrokenUnit {
+    let broken = |reason| Refusal::BrokenUnit {
         unit: legacy.unit.clone(),
-        why,
+        reason,
     };
     let unit = UnitFacts::of(&legacy.unit).map_err(|error| broken(error.to_string()))?;
     if unit.is_masked() {

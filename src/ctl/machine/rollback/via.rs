@@ -91,9 +91,9 @@ pub(super) fn run_on_all(
         {
             Some(noted) => noted,
             None if !nix::unistd::geteuid().is_root() => {
-                let why =
+                let reason =
                     "only root can read this member's cluster file; name a copy with --cluster";
-                return Err(CtlError::Usage(why.to_owned()));
+                return Err(CtlError::Usage(reason.to_owned()));
             }
             None => file::read(&PackagedService::default().cluster_file())?,
         },
@@ -198,11 +198,11 @@ fn begin_undo(
 ) -> Result<Vec<Step>, CtlError> {
     let started = with_state(reports, &[MemberState::Runs]);
     if 2 * started.len() > reports.len() {
-        let why = format!(
+        let reason = format!(
             "the legacy nodes on {} run already.",
             machines.hosts_of(&started)
         );
-        return Err(CtlError::Transient(why));
+        return Err(CtlError::Transient(reason));
     }
     if with_state(reports, &[MemberState::NeedsFiles]).is_empty() {
         return Ok(Vec::new());

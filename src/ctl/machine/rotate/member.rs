@@ -28,7 +28,7 @@ pub(super) struct RotatingMember {
 impl RotatingMember {
     pub(super) fn read(own: OwnService, credential: Credential) -> Result<Self, CtlError> {
         let unit = own.service.unit();
-        let refuse = |why| Refusal::NotRotatable(credential.key(), why);
+        let refuse = |reason| Refusal::NotRotatable(credential.key(), reason);
         let (Some(loaded), Some(status)) = (&own.loaded, own.status()) else {
             return Err(refuse(format!(
                 "{unit} does not answer. Start it, or remove it with aspenctl members remove"

@@ -171,8 +171,8 @@ fn states_of(
 }
 
 fn changed_meanwhile(credential: Credential) -> CtlError {
-    let why = "another command has changed it meanwhile. Run this one again".to_owned();
-    Refusal::NotRotatable(credential.key(), why).into()
+    let reason = "another command has changed it meanwhile. Run this one again".to_owned();
+    Refusal::NotRotatable(credential.key(), reason).into()
 }
 
 /// A dry run only reports which values the member has.
@@ -211,10 +211,10 @@ fn read_pair() -> Result<CredentialPair, CtlError> {
     let read = std::io::stdin().read_to_string(&mut text);
     read.map_err(CtlError::file("read", Path::new("standard input")))?;
     let values: Vec<Secret> = serde_json::from_str(&text).unwrap_or_default();
-    let why = "the command of --via must pass its standard input on; do not use ssh -n";
+    let reason = "the command of --via must pass its standard input on; do not use ssh -n";
     let current = values
         .first()
-        .ok_or_else(|| CtlError::Usage(why.to_owned()))?;
+        .ok_or_else(|| CtlError::Usage(reason.to_owned()))?;
     Ok(CredentialPair::new(current, values.get(1)))
 }
 

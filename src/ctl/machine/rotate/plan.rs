@@ -74,14 +74,14 @@ pub(in crate::ctl::machine) fn rounds(
     };
     let key = credential.key();
     if let Some(id) = find(&|member| !member.has(&known.current) && !known.has(&member.current)) {
-        let why = format!(
+        let reason = format!(
             "node {id} has another one than this node. Write a current cluster file on the member that is \
              right, with aspenctl cluster-file FILE, and apply it on the other, with aspenctl join FILE"
         );
-        return Err(Refusal::NotRotatable(key, why));
+        return Err(Refusal::NotRotatable(key, reason));
     }
-    let unfinished = |why, finish| Refusal::RotationUnfinished {
-        why,
+    let unfinished = |reason, finish| Refusal::RotationUnfinished {
+        reason,
         command: format!("{}{finish} first", credential.name()),
     };
     if credential == Credential::Secret {
@@ -98,12 +98,12 @@ pub(in crate::ctl::machine) fn rounds(
         let new = own.second.as_ref().unwrap_or(fresh);
         let wanted = Fingerprints::of(credential, &CredentialPair::new(&own.current, Some(new)));
         if let Some(id) = find(&|member| member.second.is_some() && *member != wanted) {
-            let why = format!(
+            let reason = format!(
                 "node {id} has another new token than other members. Keep the one that your clients have: \
                  where {} differs, remove it from /etc/credstore, and restart the node",
                 credential.second_key()
             );
-            return Err(Refusal::NotRotatable(key, why));
+            return Err(Refusal::NotRotatable(key, reason));
         }
         return Ok(vec![round(
             &own.current,

@@ -158,18 +158,18 @@ impl Exchange<'_> {
                     let names = ids
                         .iter()
                         .map(|id| format!("node {id} on {}", self.file.members[id].peer));
-                    let why = format!(
+                    let reason = format!(
                         "no rollback answers for {}",
                         Vec::from_iter(names).join(", ")
                     );
                     if heard_at.elapsed() > self.patience {
                         return Err(CtlError::Transient(format!(
-                            "{why}. If a legacy node runs there already, finish with aspenctl rollback --via"
+                            "{reason}. If a legacy node runs there already, finish with aspenctl rollback --via"
                         )));
                     }
                     if !has_told && heard_at.elapsed() > NOTICE_DELAY {
                         output::progress(&format!(
-                            "Waiting for the other members. Run the command there too, if you have not. So far: {why}"
+                            "Waiting for the other members. Run the command there too, if you have not. So far: {reason}"
                         ));
                         has_told = true;
                     }

@@ -101,8 +101,8 @@ fn add_member(
         let status = status_of(&client, &client.endpoints()[0]);
         let status = status.map_err(|error| CtlError::Transient(error.to_string()))?;
         match &status.barred {
-            Some(why) => Err(CtlError::Data(format!(
-                "the cluster bars this node: {why}. aspenctl join --replace gives it a new id"
+            Some(reason) => Err(CtlError::Data(format!(
+                "the cluster bars this node: {reason}. aspenctl join --replace gives it a new id"
             ))),
             None => Ok(status),
         }
@@ -115,14 +115,14 @@ fn add_member(
         if added.is_err() {
             return Ok(());
         }
-        let why = match status.leader {
+        let reason = match status.leader {
             None => format!("the leader has not reached this node. Is {peer} open to the others?"),
             Some(_) if status.behind.is_some() || status.last_applied.is_none() => {
                 "this node has not caught up yet".to_owned()
             }
             Some(_) => return Ok(()),
         };
-        Err(CtlError::Transient(why))
+        Err(CtlError::Transient(reason))
     })?;
     added
 }

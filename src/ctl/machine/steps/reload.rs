@@ -113,14 +113,14 @@ impl ExpectedCredentials {
     pub(super) fn wait_and_check(&self) -> Result<(), CtlError> {
         let deadline = Instant::now() + RELOAD_TIMEOUT;
         loop {
-            let Err(why) = self.check() else {
+            let Err(reason) = self.check() else {
                 return Ok(());
             };
             if Instant::now() > deadline {
                 let unit = &self.unit;
                 return Err(CtlError::Partial {
                     message: format!(
-                        "the new settings are not in force in {unit}: {why}. journalctl -u {unit} may say why"
+                        "the new settings are not in force in {unit}: {reason}. journalctl -u {unit} may say why"
                     ),
                     exit: Exit::Config.code(),
                 });

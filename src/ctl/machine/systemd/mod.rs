@@ -272,10 +272,10 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<String, CtlError> {
 /// The output of the command `what`, if it has succeeded.
 pub(super) fn printed_by(what: &str, output: &Output) -> Result<String, CtlError> {
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
+        let reason = String::from_utf8_lossy(&output.stderr);
         return Err(CtlError::Transient(format!(
             "{what} failed: {}",
-            why.trim()
+            reason.trim()
         )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -90,11 +90,11 @@ pub(in crate::ctl::machine) fn launch_of(
         r#"ExecStart={without_variables}/usr/bin/printf "\\0%%s" {words} "#
     ));
 
-    let printed = run(&lines).map_err(|why| {
+    let printed = run(&lines).map_err(|reason| {
         let mut named = settings.effective();
         named.retain(|it| PREREQUISITES.contains(&&*it.name));
         let named: String = named.iter().map(|it| format!("\n    {it}")).collect();
-        format!("{why}{named}")
+        format!("{reason}{named}")
     })?;
     // No variable is empty, so the first empty entry is where the arguments begin.
     let (variables, arguments) = printed.split_once("\0\0").unwrap_or_default();

@@ -97,13 +97,13 @@ pub(super) fn require_upgrades_work(
         };
         if node.unit.has_failed() {
             let name = shell_quote::word(&node.unit.name);
-            let why = format!(
+            let reason = format!(
                 "{name} is upgraded, but has failed. It says:\n    {}\nRemove the cause, and run: \
                  systemctl reset-failed {name} && systemctl restart {name}",
                 node.unit.last_words().replace('\n', "\n    ")
             );
             return Err(Refusal::Start {
-                why,
+                reason,
                 exit: Exit::Config,
             });
         }
@@ -159,8 +159,8 @@ pub(super) fn without_candidate(
     if !states.is_empty() {
         return Ok(Plan::nothing_to_do(&states.join("; ")));
     }
-    if let Some((unit, why)) = broken {
-        return Err(Refusal::BrokenUnit { unit, why }.into());
+    if let Some((unit, reason)) = broken {
+        return Err(Refusal::BrokenUnit { unit, reason }.into());
     }
     let mut legacy = facts
         .nodes

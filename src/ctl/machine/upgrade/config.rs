@@ -132,19 +132,19 @@ fn load_checked(
     }
     let data_dir = &loaded.settings.node.data_dir;
     if *data_dir != note.data_dir && !durable::is_same_dir(data_dir, &note.data_dir) {
-        let why = format!(
+        let reason = format!(
             "they lead to the data directory {}, but the data is in {}; systemctl cat {unit} shows what may choose that",
             data_dir.display(),
             note.data_dir.display()
         );
-        return Err(Refusal::Settings { unit, why });
+        return Err(Refusal::Settings { unit, reason });
     }
     if note.member.is_some() {
         // Its certificate is still to be made.
         require_no_override(&loaded, &unit)?;
     } else if let Err(error) = ListenerAccess::from_section(&loaded.settings.http) {
         return Err(Refusal::Start {
-            why: Chain(&error).to_string(),
+            reason: Chain(&error).to_string(),
             exit: error.exit(),
         });
     }
@@ -203,10 +203,10 @@ pub(super) fn first_text(
     ]);
     settings.extend_from_slice(&translation.others);
     with_settings(&text, &settings).map_err(|error| {
-        let why = format!("{}: {error}", file.display());
+        let reason = format!("{}: {error}", file.display());
         Refusal::Settings {
             unit: service.unit(),
-            why,
+            reason,
         }
         .into()
     })

@@ -33,7 +33,7 @@ const PACKAGED_TARGET: &str = "multi-user.target";
 /// The settings for the service's drop-in.
 pub(super) fn read(note: &UpgradeNote) -> Result<Vec<Directive>, CtlError> {
     let legacy = &note.legacy.unit;
-    let refuse = |why: String| Err(Refusal::needs_own_unit(legacy, &why).into());
+    let refuse = |reason: String| Err(Refusal::needs_own_unit(legacy, &reason).into());
     let relations = Relations::of_all(&[legacy.clone()].into())?
         .pop()
         .unwrap_or_default();

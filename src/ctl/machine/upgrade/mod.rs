@@ -192,8 +192,8 @@ fn replace(
 ) -> Result<bool, CtlError> {
     let note = node.note.clone();
     if options.keep_unit && !note.keeps_unit() {
-        let why = "its upgrade began without that option, so run aspenctl rollback first";
-        return Err(Refusal::cannot_keep(&note.legacy.unit, why).into());
+        let reason = "its upgrade began without that option, so run aspenctl rollback first";
+        return Err(Refusal::cannot_keep(&note.legacy.unit, reason).into());
     }
     let mut facts = UpgradeFacts::read(node, machine, options.live)?;
     facts.read_checks(machine)?;

@@ -61,7 +61,7 @@ pub(super) fn translate(
     if !process.listens_on.is_empty() && !process.listens_on.contains(&translation.listen) {
         let used = api_address(&process.listens_on).ok_or_else(|| Refusal::Settings {
             unit: unit.clone(),
-            why: format!(
+            reason: format!(
                 "they name the address {}, but the node listens on {:?}. Correct them",
                 translation.listen, process.listens_on
             ),
@@ -78,14 +78,14 @@ pub(super) fn require_intact(unit: &str, data: &DataSummary) -> Result<(), Refus
     if data.membership.nodes.len() == 1
         && let Some(error) = data.corruption()
     {
-        let why = format!(
+        let reason = format!(
             "its data is corrupt. The legacy node still runs. When you are ready to recover it, run: \
              systemctl stop {}\n{}",
             shell_quote::word(unit),
             corruption::explain(&error)
         );
         return Err(Refusal::Start {
-            why,
+            reason,
             exit: Exit::Data,
         });
     }

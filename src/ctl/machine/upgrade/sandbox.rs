@@ -58,9 +58,9 @@ impl ServiceUnit {
 
     /// How systemd would start the node.
     pub(super) fn launch(&self) -> Result<Launch, Refusal> {
-        trial::launch_of(&self.name, &self.settings("")).map_err(|why| Refusal::BrokenUnit {
+        trial::launch_of(&self.name, &self.settings("")).map_err(|reason| Refusal::BrokenUnit {
             unit: self.name.clone(),
-            why,
+            reason,
         })
     }
 
@@ -84,9 +84,9 @@ impl ServiceUnit {
         if self.is_refused_by_systemd {
             return Err(Refusal::bad_setting(&self.name));
         }
-        let refuse = |why| Refusal::Sandbox {
+        let refuse = |reason| Refusal::Sandbox {
             unit: self.name.clone(),
-            why,
+            reason,
         };
         let program = std::env::current_exe().map_err(|error| refuse(error.to_string()))?;
         let needs = serde_json::to_string(needs).map_err(|error| refuse(error.to_string()))?;

@@ -43,11 +43,11 @@ pub(super) fn require_ordinary(node: &FoundNode) -> Result<(), Refusal> {
     );
     let runtime_dir = node.command.variables.get("RUNTIME_DIRECTORY");
     if !is_preserved && runtime_dir.is_some_and(|dir| data_dir.starts_with(dir)) {
-        let why = "a stop would delete the data with its RuntimeDirectory=. Set RuntimeDirectoryPreserve=yes, \
+        let reason = "a stop would delete the data with its RuntimeDirectory=. Set RuntimeDirectoryPreserve=yes, \
                    and run systemctl daemon-reload";
         return Err(Refusal::Settings {
             unit,
-            why: why.into(),
+            reason: reason.into(),
         });
     }
     Ok(())
@@ -71,8 +71,8 @@ pub(super) fn lasting_unit_file(node: &FoundNode) -> Result<Option<PathBuf>, Ref
 pub(super) fn require_movable(node: &FoundNode) -> Result<(), Refusal> {
     let unit = &node.unit.name;
     let data_dir = node.data_dir.clone();
-    if let Some(why) = other_use_of(&data_dir) {
-        return Err(Refusal::SharedDirectory { data_dir, why });
+    if let Some(reason) = other_use_of(&data_dir) {
+        return Err(Refusal::SharedDirectory { data_dir, reason });
     }
     if node
         .process

@@ -67,7 +67,7 @@ pub(super) fn require_usable_config(node: &FoundNode) -> Result<(), Refusal> {
         .0
         .settings;
     let dir = &settings.node.data_dir;
-    let why = if !durable::has_node_data(dir) {
+    let reason = if !durable::has_node_data(dir) {
         format!(
             "there is no data in {}. Mount its disk, or correct node.data_dir",
             dir.display()
@@ -77,7 +77,7 @@ pub(super) fn require_usable_config(node: &FoundNode) -> Result<(), Refusal> {
     } else {
         return Ok(());
     };
-    Err(Refusal::Settings { unit, why })
+    Err(Refusal::Settings { unit, reason })
 }
 
 /// As after a run of the playbook that had installed the legacy node.

@@ -145,11 +145,11 @@ fn load_with_sqlite(
         planned = Some((file, changed));
     } else if is_live {
         let unit = unit.clone();
-        let why =
+        let reason =
             "it has no configuration file for --live; set ASPEN_MIGRATION__MODE=live in its unit";
         return Err(Refusal::Settings {
             unit,
-            why: why.into(),
+            reason: reason.into(),
         }
         .into());
     }

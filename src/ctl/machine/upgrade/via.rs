@@ -82,8 +82,8 @@ fn plan(
 
 fn undo(machines: &RemoteMachines, access: &ClusterAccess) -> Result<Vec<Step>, CtlError> {
     if access.members_soon().is_some() {
-        let why = "a quorum of the members has been upgraded, and the cluster serves.";
-        return Err(CtlError::Transient(why.to_owned()));
+        let reason = "a quorum of the members has been upgraded, and the cluster serves.";
+        return Err(CtlError::Transient(reason.to_owned()));
     }
     Ok(rollback::via::read_and_plan(machines)?.steps)
 }

@@ -65,12 +65,12 @@ impl Damage {
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{CORRUPT} ({}). ", self.cause)?;
-        let why = self.obstacle.as_ref();
-        let why = why.map_or(String::new(), |why| format!(" ({why})"));
+        let reason = self.obstacle.as_ref();
+        let reason = reason.map_or(String::new(), |reason| format!(" ({reason})"));
         match self.repair {
             Repair::Repairing => write!(
                 f,
-                "This node serves no keys from its own copy until it has the data of an intact member{why}"
+                "This node serves no keys from its own copy until it has the data of an intact member{reason}"
             )?,
             Repair::NoSoundMember => {
                 let limits = match (self.blocks_writes, self.lacks_writes) {
@@ -79,7 +79,7 @@ impl fmt::Display for Damage {
                     (true, true) => "stale reads at most, and takes no writes",
                 };
                 if self.obstacle.is_some() {
-                    write!(f, "No member has an intact copy{why}. ")?;
+                    write!(f, "No member has an intact copy{reason}. ")?;
                 }
                 write!(f, "This node serves {limits}")?;
             }

@@ -86,11 +86,11 @@ where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
     let count = u32::try_from(messages.len()).unwrap();
-    let why = decode::<T>(&count.to_le_bytes()).unwrap_err();
-    let why = crate::telemetry::Chain(&why).to_string();
+    let reason = decode::<T>(&count.to_le_bytes()).unwrap_err();
+    let reason = crate::telemetry::Chain(&reason).to_string();
     assert!(
-        why.ends_with(&format!("variant index 0 <= i < {count}")),
-        "{name}: {why}"
+        reason.ends_with(&format!("variant index 0 <= i < {count}")),
+        "{name}: {reason}"
     );
     lines(name, messages)
 }

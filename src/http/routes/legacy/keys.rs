@@ -59,7 +59,7 @@ struct LegacyPairs {
 impl LegacyCommand {
     /// Both commands become `SetMulti`, the one change that may set the empty key.
     fn into_change(self) -> Result<Plain, ApiError> {
-        let invalid = |why| input::invalid_write(why, Code::KeyTooLong);
+        let invalid = |reason| input::invalid_write(reason, Code::KeyTooLong);
         let pairs = match (self.set, self.set_multi) {
             (Some(LegacyPair { key, value }), None) => vec![(key, value)],
             (None, Some(LegacyPairs { pairs })) if pairs.excess > 0 => {

@@ -174,7 +174,8 @@ pub(super) fn checked(
     identity: Option<(String, u128)>,
 ) -> Result<Request, ApiError> {
     caller.require(Need::Write(&change))?;
-    limits::check_plain(&change).map_err(|why| input::invalid_write(why, Code::PathTooLong))?;
+    limits::check_plain(&change)
+        .map_err(|reason| input::invalid_write(reason, Code::PathTooLong))?;
     Ok(match identity {
         None => change.into(),
         Some((key, fingerprint)) => Request::Idempotent(Box::new(Idempotent {

@@ -149,11 +149,11 @@ pub(super) fn live_log_replaced(dir: &DataDir) -> String {
 
 /// That log is missing beside `state`.
 pub(super) fn live_log_missing(dir: &DataDir, state: &Path) -> String {
-    let why = SourceError::BehindItsLog {
+    let reason = SourceError::BehindItsLog {
         path: state.to_owned(),
         marker: dir.live_migration_unfinished(),
     };
-    format!("{} is missing, and {why}", dir.raft_log().display())
+    format!("{} is missing, and {reason}", dir.raft_log().display())
 }
 
 /// This user may not write to `paths`. The node's data is in `database`, if that is given.

@@ -69,13 +69,15 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         StartObstacle::Unwritable { paths, database } => {
             files::unwritable(dir, &paths, database.as_deref())
         }
-        StartObstacle::Files(why @ StartRefusal::OrphanedCompanions, inventory) => {
+        StartObstacle::Files(reason @ StartRefusal::OrphanedCompanions, inventory) => {
             missing_state::removed_database(dir, node)
-                .unwrap_or_else(|| files::explain(why, dir, &inventory).to_string())
+                .unwrap_or_else(|| files::explain(reason, dir, &inventory).to_string())
         }
-        StartObstacle::Files(why, inventory) => files::explain(why, dir, &inventory).to_string(),
-        StartObstacle::MisnamedDatabase(why, in_the_way) => {
-            files::explain_misnamed(why, dir, in_the_way).to_string()
+        StartObstacle::Files(reason, inventory) => {
+            files::explain(reason, dir, &inventory).to_string()
+        }
+        StartObstacle::MisnamedDatabase(reason, in_the_way) => {
+            files::explain_misnamed(reason, dir, in_the_way).to_string()
         }
         StartObstacle::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
         StartObstacle::LegacyFileMissing(path) => missing_state::legacy_file(&path),
@@ -91,11 +93,11 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
         }
         StartObstacle::LiveLogMissing { state } => files::live_log_missing(dir, &state),
         StartObstacle::LiveLogReplaced => files::live_log_replaced(dir),
-        StartObstacle::Misfit(why @ Misfit::OtherCluster { .. }, files) => {
-            misfit::explain(&why, &files, node)
+        StartObstacle::Misfit(reason @ Misfit::OtherCluster { .. }, files) => {
+            misfit::explain(&reason, &files, node)
         }
-        StartObstacle::Misfit(why, files) => {
-            format!("{CORRUPTION}: {}", misfit::explain(&why, &files, node))
+        StartObstacle::Misfit(reason, files) => {
+            format!("{CORRUPTION}: {}", misfit::explain(&reason, &files, node))
         }
         StartObstacle::LogMissing { members, files } => misfit::log_missing(&members, &files),
         StartObstacle::SetBack {
@@ -148,9 +150,9 @@ pub(crate) fn as_migration_error(obstacle: StartObstacle, dir: &DataDir) -> Migr
     match obstacle {
         StartObstacle::Failed(error) => error,
         StartObstacle::LastCommitNeeded(path) => last_commit_corrupt(path),
-        StartObstacle::Files(why, inventory) => files::explain(why, dir, &inventory).into(),
-        StartObstacle::MisnamedDatabase(why, in_the_way) => {
-            files::explain_misnamed(why, dir, in_the_way).into()
+        StartObstacle::Files(reason, inventory) => files::explain(reason, dir, &inventory).into(),
+        StartObstacle::MisnamedDatabase(reason, in_the_way) => {
+            files::explain_misnamed(reason, dir, in_the_way).into()
         }
         of_a_node => {
             debug_assert!(false, "only a plan for a node has {of_a_node:?}");

@@ -178,14 +178,14 @@ fn ttls_ended(keys: usize) -> String {
 
 fn torn_commit(path: &Path) -> String {
     let is_log = path.ends_with(names::RAFT_LOG) || path.ends_with(names::LEGACY_SQLITE_LOG);
-    let why = if is_log {
+    let reason = if is_log {
         "The state machine shows that nothing was applied from it"
     } else {
         "The Raft log has its writes, and a node applies them again"
     };
     format!(
         "The last commit of {} is torn, as a stop during a write can leave it, so the commit before \
-         it is taken. {why}: no acknowledged write is lost",
+         it is taken. {reason}: no acknowledged write is lost",
         path.display()
     )
 }

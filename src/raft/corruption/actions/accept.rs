@@ -50,9 +50,9 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
                     "node {id} is catching up, and may soon have sound rows"
                 ));
             }
-            Err(NoCopy::Failed(why)) => {
+            Err(NoCopy::Failed(reason)) => {
                 return Err(format!(
-                    "node {id} may have sound rows, and cannot be asked: {why}. Start it, or remove it"
+                    "node {id} may have sound rows, and cannot be asked: {reason}. Start it, or remove it"
                 ));
             }
             Ok(_) => {

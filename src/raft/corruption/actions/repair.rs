@@ -150,9 +150,9 @@ impl Repairer {
             match repaired {
                 Ok(()) => return,
                 Err(NoCopy::Corrupt) => {}
-                Err(why) => {
+                Err(reason) => {
                     may_have_source |= member.is_voter;
-                    obstacles.push(format!("no copy from node {}: {why}", member.id));
+                    obstacles.push(format!("no copy from node {}: {reason}", member.id));
                 }
             }
         }
@@ -175,9 +175,9 @@ impl Repairer {
             let began = Instant::now();
             match self.install(member.id, path, last).await {
                 Ok(()) => break,
-                Err(NotInstalled::Useless(why)) => return Err(why.into()),
-                Err(NotInstalled::Blocked(why)) => {
-                    let obstacle = format!("the copy from node {} waits: {why}", member.id);
+                Err(NotInstalled::Useless(reason)) => return Err(reason.into()),
+                Err(NotInstalled::Blocked(reason)) => {
+                    let obstacle = format!("the copy from node {} waits: {reason}", member.id);
                     corruption.set_repair(Repair::Repairing, Some(obstacle));
                 }
             }
@@ -228,8 +228,8 @@ impl Repairer {
     /// Steps 3 to 5, with the copy of node `id`.
     async fn install(&self, id: u64, path: &Path, last: Option<LogId>) -> Result<(), NotInstalled> {
         let Some(offered) = self.wait_for_offer(last).await else {
-            let why = "no leader has sent this node the last entries of that copy";
-            return Err(NotInstalled::Blocked(why.to_owned()));
+            let reason = "no leader has sent this node the last entries of that copy";
+            return Err(NotInstalled::Blocked(reason.to_owned()));
         };
         let context = self.context.clone();
         let path = path.to_owned();

@@ -46,14 +46,14 @@ impl fmt::Display for NoCopy {
         f.write_str(match self {
             Self::Corrupt => "it is corrupt, too",
             Self::Behind => HAS_APPLIED_LESS,
-            Self::Failed(why) => why,
+            Self::Failed(reason) => reason,
         })
     }
 }
 
 impl From<String> for NoCopy {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
     }
 }
 

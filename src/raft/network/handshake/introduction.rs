@@ -38,7 +38,10 @@ impl<T> Introduced<T> {
     pub(super) fn by(local: &LocalNode, message: T) -> Self {
         let introduction = Introduction {
             http: local.http.told(local.id()),
-            barred: local.cluster.barred().map(|why| super::sanitize(&why)),
+            barred: local
+                .cluster
+                .barred()
+                .map(|reason| super::sanitize(&reason)),
         };
         Self {
             message,

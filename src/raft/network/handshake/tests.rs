@@ -129,8 +129,11 @@ async fn a_failed_connect_is_not_reported_as_a_broken_handshake() {
     local.connector.set_transport(Arc::new(Silent));
     let time_limit = Duration::from_secs(60);
     let linked = peers(local).link(2, "127.0.0.1:7000", time_limit).await;
-    let why = Chain(&linked.map(drop).unwrap_err()).to_string();
-    assert!(why.contains("name resolution or the network"), "{why}");
+    let reason = Chain(&linked.map(drop).unwrap_err()).to_string();
+    assert!(
+        reason.contains("name resolution or the network"),
+        "{reason}"
+    );
 }
 
 /// Regression test: the error said that the secrets differ.
@@ -325,8 +328,11 @@ async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_ei
     );
     new.local().cluster.set_feature_level(1);
     for (asked, _) in [meet(&new, 2, &old).await, meet(&old, 1, &new).await] {
-        let why = asked.unwrap_err();
-        assert!(why.contains("the release of node 2 reads up to 0"), "{why}");
+        let reason = asked.unwrap_err();
+        assert!(
+            reason.contains("the release of node 2 reads up to 0"),
+            "{reason}"
+        );
     }
 }
 

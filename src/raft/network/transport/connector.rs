@@ -55,9 +55,9 @@ impl Connector {
         let protected = self.tls.is_some();
         addresses.retain(|address| protected || address.ip().to_canonical().is_loopback());
         if addresses.is_empty() {
-            let why = "it is on another machine, which needs TLS: set \
+            let reason = "it is on another machine, which needs TLS: set \
                        cluster.secret, or cluster.tls_certificate, cluster.tls_key and cluster.tls_ca";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         }
         self.transport.connect(addresses).await
     }

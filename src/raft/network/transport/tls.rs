@@ -162,7 +162,7 @@ impl PeerTls {
     pub(crate) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
-            (rustls::Error::InvalidCertificate(why), by_secret) => match (why, by_secret) {
+            (rustls::Error::InvalidCertificate(reason), by_secret) => match (reason, by_secret) {
                 (CertificateError::NotValidForNameContext { .. }, _) => {
                     "another node answers there; look at the members' addresses"
                 }
@@ -291,7 +291,7 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
     // If the lists make a valid certificate fail without revoking it, a list is wrong: it names the
     // certificate's authority, but that authority has not signed it.
     if refusal_without_lists.is_none()
-        && refusal(&*clients).is_some_and(|why| why != CertificateError::Revoked.into())
+        && refusal(&*clients).is_some_and(|reason| reason != CertificateError::Revoked.into())
     {
         return Err(TlsError::RevokedByOther(path()));
     }

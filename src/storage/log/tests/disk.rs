@@ -178,7 +178,7 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
         (nix::libc::ENOSPC, "the disk is full"),
         (nix::libc::EDQUOT, "the disk quota is used up"),
     ];
-    for (number, why) in full {
+    for (number, cause) in full {
         let (_dir, path) = log_path();
         let faults = Arc::<Faults>::default();
         // Nothing is kept in memory that is durable.
@@ -193,7 +193,7 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
             })
             .collect();
         let reason = until_stalled(&log);
-        assert!(reason.contains(why), "{reason}");
+        assert!(reason.contains(cause), "{reason}");
         for result in &results {
             assert!(
                 result.try_recv().is_err(),

@@ -41,8 +41,8 @@ pub(super) fn of(node: &FoundNode, machine: &MachineFacts) -> Result<NodeToUpgra
         .files()
         .filter(|file| !drop_ins::is_generated(file));
     let settings = UnitSettings::read(own_files).located_at(node.unit.file.as_ref());
-    if let Some(why) = problem_of_unit(node, &note, &settings) {
-        return Err(Refusal::cannot_keep(&node.unit.name, &why).into());
+    if let Some(reason) = problem_of_unit(node, &note, &settings) {
+        return Err(Refusal::cannot_keep(&node.unit.name, &reason).into());
     }
     let program = Program::of(node, &settings)?;
     let kept = KeptUnit {
@@ -132,12 +132,12 @@ fn files_with_flag(node: &FoundNode, machine: &MachineFacts) -> Result<Vec<PathB
             .iter()
             .find(|file| files.contains(file))
         {
-            let why = format!(
+            let reason = format!(
                 "{} has {BACKEND_FLAG}, and {} uses that file too. Remove the flag",
                 file.display(),
                 other.unit.name
             );
-            return Err(Refusal::cannot_keep(&node.unit.name, &why));
+            return Err(Refusal::cannot_keep(&node.unit.name, &reason));
         }
     }
     Ok(files)

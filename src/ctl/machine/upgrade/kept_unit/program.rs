@@ -31,7 +31,7 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn of(node: &FoundNode, settings: &UnitSettings) -> Result<Self, Refusal> {
-        let refuse = |why| Err(Refusal::cannot_keep(&node.unit.name, why));
+        let refuse = |reason| Err(Refusal::cannot_keep(&node.unit.name, reason));
         // A process knows its program better than a reading of the wrapper does.
         let path = wrapper::follow(&node.launch(), &|text| text).program;
         let is_file = durable::read_regular_following_links(&path, 1).is_ok();
@@ -111,12 +111,14 @@ impl Program {
             "WorkingDirectory=/".to_owned(),
             format!("ExecStart={program} --version"),
         ];
-        trial::run_in_sandbox(unit, settings, &[&lines[..], &version].concat()).map_err(|why| {
-            Refusal::cannot_keep(
-                unit,
-                &format!("{NODE_PROGRAM} does not run in its sandbox: {why}"),
-            )
-        })?;
+        trial::run_in_sandbox(unit, settings, &[&lines[..], &version].concat()).map_err(
+            |reason| {
+                Refusal::cannot_keep(
+                    unit,
+                    &format!("{NODE_PROGRAM} does not run in its sandbox: {reason}"),
+                )
+            },
+        )?;
         if let Some(command) = &self.command {
             lines.push(
                 "# This replaces the unit's own command, so change any flag in both places."

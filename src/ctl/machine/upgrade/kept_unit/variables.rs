@@ -84,8 +84,8 @@ fn require_same_node(
         || settings.http.listen != note.listen
         || settings.cluster.storage_backend != Backend::Sqlite
     {
-        let why = "its flags name another ID, directory, address or backend than the node has. Correct them";
-        return Err(Refusal::cannot_keep(unit, why));
+        let reason = "its flags name another ID, directory, address or backend than the node has. Correct them";
+        return Err(Refusal::cannot_keep(unit, reason));
     }
     Ok(())
 }
