@@ -95,7 +95,7 @@ pub(super) fn status() -> RaftStatus {
     }
 }
 
-async fn ask(router: &Router, method: &Method, path: &str) -> (StatusCode, Response) {
+async fn send_request(router: &Router, method: &Method, path: &str) -> (StatusCode, Response) {
     let request = Request::builder().method(method).uri(path);
     let request = request.body(Body::empty()).unwrap();
     let response = router.clone().oneshot(request).await.unwrap();
@@ -135,7 +135,7 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
     assert!(described.len() >= 12, "{described:?}");
     for (path, methods) in described {
         let path = path.replace("{key}", "a/b").replace("{id}", "7");
-        let (status, response) = ask(&router, &Method::PATCH, &path).await;
+        let (status, response) = send_request(&router, &Method::PATCH, &path).await;
         assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED, "{path}");
         let allowed = response.headers()[header::ALLOW].to_str().unwrap();
         let allowed = allowed.split(',').filter(|method| *method != "HEAD");
@@ -164,7 +164,7 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
             for method in methods {
                 let method = method.parse().unwrap();
                 let path = path.replace("{key}", "a/b").replace("{id}", "7");
-                let (status, response) = ask(&router, &method, &path).await;
+                let (status, response) = send_request(&router, &method, &path).await;
                 // Monitoring works in every phase.
                 if ["/livez", "/metrics"].contains(&path.as_str()) {
                     assert_eq!(status, StatusCode::OK);
@@ -182,7 +182,7 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
                 assert!(is_reported, "{path}: {body}");
             }
         }
-        let (status, _) = ask(&router, &Method::GET, "/no/such/route").await;
+        let (status, _) = send_request(&router, &Method::GET, "/no/such/route").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     }
 }
@@ -202,7 +202,7 @@ fn the_legacy_routes_are_deprecated_and_known_to_the_guard() {
 async fn an_overloaded_node_refuses_a_legacy_request_in_the_legacy_form() {
     let app = AppState::default();
     let _under_way = [(); super::limits::MAX_REQUESTS].map(|()| app.limits().enter());
-    let (status, response) = ask(&router(app.clone()), &Method::POST, "/read").await;
+    let (status, response) = send_request(&router(app.clone()), &Method::POST, "/read").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(
         json(response).await["error"],
@@ -248,12 +248,12 @@ async fn a_draining_node_answers_the_root_path_with_an_error() {
     let app = AppState::default();
     let router = router(app.clone());
     app.set(NodePhase::Draining(node.clone()));
-    let (status, response) = ask(&router, &Method::GET, "/").await;
+    let (status, response) = send_request(&router, &Method::GET, "/").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()[header::RETRY_AFTER], "1");
     assert_eq!(json(response).await["error"]["code"], "unavailable");
     // Routes that need a node still answer.
-    let (status, _) = ask(&router, &Method::GET, "/openapi.json").await;
+    let (status, _) = send_request(&router, &Method::GET, "/openapi.json").await;
     assert_eq!(status, StatusCode::OK);
     node.stop().await.unwrap();
 }
@@ -261,19 +261,19 @@ async fn a_draining_node_answers_the_root_path_with_an_error() {
 #[tokio::test]
 async fn probes_give_details_on_request_and_refuse_unknown_parameters() {
     let router = router(AppState::default());
-    let (_, response) = ask(&router, &Method::GET, "/livez").await;
+    let (_, response) = send_request(&router, &Method::GET, "/livez").await;
     assert_eq!(json(response).await, serde_json::json!({"status": "live"}));
-    let (_, response) = ask(&router, &Method::GET, "/livez?verbose").await;
+    let (_, response) = send_request(&router, &Method::GET, "/livez?verbose").await;
     let body = json(response).await;
     assert_eq!(body["phase"], "starting");
     assert!(body["uptime_seconds"].is_f64());
-    let (status, response) = ask(&router, &Method::GET, "/readyz?verbose").await;
+    let (status, response) = send_request(&router, &Method::GET, "/readyz?verbose").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     let expected =
         serde_json::json!({"status": "not_ready", "checks": {"storage": {"status": "starting"}}});
     assert_eq!(json(response).await, expected);
     for path in ["/livez?verbose=maybe", "/readyz?quiet"] {
-        let (status, response) = ask(&router, &Method::GET, path).await;
+        let (status, response) = send_request(&router, &Method::GET, path).await;
         assert_eq!(status, StatusCode::BAD_REQUEST);
         assert_eq!(json(response).await["error"]["code"], "bad_request");
     }

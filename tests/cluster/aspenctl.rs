@@ -20,7 +20,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use self::retry::{assert_handed_over, run_rolling, until_printed};
-use common::client::{ask, put, until, value, wait_until_ready};
+use common::client::{put, send_request, until, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::{under_load, writers};
@@ -127,7 +127,7 @@ fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_s
         move || run_with_input(&mut command, &lines)
     });
     until(
-        || ask(first, "GET", "/api/kv/000000?consistency=stale", None),
+        || send_request(first, "GET", "/api/kv/000000?consistency=stale", None),
         |response| response.status == 200,
     );
     cluster.kill(leader);
@@ -137,7 +137,7 @@ fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_s
     assert_eq!(printed(&exported, 0), lines);
     // Each batch was written under one idempotency key, however often it was sent.
     until(
-        || ask(cluster.address(ids[1]), "GET", "/admin/digest", None),
+        || send_request(cluster.address(ids[1]), "GET", "/admin/digest", None),
         |response| response.json()["idempotency_keys"] == 100,
     );
 }
@@ -155,7 +155,7 @@ fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     printed(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 0);
     printed(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 73);
     put(address, "later", "lost with the cluster");
-    let wanted = ask(address, "GET", "/api/kv?prefix=key-", None).json();
+    let wanted = send_request(address, "GET", "/api/kv?prefix=key-", None).json();
     for id in 1..=3 {
         cluster.kill(id);
     }
@@ -184,11 +184,11 @@ fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     printed(&restore(backup), 73);
     let mut node = node_on(&new).arguments(["--node-id", "7"]).start();
     let address = node.ready();
-    let found = ask(address, "GET", "/api/kv?prefix=key-", None).json();
+    let found = send_request(address, "GET", "/api/kv?prefix=key-", None).json();
     assert_eq!(found["pairs"], wanted["pairs"]);
     assert_eq!(value(address, "later"), None);
     put(address, "after", "the restore");
-    let members = ask(address, "GET", "/admin/members", None).json();
+    let members = send_request(address, "GET", "/admin/members", None).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
     node.stop().with(0);
 }
@@ -200,7 +200,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     put(address, "key", "kept");
     until(
         || {
-            ask(
+            send_request(
                 cluster.address(3),
                 "GET",
                 "/api/kv/key?consistency=stale",
@@ -238,7 +238,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     cluster.start(2);
     std::thread::sleep(Duration::from_secs(3));
     put(address, "still", "alone");
-    let members = ask(address, "GET", "/admin/members", None).json();
+    let members = send_request(address, "GET", "/admin/members", None).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
 }
 
@@ -348,7 +348,7 @@ fn wait_until_each_may_restart(cluster: &Cluster) {
     for id in cluster.ids() {
         let address = cluster.address(id);
         until(
-            || ask(address, "GET", "/readyz?restart", None),
+            || send_request(address, "GET", "/readyz?restart", None),
             |response| response.status == 200,
         );
     }
@@ -402,7 +402,7 @@ fn nothing_is_restarted_while_a_node_is_missing() {
     let address = cluster.address(leader);
     let named = format!("node {down}");
     let response = until(
-        || ask(address, "GET", "/readyz?restart&verbose", None),
+        || send_request(address, "GET", "/readyz?restart&verbose", None),
         |response| {
             let reason = response.json()["checks"]["restart"]["message"].clone();
             reason.as_str().unwrap_or_default().contains(&named)

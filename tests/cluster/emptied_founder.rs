@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::cluster::Cluster;
 use common::ctl_ok;
 use common::node::{Node, get};
@@ -50,7 +50,7 @@ fn assert_barred(address: SocketAddr) {
         reason.contains(common::manual::replacing_a_member()),
         "{reason}"
     );
-    let write = ask(
+    let write = send_request(
         address,
         "PUT",
         "/api/kv/key",

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use common::client::{ask, eventually, put, until};
+use common::client::{eventually, put, send_request, until};
 use common::cluster::Cluster;
 use common::has;
 use common::paths::ctl_program;
@@ -13,7 +13,7 @@ fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) 
     for id in ids {
         let address = cluster.address(*id);
         until(
-            || ask(address, "GET", "/health", None),
+            || send_request(address, "GET", "/health", None),
             |response| {
                 let message = response.json()["checks"]["data"]["message"].clone();
                 response.status == status && message.as_str().unwrap_or_default().contains(expected)
@@ -23,7 +23,7 @@ fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) 
 }
 
 fn metrics(cluster: &Cluster, id: u64) -> String {
-    ask(cluster.address(id), "GET", "/metrics", None).body
+    send_request(cluster.address(id), "GET", "/metrics", None).body
 }
 
 #[test(slow)]
@@ -44,7 +44,7 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
     // Comparisons of equal data leave the nodes healthy.
     let tampered = cluster.others(leader)[0];
     until(
-        || ask(cluster.address(tampered), "GET", "/metrics", None),
+        || send_request(cluster.address(tampered), "GET", "/metrics", None),
         |response| {
             let name = "aspen_comparison_duration_seconds_count ";
             let count = response
@@ -88,7 +88,7 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
     let left = cluster.others(tampered);
     let target = format!("/admin/members/{tampered}");
     until(
-        || ask(cluster.address(left[0]), "DELETE", &target, None),
+        || send_request(cluster.address(left[0]), "DELETE", &target, None),
         |response| response.status == 200,
     );
     wait_for_health(&cluster, &left, 200, "");

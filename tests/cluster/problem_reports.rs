@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde_json::json;
 
 use common::browser::Browser;
-use common::client::{ask, put, until};
+use common::client::{put, send_request, until};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::has;
@@ -122,7 +122,7 @@ fn a_hung_disk_is_reported_and_so_is_its_recovery() {
     let frozen = cluster.disk(1).freeze();
     let waiting = std::thread::spawn(move || {
         let body = json!({ "value": "v" });
-        ask(address, "PUT", "/api/kv/during", Some(&body))
+        send_request(address, "PUT", "/api/kv/during", Some(&body))
     });
     wait_for_metric(address, "aspen_disk_stalled 1");
     wait_for_readiness(address, false);

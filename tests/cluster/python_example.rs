@@ -136,7 +136,7 @@ fn the_fastapi_service_of_the_manual_follows_its_configuration() {
     for color in ["blue", "green"] {
         put(cluster.address(1), "config/myapp/color", color);
         eventually(color, || {
-            let response = Client::new(address).ask("GET", "/color", None);
+            let response = Client::new(address).request("GET", "/color", None);
             response.is_ok_and(|response| response.json()["color"] == color)
         });
     }

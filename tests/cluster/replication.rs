@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use common::client::{ask, put, until, value, wait_until_ready};
+use common::client::{put, send_request, until, value, wait_until_ready};
 use common::cluster::{Cluster, ELECTION};
 use common::load::{sleep_up_to, times, under_load, writers};
 use common::paths::node_program;
@@ -86,7 +86,7 @@ fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     let others = cluster.others(leader);
     let reachable = |id: u64, is_reachable: bool| {
         let status = until(
-            || ask(address, "GET", "/status", None),
+            || send_request(address, "GET", "/status", None),
             |response| {
                 let members = response.json()["members"].clone();
                 let mut members = members.as_array().unwrap().iter();
@@ -99,17 +99,17 @@ fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     cluster.kill(others[0]);
     let status = reachable(others[0], false);
     assert_eq!(status["role"], "leader", "{status}");
-    let metrics = ask(address, "GET", "/metrics", None).body;
+    let metrics = send_request(address, "GET", "/metrics", None).body;
     let line = format!("aspen_raft_member_reachable{{member=\"{}\"}} 0", others[0]);
     assert!(metrics.lines().any(|found| found == line), "{metrics}");
 
     cluster.kill(others[1]);
     let status = until(
-        || ask(address, "GET", "/status", None),
+        || send_request(address, "GET", "/status", None),
         |response| response.json()["role"] != "leader",
     );
     assert_eq!(status.json()["leader"], json!(null), "{status:?}");
-    let metrics = ask(address, "GET", "/metrics", None).body;
+    let metrics = send_request(address, "GET", "/metrics", None).body;
     assert!(
         metrics
             .lines()
@@ -130,16 +130,16 @@ fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     let (left, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let address = cluster.address(left);
     until(
-        || ask(address, "GET", "/status", None),
+        || send_request(address, "GET", "/status", None),
         |response| response.json()["leader"] == leader,
     );
     cluster.kill(other);
     cluster.kill(leader);
     until(
-        || ask(address, "GET", "/status", None),
+        || send_request(address, "GET", "/status", None),
         |response| response.json()["leader"].is_null(),
     );
-    let metrics = ask(address, "GET", "/metrics", None).body;
+    let metrics = send_request(address, "GET", "/metrics", None).body;
     assert!(
         metrics
             .lines()
@@ -148,7 +148,7 @@ fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     wait_for_line(&cluster, left, "no leader is known");
     cluster.start(other);
     until(
-        || ask(address, "GET", "/status", None),
+        || send_request(address, "GET", "/status", None),
         |response| response.json()["leader"] == cluster.leader(),
     );
 }
@@ -165,15 +165,15 @@ fn wait_for_line(cluster: &Cluster, id: u64, line: &str) {
 fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let first = cluster.start(3);
-    assert_eq!(ask(first, "GET", "/readyz", None).status, 503);
+    assert_eq!(send_request(first, "GET", "/readyz", None).status, 503);
     let body = json!({ "value": "v" });
-    let refused = ask(first, "PUT", "/api/kv/key", Some(&body));
+    let refused = send_request(first, "PUT", "/api/kv/key", Some(&body));
     assert_eq!(
         (refused.status, refused.error_code().as_str()),
         (503, "no_leader")
     );
     assert_eq!(
-        ask(first, "GET", "/api/kv/key?consistency=stale", None).status,
+        send_request(first, "GET", "/api/kv/key?consistency=stale", None).status,
         404
     );
     let second = cluster.start(1);
@@ -181,7 +181,7 @@ fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one
     put(second, "key", "value");
     assert_eq!(value(first, "key").as_deref(), Some("value"));
     until(
-        || ask(second, "GET", "/status", None),
+        || send_request(second, "GET", "/status", None),
         |response| {
             let id = response.json()["cluster_id"].clone();
             id.is_string() && id == cluster.status(3)["cluster_id"]
@@ -289,7 +289,7 @@ fn leadership_is_handed_over_on_request_to_any_node() {
         panic!("{:?}", cluster.ids());
     };
     let lead = |cluster: &Cluster, on: u64, body: serde_json::Value| {
-        ask(cluster.address(on), "POST", "/admin/leader", Some(&body))
+        send_request(cluster.address(on), "POST", "/admin/leader", Some(&body))
     };
     // On a busy machine another node may be elected first. The response is then 503: retry.
     let response = until(

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use aspen::format::raft_metadata::encode_position;
 use aspen::storage::log::Log;
-use common::client::{Client, ask, put, until, value};
+use common::client::{Client, put, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
@@ -43,7 +43,7 @@ fn code_and_text(output: &Output) -> (Option<i32>, String) {
 fn put_once(client: &mut Client) -> Response {
     let body = json!({ "value": "first", "expect": null });
     let header = "Idempotency-Key: \"once\"\r\n";
-    let response = client.ask_with("PUT", "/api/kv/once", header, Some(&body));
+    let response = client.request_with("PUT", "/api/kv/once", header, Some(&body));
     response.unwrap()
 }
 
@@ -56,7 +56,10 @@ fn backup(dir: &Scratch) -> PathBuf {
     }
     let mut client = Client::new(address);
     assert_eq!(put_once(&mut client).status, 200);
-    assert_eq!(ask(address, "DELETE", "/api/kv/once", None).status, 200);
+    assert_eq!(
+        send_request(address, "DELETE", "/api/kv/once", None).status,
+        200
+    );
     let path = dir.join("backup.db");
     let endpoint = format!("--endpoint=http://{address}");
     let hook = format!("cp {{path}} {}", dir.join("away.db").display());
@@ -65,7 +68,7 @@ fn backup(dir: &Scratch) -> PathBuf {
     assert_eq!(code_and_text(&made).0, Some(0), "{made:?}");
     let hook_copy = std::fs::read(dir.join("away.db")).unwrap();
     assert_eq!(hook_copy, std::fs::read(&path).unwrap());
-    let metrics = ask(address, "GET", "/metrics", None).body;
+    let metrics = send_request(address, "GET", "/metrics", None).body;
     assert!(metrics.contains("\naspen_last_backup_timestamp_seconds "));
     node.stop().with(0);
     path
@@ -86,7 +89,7 @@ fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_resto
     assert_eq!(value(address, "once"), None);
 
     // The record says who restored, when, from what, and which writes may be missing.
-    let recovery = ask(address, "GET", "/status", None).json()["recovery"].clone();
+    let recovery = send_request(address, "GET", "/status", None).json()["recovery"].clone();
     assert_eq!(recovery["command"], "restore");
     assert_eq!(recovery["from"], backup.to_str().unwrap());
     let missing = recovery["missing"].as_str().unwrap();
@@ -360,7 +363,7 @@ fn a_restore_that_is_killed_at_any_step_succeeds_when_it_is_run_again() {
             let address = node.ready();
             assert_eq!(value(address, "key-99").as_deref(), Some("value"));
             put(address, "after", "the restore");
-            let keys = ask(address, "GET", "/admin/digest", None).json()["keys"].clone();
+            let keys = send_request(address, "GET", "/admin/digest", None).json()["keys"].clone();
             assert_eq!(keys, 101, "{operation}");
             node.stop().with(0);
             let mut left = listing(&new);
@@ -382,7 +385,7 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
     put(cluster.address(1), "key", "kept");
     let survivor = cluster.address(3);
     until(
-        || ask(survivor, "GET", "/api/kv/key?consistency=stale", None),
+        || send_request(survivor, "GET", "/api/kv/key?consistency=stale", None),
         |response| response.status == 200,
     );
     for id in 1..=3 {
@@ -462,7 +465,7 @@ fn a_new_cluster_begins_after_a_snapshot_only_if_that_snapshot_was_installed() {
         let address = node.ready();
         assert_eq!(value(address, "key").as_deref(), Some(expected));
         put(address, "after", "the loss");
-        let status = ask(address, "GET", "/status", None).json();
+        let status = send_request(address, "GET", "/status", None).json();
         assert_eq!(status["cluster_id"], founded["cluster_id"]);
         node.stop().with(0);
     }

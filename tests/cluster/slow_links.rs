@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use common::client::{ask, eventually, put};
+use common::client::{eventually, put, send_request};
 use common::cluster::Cluster;
 
 use super::aspenctl::ctl;
@@ -102,7 +102,7 @@ fn a_large_write_is_sent_once_and_confirmed_if_both_followers_are_at_2_mbit() {
 }
 
 fn writes_asked_of(cluster: &Cluster, id: u64) -> u64 {
-    let metrics = ask(cluster.address(id), "GET", "/metrics", None).body;
+    let metrics = send_request(cluster.address(id), "GET", "/metrics", None).body;
     let line = metrics
         .lines()
         .find(|line| line.starts_with("aspen_write_duration_seconds_count"));

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
 use common::finished;
@@ -19,7 +19,10 @@ fn compact_names_what_each_endpoint_gave_back_and_the_members_that_it_left_out()
     let leader = cluster.address(cluster.leader());
     put(leader, "kept", "value");
     put(leader, "large", &"v".repeat(3_000_000));
-    assert_eq!(ask(leader, "DELETE", "/api/kv/large", None).status, 200);
+    assert_eq!(
+        send_request(leader, "DELETE", "/api/kv/large", None).status,
+        200
+    );
     let mut compact = Command::new(ctl_program());
     for id in [1, 2] {
         assert_eq!(value(cluster.address(id), "large"), None);
@@ -57,7 +60,7 @@ fn a_follower_that_fills_up_falls_behind_and_can_still_stop_and_start() {
     cluster.disk(follower).leave_free(14 * MIB);
     let body = json!({ "value": "v".repeat(100_000) });
     for n in 0..150 {
-        let write = || ask(other, "PUT", &format!("/api/kv/{n}"), Some(&body));
+        let write = || send_request(other, "PUT", &format!("/api/kv/{n}"), Some(&body));
         until(write, |response| response.status == 200);
     }
     let health = || get(cluster.address(follower), "/health");

@@ -13,7 +13,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use common::client::{Client, ask, put, until, value};
+use common::client::{Client, put, send_request, until, value};
 use common::cluster::Cluster;
 use common::disk::{Disk, is_root, slow};
 use common::has;
@@ -34,7 +34,7 @@ fn write_until_acknowledged(address: SocketAddr, key: &str) {
     let target = format!("/api/kv/{key}");
     let write = || {
         let mut client = Client::with_timeout(address, BOUND);
-        client.ask("PUT", &target, Some(&body)).unwrap()
+        client.request("PUT", &target, Some(&body)).unwrap()
     };
     until(write, |response| response.status == 200);
 }
@@ -56,8 +56,8 @@ fn wait_for_new_leader(cluster: &Cluster, leader: u64) -> u64 {
     write_until_acknowledged(cluster.address(other), "meanwhile");
     // The result of a disk check is cached briefly, so the old leader may have accepted that write.
     let new_leader = |status: &Value| status["leader"].as_u64().filter(|now| *now != leader);
-    let ask = || get(cluster.address(other), "/status");
-    let reply = until(ask, |response| new_leader(&response.json()).is_some());
+    let fetch = || get(cluster.address(other), "/status");
+    let reply = until(fetch, |response| new_leader(&response.json()).is_some());
     new_leader(&reply.json()).unwrap()
 }
 
@@ -229,12 +229,12 @@ fn a_single_node_reports_a_hung_disk_and_recovers_when_the_disk_responds() {
     let frozen = disk.freeze();
     let waiting = std::thread::spawn(move || {
         let body = json!({ "value": "v" });
-        ask(address, "PUT", "/api/kv/during", Some(&body))
+        send_request(address, "PUT", "/api/kv/during", Some(&body))
     });
     assert_reports_stall(address, 1);
     // After some seconds, new writes are refused instead of blocked.
     let body = json!({ "value": "v" });
-    let write = || ask(address, "PUT", "/api/kv/refused", Some(&body));
+    let write = || send_request(address, "PUT", "/api/kv/refused", Some(&body));
     let refused = until(write, |response| response.status == 503);
     assert_eq!(refused.error_code(), "disk_stalled");
     assert!(refused.body.contains("on node 1, "), "{refused:?}");
@@ -274,7 +274,7 @@ fn stop_on_a_hung_disk(before_signal: impl FnOnce(SocketAddr)) {
     let mut client = Client::with_timeout(address, Duration::from_millis(100));
     let body = json!({ "value": "v" });
     client
-        .ask("PUT", "/api/kv/during", Some(&body))
+        .request("PUT", "/api/kv/during", Some(&body))
         .unwrap_err();
     before_signal(address);
     node.signal(Signal::SIGTERM);
@@ -312,7 +312,7 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     }
     let body = json!({ "value": "v" });
     let asked = cluster.address(full);
-    let write = || ask(asked, "PUT", "/api/kv/refused", Some(&body));
+    let write = || send_request(asked, "PUT", "/api/kv/refused", Some(&body));
     until(write, |response| response.status == 507);
     // On a busy machine the leader may change once, but it must not keep changing.
     let is_leader_stable = (0..10).any(|_| {

@@ -5,7 +5,7 @@ use std::path::Path;
 use aspen::format::compatibility::protocols;
 use serde_json::json;
 
-use common::client::{ask, ask_with_retry, eventually, put, until, value};
+use common::client::{eventually, put, request_with_retry, send_request, until, value};
 use common::cluster::Cluster;
 use common::node::Response;
 use common::paths::node_program;
@@ -19,7 +19,7 @@ fn restart(cluster: &mut Cluster, id: u64, program: impl AsRef<Path>) {
 
 fn put_with_ttl(cluster: &Cluster, id: u64) -> Response {
     let body = json!({"value": "v", "ttl": 600});
-    ask_with_retry(cluster.address(id), "PUT", "/api/kv/k", Some(&body))
+    request_with_retry(cluster.address(id), "PUT", "/api/kv/k", Some(&body))
 }
 
 fn assert_waits_for_node_3(cluster: &Cluster) {
@@ -54,7 +54,7 @@ fn the_feature_level_does_not_rise_until_a_member_of_unknown_release_is_removed(
     assert_waits_for_node_3(&cluster);
     // A leader that has lost its majority for a moment refuses it.
     until(
-        || ask(cluster.address(1), "DELETE", "/admin/members/3", None),
+        || send_request(cluster.address(1), "DELETE", "/admin/members/3", None),
         |response| [200, 404].contains(&response.status),
     );
     assert_eq!(put_with_ttl(&cluster, cluster.followers()[0]).status, 200);
@@ -74,7 +74,7 @@ fn nodes_of_both_releases_work_together_and_can_be_downgraded_after_a_ttl() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     put(cluster.address(1), "before", "kept");
     assert_eq!(
-        ask_with_retry(cluster.address(3), "GET", "/api/watch?wait=3", None).status,
+        request_with_retry(cluster.address(3), "GET", "/api/watch?wait=3", None).status,
         200
     );
     (1..=3).for_each(|id| restart(&mut cluster, id, &previous));
@@ -82,7 +82,7 @@ fn nodes_of_both_releases_work_together_and_can_be_downgraded_after_a_ttl() {
     for leader in [3, 1] {
         until(
             || {
-                ask(
+                send_request(
                     cluster.address(1),
                     "POST",
                     "/admin/leader",

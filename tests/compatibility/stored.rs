@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
 
-use common::client::{Client, ask, eventually, put, until};
+use common::client::{Client, eventually, put, send_request, until};
 use common::cluster::Cluster;
 use common::fixture::{self, Fixture, RELEASES};
 use common::node::node_on;
@@ -43,14 +43,14 @@ fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
         let name = format!("Idempotency-Key: \"{}\"\r\n", write.name);
         let (method, target, body) = (&write.method, &write.target, write.body.as_ref());
         let again = until(
-            || client.ask_with(method, target, &name, body).unwrap(),
+            || client.request_with(method, target, &name, body).unwrap(),
             |response| ![503, 504].contains(&response.status),
         );
         assert_eq!(again.status, write.status, "{}: {again:?}", write.name);
         assert_eq!(again.header("idempotent-replayed"), Some("true"));
         assert!(has_all(&again.json(), &write.answer), "{again:?}");
     }
-    let digest = ask(address, "GET", "/admin/digest", None).json();
+    let digest = send_request(address, "GET", "/admin/digest", None).json();
     assert_eq!(
         digest["checksum"].as_str(),
         fixture.state().checksum.as_deref()

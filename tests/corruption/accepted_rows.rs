@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common::client::{ask_with_retry, eventually, healthy, put, value};
+use common::client::{eventually, healthy, put, request_with_retry, value};
 use common::cluster::Cluster;
 use common::corruption::{KEY, fill, flip_bit};
 use common::previous_release::node_of_release;
@@ -48,7 +48,7 @@ fn add(cluster: &mut Cluster, id: u64, role: &str) -> u16 {
     cluster.start(id);
     cluster.environment.pop();
     let member = json!({"id": id, "peer": cluster.peer_address(id), "role": role});
-    ask_with_retry(cluster.address(1), "POST", "/admin/members", Some(&member)).status
+    request_with_retry(cluster.address(1), "POST", "/admin/members", Some(&member)).status
 }
 
 #[test(slow)]

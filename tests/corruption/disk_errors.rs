@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use common::client::{ask, healthy, put, value, wait_until_ready};
+use common::client::{healthy, put, send_request, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::corruption::{KEY, RIGHT, fill};
 use common::disk::{FaultyDisk, inject_fault, is_root};
@@ -42,7 +42,7 @@ fn a_write_outlasts_a_read_that_fails_once() {
         // The first read of SQLite's file is the node's own look at its header.
         let nth = if backend == "sqlite" { 2 } else { 1 };
         let _faulty = fail_reads(&cluster, &["apply"], &format!("error=EIO:when={nth}"));
-        let written = ask(
+        let written = send_request(
             address,
             "PUT",
             "/api/kv/a100",
@@ -62,7 +62,7 @@ fn a_node_goes_on_by_itself_once_its_disk_reads_again() {
         let cluster = with_cold_cache(backend);
         let address = cluster.address(1);
         let faulty = fail_reads(&cluster, &[], "error=EIO");
-        let written = ask(
+        let written = send_request(
             address,
             "PUT",
             "/api/kv/a100",

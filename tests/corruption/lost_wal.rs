@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
-use common::client::{ask, ask_with_retry, eventually, healthy, put, value};
+use common::client::{eventually, healthy, put, request_with_retry, send_request, value};
 use common::cluster::Cluster;
 use common::fixture::{Scratch, quick_scratch};
 use common::listing;
@@ -67,7 +67,10 @@ impl Writer {
         (0..70).for_each(|_| _ = put(address, "other", ""));
         // The first one adds a metadata row, and SQLite itself would notice that its index differs.
         writer.conditional_batches(1);
-        assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+        assert_eq!(
+            send_request(address, "POST", "/admin/checkpoint", None).status,
+            200
+        );
         writer
     }
 
@@ -76,7 +79,7 @@ impl Writer {
     }
 
     fn post(&self, batch: &Value) {
-        let response = ask_with_retry(self.address, "POST", "/api/kv", Some(batch));
+        let response = request_with_retry(self.address, "POST", "/api/kv", Some(batch));
         assert_eq!(response.status, 200, "{response:?}");
     }
 
@@ -295,7 +298,7 @@ fn a_member_repairs_itself() {
     std::fs::write(dir.join(DATABASE), mixed).unwrap();
 
     let address = cluster.start(1);
-    let listed = || ask_with_retry(address, "GET", LISTING, None).json()["pairs"].clone();
+    let listed = || request_with_retry(address, "GET", LISTING, None).json()["pairs"].clone();
     assert!(listed() == writer.pairs());
     healthy(address);
     assert_eq!(integrity(address)["history"]["repairs"], 1);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use common::client::{ask, ask_with_retry, eventually, healthy, put, until, value};
+use common::client::{eventually, healthy, put, request_with_retry, send_request, until, value};
 use common::cluster::Cluster;
 use common::corruption::{KEY, RIGHT, fill, flip_bit, zero_page};
 use common::ctl_at;
@@ -230,7 +230,8 @@ fn a_repair_waits_for_disk_space() {
 #[test(slow)]
 fn without_an_intact_member_all_serve_and_take_the_rows_that_are_accepted_on_one() {
     let mut cluster = filled(Cluster::new(&["sqlite"; 2]));
-    let accept = |cluster: &Cluster| ask(cluster.address(1), "POST", "/admin/scrub?accept", None);
+    let accept =
+        |cluster: &Cluster| send_request(cluster.address(1), "POST", "/admin/scrub?accept", None);
     assert_eq!(accept(&cluster).error_code(), "refused");
     for id in [1, 2] {
         corrupt(&mut cluster, id, flip_bit);
@@ -280,7 +281,7 @@ fn a_repaired_member_has_the_timers_and_the_history_and_shows_its_repair() {
     // It skips these entries, and gets them with the copy.
     let before = put(cluster.address(1), KEY, RIGHT);
     let lease = json!({"value": "", "ttl": 3600});
-    let written = ask_with_retry(cluster.address(1), "PUT", "/api/kv/lease", Some(&lease));
+    let written = request_with_retry(cluster.address(1), "PUT", "/api/kv/lease", Some(&lease));
     assert_eq!(written.status, 200);
     put(cluster.address(1), "watched", "seen");
     let address = cluster.start(3);

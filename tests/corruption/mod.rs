@@ -17,7 +17,7 @@ mod wrong_responses;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use common::client::{ask, eventually, put};
+use common::client::{eventually, put, send_request};
 use common::cluster::Cluster;
 use common::node::get;
 use common::{Run, ctl};
@@ -31,7 +31,7 @@ fn state_machine(cluster: &Cluster, id: u64) -> PathBuf {
 
 /// What a scrub finds; null for nothing.
 fn scrub(address: SocketAddr) -> Value {
-    ask(address, "POST", "/admin/scrub", None).json()["damage"].clone()
+    send_request(address, "POST", "/admin/scrub", None).json()["damage"].clone()
 }
 
 fn integrity(address: SocketAddr) -> Value {

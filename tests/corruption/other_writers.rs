@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use common::client::{ask, eventually, put, value};
+use common::client::{eventually, put, send_request, value};
 use common::corruption::{KEY, RIGHT, assert_no_alarm, fill, flip_bit};
 use common::fixture::{self, scratch};
 use common::node::{bare_node_of, get, node_on};
@@ -21,7 +21,7 @@ const RENEWED: &str = "Renewed the checksums";
 /// Without a retry.
 fn write_and_read(address: SocketAddr, key: &str) {
     let target = format!("/api/kv/{key}");
-    let written = ask(address, "PUT", &target, Some(&json!({"value": key})));
+    let written = send_request(address, "PUT", &target, Some(&json!({"value": key})));
     assert_eq!(written.status, 200, "{written:?}");
     assert_eq!(get(address, &target).json()["value"], key);
 }

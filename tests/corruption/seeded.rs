@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use common::client::{ask_with_retry, healthy, put, value};
+use common::client::{healthy, put, request_with_retry, value};
 use common::cluster::Cluster;
 use common::ctl_at;
 use common::load::times;
@@ -30,7 +30,7 @@ fn write_all(address: SocketAddr, round: &str) {
         let pair = |n| json!({"key": key(n), "value": format!("{round:.<100}")});
         let body = json!({"set": Vec::from_iter((part..KEYS).step_by(3).map(pair))});
         assert_eq!(
-            ask_with_retry(address, "POST", "/api/kv", Some(&body)).status,
+            request_with_retry(address, "POST", "/api/kv", Some(&body)).status,
             200
         );
     }
@@ -130,7 +130,7 @@ fn ends_well(backend: &'static str, members: usize) {
             .for_each(|id| drop(cluster.stop(id)));
         (1..=members as u64).for_each(|id| _ = cluster.start(id));
         assert!(put(address, "last", "") > last);
-        let listed = ask_with_retry(address, "GET", "/api/kv?prefix=key&limit=1000", None);
+        let listed = request_with_retry(address, "GET", "/api/kv?prefix=key&limit=1000", None);
         assert_eq!(listed.body.matches(&format!("{present}.")).count(), KEYS);
         assert_eq!(ctl_at(address, &["digest"]).code, 0);
         assert!(scrub(address).is_null());

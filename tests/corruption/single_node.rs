@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use common::client::{ask, healthy, put, until, value};
+use common::client::{healthy, put, send_request, until, value};
 use common::corruption::{KEY, KEYS, RIGHT, fill, flip_bit, zero_page};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, get, node_on};
@@ -107,7 +107,7 @@ fn a_flipped_bit_is_in_no_copy_and_is_remembered_after_a_restart() {
         put(address, "zz", "still served");
         // A repair would decide it again, on the right value.
         let swap = json!({"value": "0", "expect": RIGHT});
-        let refused = ask(address, "PUT", "/api/kv/z299", Some(&swap));
+        let refused = send_request(address, "PUT", "/api/kv/z299", Some(&swap));
         assert_eq!(refused.status, 503, "{refused:?}");
         assert_eq!(refused.error_code(), "data_corrupt");
         assert!(value(address, "z299").is_some());
@@ -194,7 +194,8 @@ fn an_edit_of_the_latest_write_is_found_at_the_start_and_can_be_accepted_for_goo
 /// The status of a put of another key, of [`KEY`], and of the other one again.
 fn writes_around_the_key(address: SocketAddr) -> [u16; 3] {
     let body = json!({"value": ""});
-    ["zz", KEY, "zz"].map(|key| ask(address, "PUT", &format!("/api/kv/{key}"), Some(&body)).status)
+    ["zz", KEY, "zz"]
+        .map(|key| send_request(address, "PUT", &format!("/api/kv/{key}"), Some(&body)).status)
 }
 
 #[test(slow)]
@@ -305,7 +306,7 @@ fn a_node_that_cannot_replay_confirmed_writes_serves_only_stale_reads() {
     for target in ["/api/kv/z299", "/api/kv?prefix=z", "/api/watch", "/readyz"] {
         assert_eq!(get(address, target).status, 503, "{target}");
     }
-    let legacy = ask(address, "POST", "/read", Some(&json!({"key": "z299"})));
+    let legacy = send_request(address, "POST", "/read", Some(&json!({"key": "z299"})));
     assert!(legacy.status >= 500, "{legacy:?}");
     assert_eq!(get(address, "/api/kv/z299?consistency=stale").status, 200);
     node.stop().with(0);

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use common::client::{Client, ask, ask_with_retry, put, value};
+use common::client::{Client, put, request_with_retry, send_request, value};
 use common::cluster::Cluster;
 use common::load::times;
 use common::node::Response;
@@ -73,7 +73,7 @@ fn fill(address: SocketAddr) -> Rows {
     let rows = Rows::from_iter((0..60).map(row));
     let batch = json!({"set": pairs(&rows)});
     assert_eq!(
-        ask_with_retry(address, "POST", "/api/kv", Some(&batch)).status,
+        request_with_retry(address, "POST", "/api/kv", Some(&batch)).status,
         200
     );
     // A start reads the keys of the last writes, and would find the fault first.
@@ -130,8 +130,8 @@ struct Checker {
 
 impl Checker {
     /// `None` for an error. A node whose file has lost its header exits.
-    fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> Option<Response> {
-        let response = self.connection.ask(method, target, body).ok()?;
+    fn request(&mut self, method: &str, target: &str, body: Option<&Value>) -> Option<Response> {
+        let response = self.connection.request(method, target, body).ok()?;
         if response.status < 500 {
             return Some(response);
         }
@@ -144,11 +144,11 @@ impl Checker {
 
     fn read_all(&mut self, rows: &Rows) {
         for (key, value) in rows {
-            if let Some(response) = self.ask("GET", &format!("/api/kv/{key}"), None) {
+            if let Some(response) = self.request("GET", &format!("/api/kv/{key}"), None) {
                 assert_eq!(response.json()["value"], **value, "{response:?}");
             }
         }
-        if let Some(response) = self.ask("GET", "/api/kv?prefix=key", None) {
+        if let Some(response) = self.request("GET", "/api/kv?prefix=key", None) {
             assert_eq!(response.json()["pairs"], pairs(rows));
         }
     }
@@ -156,14 +156,14 @@ impl Checker {
     fn try_conditions(&mut self, rows: &Rows) {
         let create = json!({"value": "", "expect": null});
         for (key, value) in rows.iter().skip(7).step_by(15) {
-            if let Some(response) = self.ask("PUT", &format!("/api/kv/{key}"), Some(&create)) {
+            if let Some(response) = self.request("PUT", &format!("/api/kv/{key}"), Some(&create)) {
                 assert_eq!(response.json()["current"], **value, "{response:?}");
             }
         }
         // This value takes the free pages.
         let set = json!([{"key": "other", "value": "o".repeat(6 * PAGE)}]);
         let batch = json!({"expect": pairs(rows), "set": set});
-        if let Some(response) = self.ask("POST", "/api/kv", Some(&batch)) {
+        if let Some(response) = self.request("POST", "/api/kv", Some(&batch)) {
             assert_eq!(response.status, 200, "{response:?}");
         }
     }
@@ -187,7 +187,10 @@ fn run(cluster: &Cluster, rows: &Rows, trial: Trial) -> bool {
         .unwrap();
     if trial.is_running {
         value(address, "other");
-        assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+        assert_eq!(
+            send_request(address, "POST", "/admin/checkpoint", None).status,
+            200
+        );
         inject(&file, trial);
     }
     let mut client = Checker {
@@ -201,9 +204,9 @@ fn run(cluster: &Cluster, rows: &Rows, trial: Trial) -> bool {
     }
     steps.iter().for_each(|step| step(&mut client, rows));
     if client.is_alone && client.refusals > 0 {
-        assert!(client.ask("GET", "/health", None).is_none());
+        assert!(client.request("GET", "/health", None).is_none());
     }
-    let status = client.ask("GET", "/status", None);
+    let status = client.request("GET", "/status", None);
     node.signal(Signal::SIGKILL);
     node.end();
     status.is_none_or(|status| status.json()["integrity"]["history"]["findings"] != 0)

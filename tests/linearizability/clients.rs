@@ -234,7 +234,7 @@ impl Session<'_> {
         let invoked = self.shared.history.now();
         let reply = match named {
             true => self.retry(action, method, &target, body.as_ref()),
-            false => self.ask(action, "", method, &target, body.as_ref()),
+            false => self.request(action, "", method, &target, body.as_ref()),
         };
         let completed = self.shared.history.now();
         let (outcome, index) = match reply {
@@ -301,7 +301,7 @@ impl Session<'_> {
             |half| json!({ "key": format!("{WRITE_ONCE}{number}/{half}"), "value": text(number) });
         let body = json!({ "set": [pair("a"), pair("b")], "delete": [] });
         let invoked = self.shared.history.now();
-        let reply = self.ask(Action::Put(number), "", "POST", "/api/kv", Some(&body));
+        let reply = self.request(Action::Put(number), "", "POST", "/api/kv", Some(&body));
         let completed = self.shared.history.now();
         let result = match reply {
             Reply::Known(_, index) => {
@@ -329,7 +329,7 @@ impl Session<'_> {
         let mut last = Reply::Unknown;
         let mut maybe_done = false;
         for _ in 0..ATTEMPTS {
-            last = self.ask(action, &header, method, target, body);
+            last = self.request(action, &header, method, target, body);
             match &last {
                 Reply::Known(..) => return last,
                 Reply::Unknown => maybe_done = true,
@@ -342,7 +342,7 @@ impl Session<'_> {
         if maybe_done { Reply::Unknown } else { last }
     }
 
-    fn ask(
+    fn request(
         &mut self,
         action: Action,
         headers: &str,
@@ -354,7 +354,7 @@ impl Session<'_> {
         if self.client.connect().is_err() {
             return Reply::Refused("no connection".into());
         }
-        match self.client.ask_with(method, target, headers, body) {
+        match self.client.request_with(method, target, headers, body) {
             Ok(response) => interpret(action, &response),
             Err(_) => Reply::Unknown,
         }

@@ -5,7 +5,7 @@ use std::thread::{Scope, sleep};
 use std::time::Duration;
 
 use common::client::wait_for;
-use common::client::{Client, ask_with_retry};
+use common::client::{Client, request_with_retry};
 use common::watched::{COUNTER, LOCK, TTL, Watched};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -42,7 +42,7 @@ fn watch(
 ) -> Option<()> {
     let query = after.map_or("wait=0".into(), |after| format!("wait=1&after={after}"));
     let response = client
-        .ask("GET", &format!("/api/watch?{query}"), None)
+        .request("GET", &format!("/api/watch?{query}"), None)
         .ok()?;
     match response.status {
         200 => {}
@@ -66,7 +66,7 @@ fn watch(
 
 fn count(clients: &Clients, watched: &Watched, client: &mut Client) -> Option<()> {
     let write = |client: &mut Client, body| {
-        client.ask("POST", "/api/kv", Some(&body)).ok()?.json()["index"].as_u64()
+        client.request("POST", "/api/kv", Some(&body)).ok()?.json()["index"].as_u64()
     };
     let number = clients.history.next_value();
     let me = format!("{} {number}", clients.history.now());
@@ -76,7 +76,7 @@ fn count(clients: &Clients, watched: &Watched, client: &mut Client) -> Option<()
         json!({"set": set, "expect": [{"key": LOCK, "value": null}]}),
     )?;
     let read = client
-        .ask("GET", &format!("/api/kv/{COUNTER}"), None)
+        .request("GET", &format!("/api/kv/{COUNTER}"), None)
         .ok()?;
     let next = match read.status {
         404 => 1,
@@ -94,7 +94,7 @@ fn count(clients: &Clients, watched: &Watched, client: &mut Client) -> Option<()
 pub(crate) fn until_all_expired(testbed: &Testbed) {
     for id in testbed.ids() {
         wait_for("a key never expires", || {
-            let digest = ask_with_retry(testbed.http(id), "GET", "/admin/digest", None);
+            let digest = request_with_retry(testbed.http(id), "GET", "/admin/digest", None);
             (digest.status == 200 && digest.json()["expiry_checksum"].is_null()).then_some(())
         });
     }

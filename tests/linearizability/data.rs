@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 
 use crate::linearizability::testbed::Testbed;
 use common::client::wait_for;
-use common::client::{Client, ask_with_retry};
+use common::client::{Client, request_with_retry};
 
 impl Testbed {
     /// Waits until nodes have applied the same entries; what they then hold must
@@ -41,7 +41,7 @@ impl Testbed {
 
     /// Digests of what a node itself holds, and of the names of writes that it remembers.
     fn digest(&self, id: u64) -> [Json; 2] {
-        let response = ask_with_retry(self.http(id), "GET", "/admin/digest", None);
+        let response = request_with_retry(self.http(id), "GET", "/admin/digest", None);
         assert_eq!(response.status, 200, "{response:?}");
         ["checksum", "idempotency_checksum"].map(|field| response.json()[field].clone())
     }
@@ -52,7 +52,7 @@ impl Testbed {
         let (mut pairs, mut after) = (BTreeMap::new(), String::new());
         loop {
             let target = format!("/api/kv?limit=1000&consistency=stale{after}");
-            let page = client.ask("GET", &target, None).unwrap();
+            let page = client.request("GET", &target, None).unwrap();
             assert_eq!(page.status, 200, "{page:?}");
             let page = page.json();
             for pair in page["pairs"].as_array().unwrap() {

@@ -286,7 +286,7 @@ impl Testbed {
     pub(crate) fn transfer_leadership(&self, asked: u64, next: u64) {
         let body = serde_json::json!({ "id": next });
         let mut client = Client::with_timeout(self.http(asked), TIMEOUT);
-        if let Ok(response) = client.ask("POST", "/admin/leader", Some(&body)) {
+        if let Ok(response) = client.request("POST", "/admin/leader", Some(&body)) {
             assert!(![404, 405].contains(&response.status), "{response:?}");
         }
     }
@@ -320,7 +320,7 @@ impl Testbed {
         let mut nodes = self.ids().into_iter().cycle();
         wait_for(&format!("{method} {target} is never done"), || {
             let mut client = Client::with_timeout(self.http(nodes.next().unwrap()), TIMEOUT);
-            let response = client.ask(method, target, body).ok()?;
+            let response = client.request(method, target, body).ok()?;
             let is_done = done.contains(&response.status);
             assert!(
                 is_done || [409, 503, 504].contains(&response.status),
@@ -419,7 +419,7 @@ impl Testbed {
 
     /// What a node says of itself, if it does.
     pub(crate) fn status(&self, id: u64) -> Option<Json> {
-        let response = Client::with_timeout(self.http(id), SHORT).ask("GET", "/status", None);
+        let response = Client::with_timeout(self.http(id), SHORT).request("GET", "/status", None);
         response.ok().map(|response| response.json())
     }
 
@@ -435,7 +435,8 @@ impl Testbed {
     /// Waits until every node serves.
     pub(crate) fn until_ready(&self) {
         for id in self.ids() {
-            let ready = || Client::with_timeout(self.http(id), TIMEOUT).ask("GET", "/readyz", None);
+            let ready =
+                || Client::with_timeout(self.http(id), TIMEOUT).request("GET", "/readyz", None);
             wait_for(&format!("node {id} is never ready"), || {
                 ready()
                     .is_ok_and(|response| response.status == 200)
@@ -461,7 +462,7 @@ impl Testbed {
         let mut client = Client::with_timeout(self.http(running[0]), TIMEOUT);
         wait_for("what a node lacks is never purged", || {
             // Whether it is done does not matter: there will be another.
-            let _ = client.ask("POST", "/api/kv", Some(&body));
+            let _ = client.request("POST", "/api/kv", Some(&body));
             let purged = |id: &u64| self.status(*id)?["last_purged"].as_u64();
             let purged = running
                 .iter()

@@ -179,7 +179,7 @@ fn an_entry_is_durable_before_its_response() {
     while used.is_none_or(|since| values.len() < since + 100) {
         let value = format!("the value {:05}", values.len());
         let body = json!({ "value": value });
-        let is_response = client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
+        let is_response = client.request("PUT", "/api/kv/key", Some(&body)).unwrap();
         assert_eq!(is_response.status, 200, "{is_response:?}");
         values.push(value);
         used = used.or_else(|| is_used().then_some(values.len()));

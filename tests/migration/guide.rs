@@ -215,22 +215,22 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
 /// Makes one write of every kind. Returns the expected value of each key.
 fn later_writes(address: SocketAddr) -> Vec<(&'static str, Option<&'static str>)> {
     let mut client = Client::new(address);
-    let mut ask = |method: &str, target: &str, body: Option<Value>| {
-        let response = client.ask(method, target, body.as_ref()).unwrap();
+    let mut fetch = |method: &str, target: &str, body: Option<Value>| {
+        let response = client.request(method, target, body.as_ref()).unwrap();
         assert_eq!(response.status, 200, "{response:?}");
     };
-    ask(
+    fetch(
         "POST",
         "/api/kv/test_key",
         Some(json!({ "value": "later" })),
     );
-    ask("PUT", "/api/kv/new/key", Some(json!({ "value": "new" })));
-    ask("PUT", "/api/kv/gone", Some(json!({ "value": "soon gone" })));
-    ask("DELETE", "/api/kv/gone", None);
+    fetch("PUT", "/api/kv/new/key", Some(json!({ "value": "new" })));
+    fetch("PUT", "/api/kv/gone", Some(json!({ "value": "soon gone" })));
+    fetch("DELETE", "/api/kv/gone", None);
     let compare = json!({ "value": "compared", "expect": "new" });
-    ask("POST", "/api/kv/new/key", Some(compare));
+    fetch("POST", "/api/kv/new/key", Some(compare));
     let batch = json!({ "set": [{ "key": "b1", "value": "1" }, { "key": "b2", "value": "2" }], "delete": ["b0"] });
-    ask("POST", "/api/kv", Some(batch));
+    fetch("POST", "/api/kv", Some(batch));
     vec![
         ("test_key", Some("later")),
         ("new/key", Some("compared")),

@@ -1,7 +1,7 @@
 //! A cluster whose package is upgraded, one machine after the other.
 
 use crate::packages::artifacts::{self, Kind};
-use common::client::ask;
+use common::client::send_request;
 use common::retrying::{clients, while_counting};
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
@@ -33,7 +33,7 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
                 cluster.configure_sqlite(id);
                 cluster[id].ok("dpkg -i /root/next 2>&1 </dev/null");
                 // dpkg has waited: the node serves, from its new database.
-                let health = ask(api(id), "GET", "/health", None).json();
+                let health = send_request(api(id), "GET", "/health", None).json();
                 assert_eq!(health["storage"], "sqlite", "node {id}: {health}");
                 cluster.wait_until_caught_up(id);
             }

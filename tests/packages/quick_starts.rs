@@ -2,7 +2,7 @@
 
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::host::Host;
-use common::client::{ask, until};
+use common::client::{send_request, until};
 use common::manual::block;
 use common::rig::cluster::{IDS, api};
 use common::rig::{Machine, Network};
@@ -91,7 +91,7 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
             run_in_clone(&machines[at], start);
         }
         for id in IDS {
-            let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
+            let may_restart = || send_request(api(id), "GET", "/readyz?restart", None);
             until(may_restart, |response| response.status == 200);
         }
         let output = run_in_clone(&machines[0], block(MEMBERS, "aspenctl rolling-restart"));
@@ -106,10 +106,13 @@ fn three_machines_become_a_cluster_are_restarted_and_one_is_replaced() {
             "systemctl stop aspen-node; aspenctl join /root/made.toml --replace --yes",
         );
         until(
-            || ask(api(3), "GET", "/readyz", None),
+            || send_request(api(3), "GET", "/readyz", None),
             |response| response.status == 200,
         );
-        assert_eq!(ask(api(3), "GET", "/status", None).json()["node_id"], 4);
+        assert_eq!(
+            send_request(api(3), "GET", "/status", None).json()["node_id"],
+            4
+        );
     });
 }
 

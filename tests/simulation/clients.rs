@@ -109,7 +109,7 @@ impl Clients {
         {
             let active = self.next();
             if let Some(mut active) = active {
-                active.ask(&node).await;
+                active.request(&node).await;
             }
             sleep(Duration::from_millis(1)).await;
         }
@@ -272,7 +272,7 @@ struct ActiveClient {
 }
 
 impl ActiveClient {
-    async fn ask(&mut self, node: &Node) {
+    async fn request(&mut self, node: &Node) {
         let Some(client) = &mut self.client else {
             return;
         };

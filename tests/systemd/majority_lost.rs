@@ -1,7 +1,7 @@
 //! Two of three disks are gone: by the commands in docs/operate/disaster-recovery.md, the
 //! third node begins a new cluster with all that it holds, and the others join it.
 
-use common::client::{ask, until, wait_until_ready};
+use common::client::{send_request, until, wait_until_ready};
 use common::retrying::clients;
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
@@ -29,10 +29,10 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         cluster.systemctl("stop", 1);
         cluster.systemctl("stop", 2);
         until(
-            || ask(api(3), "GET", "/readyz", None),
+            || send_request(api(3), "GET", "/readyz", None),
             |response| response.status == 503,
         );
-        let left = ask(api(3), "GET", "/admin/digest", None).json();
+        let left = send_request(api(3), "GET", "/admin/digest", None).json();
         cluster.systemctl("stop", 3);
 
         let steps = common::manual::steps(PAGE, "Creating a new cluster from a surviving node");
@@ -51,7 +51,7 @@ fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
         }
         for id in IDS {
             cluster.wait_until_caught_up(id);
-            let now = ask(api(id), "GET", "/admin/digest", None).json();
+            let now = send_request(api(id), "GET", "/admin/digest", None).json();
             for what in ["keys", "checksum"] {
                 assert_eq!(now[what], left[what], "{what} on node {id}");
             }

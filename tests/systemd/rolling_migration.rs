@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use common::client::{ask, until};
+use common::client::{send_request, until};
 use common::paths::ctl_program;
 use common::read::{Table, rows_sha256};
 use common::retrying::{Retrying, clients, pairs, while_counting};
@@ -15,7 +15,7 @@ use serde_json::json;
 /// Retries, because a disk that stalls for a second makes a node unhealthy for a moment.
 fn assert_healthy(id: u64, storage: &str) {
     let response = until(
-        || ask(api(id), "GET", "/health", None),
+        || send_request(api(id), "GET", "/health", None),
         |response| response.status == 200,
     );
     let health = response.json();
@@ -63,7 +63,7 @@ fn assert_equal(cluster: &Cluster, clients: &[Retrying]) {
     for id in IDS {
         cluster.wait_until_caught_up(id);
     }
-    let digest = |id| ask(api(id), "GET", "/admin/digest", None);
+    let digest = |id| send_request(api(id), "GET", "/admin/digest", None);
     // The last commit may not have reached all nodes yet.
     until(
         || digest(1),
@@ -189,7 +189,7 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
 /// another node may be elected first, and the request is then retried.
 fn transfer_leadership(body: serde_json::Value) -> u64 {
     let response = until(
-        || ask(api(1), "POST", "/admin/leader", Some(&body)),
+        || send_request(api(1), "POST", "/admin/leader", Some(&body)),
         |response| response.status != 503,
     );
     assert_eq!(response.status, 200, "{response:?}");

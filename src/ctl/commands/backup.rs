@@ -22,7 +22,7 @@ use time::macros::format_description;
 use self::space::NodeDisk;
 use super::verify_backup::{self, VerifiedBackup};
 use crate::config::visible_path;
-use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
+use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file::{complete, create};
@@ -96,7 +96,7 @@ pub(crate) fn backup(
     // The node's metric shows the time of its last good backup. One with a warning does not count.
     if warnings.is_empty() {
         let recorded: Result<IgnoredAny, _> =
-            client.ask_one(&endpoint, HttpRequest::post("/admin/backup", None));
+            client.request_from(&endpoint, HttpRequest::post("/admin/backup", None));
         if let Err(error) = recorded {
             output::stderr_line(&format!(
                 "aspenctl: the backup is good, but its node could not record it: {error}"
@@ -301,8 +301,8 @@ fn download(
     // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
     // applied all earlier writes. So a node that passes the test has up-to-date data.
     let (endpoints, mut failures) = client.responding()?;
-    let reads = ask_in_parallel(&endpoints, |endpoint| {
-        client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
+    let reads = request_in_parallel(&endpoints, |endpoint| {
+        client.request_from::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
     let mut nodes: Vec<_> = endpoints.iter().zip(reads).collect();
     nodes.sort_by_key(|(_, read)| read.is_err());
@@ -313,7 +313,7 @@ fn download(
         }
         // A single backup to another disk stays possible however full the node is: it may be the rescue.
         let dir = durable::parent(path);
-        let disk = NodeDisk::ask(client, endpoint)
+        let disk = NodeDisk::fetch(client, endpoint)
             .filter(|disk| options.keep.is_some() || disk.holds(dir));
         if let Some(Err(error)) = disk.as_ref().map(|disk| disk.require_room_for_copy(dir)) {
             failures.push(error);
@@ -455,7 +455,7 @@ fn prune<T: Ord>(
 /// Removes as many of the `earlier` backups in `dir` as the next one needs, from the oldest on. The newest
 /// intact one stays. Without this, old backups on a full disk would prevent every new one.
 fn make_room(client: &Client, dir: &Path, earlier: &[PathBuf]) -> Result<(), CtlError> {
-    let Some(disk) = NodeDisk::ask(client, &client.endpoints()[0]).filter(|disk| disk.holds(dir))
+    let Some(disk) = NodeDisk::fetch(client, &client.endpoints()[0]).filter(|disk| disk.holds(dir))
     else {
         return Ok(());
     };

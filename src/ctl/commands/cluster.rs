@@ -12,7 +12,7 @@ use crate::format::wire::api::responses::{Leader, Member, Members};
 
 /// Whether a node reports that it is ready; `false` also if it does not answer.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
-    let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, HttpRequest::get("/readyz"));
+    let ready: Result<IgnoredAny, _> = client.request_from(endpoint, HttpRequest::get("/readyz"));
     ready.is_ok()
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn add_member(
     }
     // Repeating the request continues where the last attempt stopped.
     let request = HttpRequest::post("/admin/members", Some(&body));
-    let members: Members = client.ask_redirected(request, &|| drop(prefer_leader()))?;
+    let members: Members = client.request_with_redirect(request, &|| drop(prefer_leader()))?;
     show_members(&members, json)?;
     for difference in differences(&members.members) {
         output::stderr_line(&format!("aspenctl: warning: {difference}"));
@@ -106,7 +106,7 @@ pub(crate) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
         target: &format!("/admin/members/{id}"),
         body: None,
     };
-    match client.ask(request) {
+    match client.request(request) {
         // An earlier attempt may have removed the member, and its response may have been lost.
         Err(CtlError::Refused { code, .. }) if code == "no_such_member" => {
             if json {
@@ -124,7 +124,8 @@ pub(crate) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
         None => Survey::of(client)?.require_members()?.leader,
         Some(_) => {
             let body = json!(Lead { id });
-            let response: Leader = client.ask(HttpRequest::post("/admin/leader", Some(&body)))?;
+            let response: Leader =
+                client.request(HttpRequest::post("/admin/leader", Some(&body)))?;
             Some(response.leader)
         }
     };

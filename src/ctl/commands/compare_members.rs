@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel, parse_response};
+use crate::ctl::connection::client::{Client, HttpRequest, parse_response, request_in_parallel};
 use crate::ctl::connection::discover_members::{Survey, status_of};
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
@@ -46,7 +46,7 @@ pub(crate) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
     let mut previous_poll = None;
     loop {
         let mut last = 0;
-        for status in ask_in_parallel(endpoints, |endpoint| status_of(client, endpoint)) {
+        for status in request_in_parallel(endpoints, |endpoint| status_of(client, endpoint)) {
             last = last.max(status?.last_applied.unwrap_or(0));
         }
         let at = last + lookahead_entries(previous_poll, last);
@@ -84,7 +84,7 @@ fn digests_at(
     at: u64,
 ) -> Result<Option<Vec<(String, Digest)>>, CtlError> {
     let target = &format!("/admin/digest?at={at}");
-    let responses = ask_in_parallel(endpoints, |endpoint| {
+    let responses = request_in_parallel(endpoints, |endpoint| {
         let response = client.send_long(endpoint, HttpRequest::get(target))?;
         let id = response.headers().get(NODE_ID_HEADER).cloned();
         Ok((

@@ -39,7 +39,7 @@ fn problem_of_local_node(variables: &[(OsString, OsString)]) -> Result<Option<St
     };
     let client = Client::of_node(&loaded.settings)?;
     let endpoint = &client.endpoints()[0];
-    match client.ask_briefly::<Ready>(endpoint, HttpRequest::get("/readyz")) {
+    match client.request_with_short_timeout::<Ready>(endpoint, HttpRequest::get("/readyz")) {
         Ok(_) => Ok(None),
         Err(CtlError::Refused { status: 503, .. }) => Ok(Some(not_ready(&client, endpoint))),
         Err(error) => Ok(Some(format!("does not answer: {}", error.node_message()))),

@@ -142,7 +142,7 @@ pub(crate) fn get(client: &Client, options: &GetOptions, json: bool) -> Result<b
     if options.stale {
         target += "?consistency=stale";
     }
-    let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
+    let pair: KeyValue<'_> = match client.request(HttpRequest::get(&target)) {
         Err(error) if error.has_code("key_not_found") => return report_missing(key, json),
         answered => answered?,
     };
@@ -185,7 +185,7 @@ fn differs_only_in_final_newlines(client: &Client, key: &str, expected: &str) ->
     let Some(endpoint) = client.by_preference().into_iter().next() else {
         return false;
     };
-    let read = client.ask_briefly(&endpoint, HttpRequest::get(&key_path(key)));
+    let read = client.request_with_short_timeout(&endpoint, HttpRequest::get(&key_path(key)));
     let newlines = ['\r', '\n'];
     read.is_ok_and(|KeyValue { value, .. }| {
         value != expected && value.trim_end_matches(newlines) == expected.trim_end_matches(newlines)

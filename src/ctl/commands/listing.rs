@@ -65,7 +65,7 @@ impl<'a> Listing<'a> {
 
     pub(super) fn count(&self) -> Result<u64, CtlError> {
         let target = format!("/api/count?{}", self.query);
-        match self.client.ask(HttpRequest::get(&target)) {
+        match self.client.request(HttpRequest::get(&target)) {
             Ok(KeyCount { count }) => Ok(count),
             Err(error) if lacks_route(&error) => self.pairs(|_| Ok(())),
             Err(error) => Err(error),
@@ -81,7 +81,7 @@ impl<'a> Listing<'a> {
         if let Some(after) = after {
             target += &format!("&after={}", encoded(after));
         }
-        self.client.ask(HttpRequest::get(&target))
+        self.client.request(HttpRequest::get(&target))
     }
 }
 

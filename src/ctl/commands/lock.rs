@@ -112,7 +112,7 @@ fn acquire(client: &Client, options: &LockOptions) -> Result<Lock, CtlError> {
     if let Some(lock) = try_for(Duration::ZERO)? {
         return Ok(lock);
     }
-    match client.ask(HttpRequest::get(&key_path(name))) {
+    match client.request(HttpRequest::get(&key_path(name))) {
         Ok(KeyValue { ttl: None, .. }) => output::stderr_line(&format!(
             "aspenctl: warning: the key {name:?} has no ttl, and blocks until it is deleted"
         )),

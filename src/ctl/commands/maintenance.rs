@@ -25,7 +25,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn run(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
     on_every_endpoint(client.responding()?, json, |endpoint| {
         let done: BTreeMap<String, Value> =
-            client.ask_long(endpoint, HttpRequest::post(target, None))?;
+            client.request_with_long_timeout(endpoint, HttpRequest::post(target, None))?;
         if !json {
             output::line(&format!("{:<24}{endpoint}", "node"))?;
             for (name, value) in done.iter().filter(|(_, value)| !value.is_null()) {
@@ -176,13 +176,15 @@ fn post_with_progress<T: DeserializeOwned>(
         let _ = threads::start_in(scope, "progress", move || {
             let waits = || ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout);
             while !bar.is_hidden() && waits() {
-                if let Ok(status) = client.ask_briefly(endpoint, HttpRequest::get("/status")) {
+                if let Ok(status) =
+                    client.request_with_short_timeout(endpoint, HttpRequest::get("/status"))
+                {
                     show(bar, status);
                 }
             }
         });
         let _running = running;
-        client.ask_long(endpoint, HttpRequest::post(target, None))
+        client.request_with_long_timeout(endpoint, HttpRequest::post(target, None))
     });
     bar.finish_and_clear();
     done.map_err(|error| match error {

@@ -193,7 +193,7 @@ impl<'a> Rolling<'a> {
 
     /// The members that are not among `nodes`.
     fn members_without_endpoint(&self, nodes: &[Status]) -> Result<Vec<u64>, CtlError> {
-        let known: Members = self.client.ask(HttpRequest::get("/admin/members"))?;
+        let known: Members = self.client.request(HttpRequest::get("/admin/members"))?;
         let is_asked = |id: &u64| nodes.iter().any(|node| node.node_id == *id);
         let ids = known.members.iter().map(|member| member.id);
         Ok(ids.filter(|id| !is_asked(id)).collect())
@@ -224,7 +224,7 @@ impl<'a> Rolling<'a> {
             settled.map_err(|error| CtlError::Precondition(error.node_message()))?;
             let asked = self
                 .client
-                .ask_long(endpoint, HttpRequest::get("/admin/migration"));
+                .request_with_long_timeout(endpoint, HttpRequest::get("/admin/migration"));
             let check: MigrationCheck =
                 asked.map_err(|error: CtlError| CtlError::Precondition(error.node_message()))?;
             for warning in &check.warnings {
@@ -358,10 +358,12 @@ impl<'a> Rolling<'a> {
             match status_of(self.client, endpoint) {
                 Ok(status) if status.role != "leader" => Ok(()),
                 // The handover request may have to be repeated.
-                Ok(_) => Err(match self.client.ask_one::<IgnoredAny>(endpoint, request) {
-                    Ok(_) => "it still leads".to_owned(),
-                    Err(error) => error.node_message(),
-                }),
+                Ok(_) => Err(
+                    match self.client.request_from::<IgnoredAny>(endpoint, request) {
+                        Ok(_) => "it still leads".to_owned(),
+                        Err(error) => error.node_message(),
+                    },
+                ),
                 Err(error) => Err(error.to_string()),
             }
         })?;

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::cluster::{differences, is_ready, not_ready, or_dash};
 use super::restore::{MEMBER_FILE, join_command};
-use crate::ctl::connection::client::{Client, HttpRequest, ask_in_parallel};
+use crate::ctl::connection::client::{Client, HttpRequest, request_in_parallel};
 use crate::ctl::connection::discover_members::{ReachableNode, Survey};
 use crate::ctl::connection::explore::Clusters;
 use crate::ctl::error::CtlError;
@@ -208,7 +208,7 @@ fn count_keys(client: &Client, survey: &mut Survey) -> Option<String> {
     // A node before 0.7.0 tells neither its directory nor its keys.
     let dir = node.status.storage.data_dir.clone()?;
     node.status = client
-        .ask_one(&node.endpoint, HttpRequest::get("/status?keys"))
+        .request_from(&node.endpoint, HttpRequest::get("/status?keys"))
         .ok()?;
     let keys = node
         .status
@@ -234,7 +234,7 @@ fn print_table(rows: Vec<MemberRow>) -> Result<(), CtlError> {
 fn ready_nodes(client: &Client, survey: &Survey) -> BTreeSet<u64> {
     let nodes = survey.nodes.values();
     let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
-    let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
+    let ready = request_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
     let ready = survey.nodes.keys().zip(ready);
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
     ready.map(|(id, _)| *id).collect()

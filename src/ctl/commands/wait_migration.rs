@@ -66,7 +66,7 @@ pub(crate) fn wait(
 /// Has a node whose live migration has failed try again.
 pub(crate) fn retry(client: &Client, endpoint: &str) -> Result<(), CtlError> {
     if health(client, endpoint)?.migration.is_some() {
-        client.ask_one::<IgnoredAny>(endpoint, HttpRequest::post("/admin/migration", None))?;
+        client.request_from::<IgnoredAny>(endpoint, HttpRequest::post("/admin/migration", None))?;
     }
     Ok(())
 }
@@ -104,5 +104,6 @@ fn health(client: &Client, endpoint: &str) -> Result<MigrationHealth, CtlError> 
     let request = HttpRequest::get("/health");
     let body = client.send(endpoint, request)?.body_mut().read_to_vec();
     // The usual way of asking explains a response that is not a node's health.
-    serde_json::from_slice(&body.unwrap_or_default()).or_else(|_| client.ask_one(endpoint, request))
+    serde_json::from_slice(&body.unwrap_or_default())
+        .or_else(|_| client.request_from(endpoint, request))
 }

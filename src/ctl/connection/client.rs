@@ -181,7 +181,7 @@ impl Client {
     }
 
     /// Sends `request` to one node, and parses the response.
-    pub(crate) fn ask_one<T: DeserializeOwned>(
+    pub(crate) fn request_from<T: DeserializeOwned>(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
@@ -192,8 +192,8 @@ impl Client {
             .ask(endpoint, request, Wait::Normal)?)
     }
 
-    /// Like `ask_one`, for a response that the command can do without.
-    pub(crate) fn ask_briefly<T: DeserializeOwned>(
+    /// Like `request_from`, for a response that the command can do without.
+    pub(crate) fn request_with_short_timeout<T: DeserializeOwned>(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
@@ -201,8 +201,8 @@ impl Client {
         Ok(self.connection.sender.ask(endpoint, request, Wait::Brief)?)
     }
 
-    /// Like `ask`, for one node that may read all its data first.
-    pub(crate) fn ask_long<T: DeserializeOwned>(
+    /// Like `request`, for one node that may read all its data first.
+    pub(crate) fn request_with_long_timeout<T: DeserializeOwned>(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
@@ -218,12 +218,15 @@ impl Client {
 
     /// Asks the nodes in order, and returns the first response that is final.
     /// Use it only for requests that are safe to repeat.
-    pub(crate) fn ask<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
+    pub(crate) fn request<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+    ) -> Result<T, CtlError> {
         Ok(self.connection.ask(request, Retries::default())?.body)
     }
 
-    /// Like `ask`, and also outlasts a time in which no node answers, as in a restart.
-    pub(crate) fn ask_patiently<T: DeserializeOwned>(
+    /// Like `fetch`, and also outlasts a time in which no node answers, as in a restart.
+    pub(crate) fn request_with_retry<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
@@ -234,8 +237,8 @@ impl Client {
         Ok(self.connection.ask(request, retries)?.body)
     }
 
-    /// Like `ask`. `redirect` runs before each repetition, and may [`prefer`](Self::prefer) a node.
-    pub(crate) fn ask_redirected<T: DeserializeOwned>(
+    /// Like `fetch`. `redirect` runs before each repetition, and may [`prefer`](Self::prefer) a node.
+    pub(crate) fn request_with_redirect<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
         redirect: &dyn Fn(),
@@ -247,7 +250,7 @@ impl Client {
         Ok(self.connection.ask(request, retries)?.body)
     }
 
-    /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
+    /// Like `fetch`, for a write. The write is applied once, however often it has to be sent.
     pub(crate) fn write<T: DeserializeOwned>(
         &self,
         request: HttpRequest<'_>,
@@ -265,16 +268,16 @@ pub(crate) fn parse_response<T: DeserializeOwned>(
     Ok(Answer::parse(endpoint, request, response)?.body)
 }
 
-/// Calls `ask` for all endpoints in parallel. Returns the responses in the order of the endpoints.
-pub(crate) fn ask_in_parallel<E: Sync, T: Send>(
+/// Calls `fetch` for all endpoints in parallel. Returns the responses in the order of the endpoints.
+pub(crate) fn request_in_parallel<E: Sync, T: Send>(
     endpoints: &[E],
-    ask: impl Fn(&E) -> Result<T, CtlError> + Sync,
+    fetch: impl Fn(&E) -> Result<T, CtlError> + Sync,
 ) -> Vec<Result<T, CtlError>> {
-    let ask = &ask;
+    let fetch = &fetch;
     scope(|scope| {
         let started = endpoints
             .iter()
-            .map(|endpoint| threads::start_in(scope, "ask", move || ask(endpoint)));
+            .map(|endpoint| threads::start_in(scope, "ask", move || fetch(endpoint)));
         // Start all threads before joining the first.
         let started: Vec<_> = started.collect();
         let responses = started.into_iter().map(|thread| {

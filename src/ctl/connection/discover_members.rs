@@ -7,29 +7,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::client::{Client, HttpRequest, STATUS, ask_in_parallel};
+use super::client::{Client, HttpRequest, STATUS, request_in_parallel};
 use super::explore::{Clusters, Responses, address_of, explore, statuses};
 use crate::ctl::error::CtlError;
 use crate::format::wire::api::responses::{Members, Status};
 
 /// The state of a node.
 pub(crate) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
-    client.ask_one(endpoint, STATUS)
+    client.request_from(endpoint, STATUS)
 }
 
-fn ask_all(client: &Client, urls: &[String]) -> Responses {
-    let responses = ask_in_parallel(urls, |url| client.ask_briefly(url, STATUS));
+fn fetch_statuses(client: &Client, urls: &[String]) -> Responses {
+    let responses = request_in_parallel(urls, |url| client.request_with_short_timeout(url, STATUS));
     urls.iter().cloned().zip(responses).collect()
 }
 
-fn ask_members(client: &Client) -> Result<Responses, CtlError> {
+fn fetch_members(client: &Client) -> Result<Responses, CtlError> {
     let named = client.endpoints();
     let mut responses = Responses::from_iter(named.iter().cloned().zip(client.roll_call()?));
     // The configuration on this machine counts only if no node answers.
     let none_responds = responses.values().all(Result::is_err);
     let configured = client.others().iter().filter(|_| none_responds);
     explore(&mut responses, configured.cloned(), |urls| {
-        ask_all(client, urls)
+        fetch_statuses(client, urls)
     });
     Ok(responses)
 }
@@ -66,7 +66,8 @@ impl ReachableNode {
         let status = &self.status;
         let leads = status.leader == Some(status.node_id);
         if !leads && status.leader.is_some() {
-            let asked = client.ask_briefly(&self.endpoint, HttpRequest::get("/admin/members"));
+            let asked = client
+                .request_with_short_timeout(&self.endpoint, HttpRequest::get("/admin/members"));
             if let Ok(members) = asked {
                 return members;
             }
@@ -82,7 +83,7 @@ impl Survey {
     /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
     /// node answers, or if the endpoints do not decide between two clusters.
     pub(crate) fn of(client: &Client) -> Result<Self, CtlError> {
-        Self::from_responses(client, ask_members(client)?)
+        Self::from_responses(client, fetch_members(client)?)
     }
 
     /// The same, with the clusters that the members and the nodes at the `further` URLs serve.
@@ -90,12 +91,12 @@ impl Survey {
         client: &Client,
         further: Vec<String>,
     ) -> (Result<Self, CtlError>, Clusters) {
-        let mut responses = match ask_members(client) {
+        let mut responses = match fetch_members(client) {
             Ok(responses) => responses,
             Err(error) => return (Err(error), Clusters::default()),
         };
         let of_members = BTreeSet::from_iter(responses.keys().cloned());
-        explore(&mut responses, further, |urls| ask_all(client, urls));
+        explore(&mut responses, further, |urls| fetch_statuses(client, urls));
         let clusters = Clusters::among(&responses);
         responses.retain(|url, _| of_members.contains(url));
         (Self::from_responses(client, responses), clusters)

@@ -17,7 +17,7 @@ pub(crate) type Responses = BTreeMap<String, Result<Status, CtlError>>;
 pub(crate) fn explore(
     responses: &mut Responses,
     addresses: impl IntoIterator<Item = String>,
-    ask: impl Fn(&[String]) -> Responses,
+    fetch: impl Fn(&[String]) -> Responses,
 ) {
     let mut next = BTreeSet::from_iter(addresses);
     loop {
@@ -26,7 +26,7 @@ pub(crate) fn explore(
         if next.is_empty() {
             return;
         }
-        responses.extend(ask(&Vec::from_iter(next.iter().cloned())));
+        responses.extend(fetch(&Vec::from_iter(next.iter().cloned())));
     }
 }
 

@@ -178,7 +178,9 @@ impl OwnService {
     pub(super) fn status(&self) -> Option<Status> {
         let loaded = self.loaded.as_ref().filter(|_| self.is_up)?;
         let client = Client::of_node(&loaded.settings).ok()?;
-        client.ask_briefly(&client.endpoints()[0], STATUS).ok()
+        client
+            .request_with_short_timeout(&client.endpoints()[0], STATUS)
+            .ok()
     }
 
     /// Whether its node runs, and is of release 0.6.0 or later. Earlier ones read credentials only at a start.

@@ -148,7 +148,7 @@ impl Server {
     }
 
     /// All that comes back for `text` until the server closes.
-    async fn ask(&self, text: &str) -> String {
+    async fn request(&self, text: &str) -> String {
         rest(&mut self.send(text).await).await
     }
 
@@ -188,7 +188,7 @@ async fn a_head_that_does_not_end_ends_the_connection() {
     };
     let server = start(times, &settings()).await;
     for part in ["", "G", "GET / HTTP/1.1\r\nHost: local"] {
-        assert_eq!(server.ask(part).await, "", "{part:?}");
+        assert_eq!(server.request(part).await, "", "{part:?}");
     }
     server.stop().await;
 }
@@ -219,7 +219,7 @@ async fn an_unfinished_body_fails_in_its_route_and_closes_the_connection() {
     assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     assert_eq!(rest(&mut stream).await, "");
     let stubborn = POST.replace("/read", "/stubborn");
-    assert_eq!(server.ask(&format!("{stubborn}12345")).await, "");
+    assert_eq!(server.request(&format!("{stubborn}12345")).await, "");
     server.stop().await;
 }
 
@@ -234,7 +234,7 @@ async fn a_response_before_the_end_of_the_body_says_that_the_connection_closes()
             "Transfer-Encoding: chunked\r\n\r\n",
         ] {
             let request = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{unfinished}");
-            let response = server.ask(&request).await;
+            let response = server.request(&request).await;
             let says_so = response.contains("connection: close\r\n");
             assert!(says_so, "{request:?}: {response}");
         }
@@ -282,7 +282,9 @@ async fn a_head_that_is_too_large_gets_an_error_however_much_follows() {
         assert!(response.starts_with("HTTP/1.1 431 "), "{response:?}");
     }
     let path = "z".repeat(15_000);
-    let fits = server.ask(&format!("GET /{path} HTTP/1.0\r\n\r\n")).await;
+    let fits = server
+        .request(&format!("GET /{path} HTTP/1.0\r\n\r\n"))
+        .await;
     assert!(fits.starts_with("HTTP/1.0 404 "), "{fits}");
     server.stop().await;
 }
@@ -304,7 +306,7 @@ async fn a_malformed_request_is_refused_and_the_next_is_served() {
         "POST /read HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
         "\u{16}\u{3}\u{1}\u{2}\u{0}\u{1}\r\n",
     ] {
-        let response = server.ask(rubbish).await;
+        let response = server.request(rubbish).await;
         assert!(
             response.starts_with("HTTP/1.1 400 "),
             "{rubbish:?}: {response}"
@@ -328,7 +330,7 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     let server = start(LONG_TIMEOUTS, &settings).await;
     let mut first = server.send(GET).await;
     until(&mut first, "hello").await;
-    let response = server.ask(GET).await;
+    let response = server.request(GET).await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(head.contains(&format!("content-length: {}\r\n", body.len())));
@@ -340,7 +342,13 @@ async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised()
     until(&mut server.send(GET).await, "hello").await;
     drop(first);
     // The server notices the close a little later. Until then it is full.
-    let room = async { while !server.ask("GET / HTTP/1.0\r\n\r\n").await.contains("hello") {} };
+    let room = async {
+        while !server
+            .request("GET / HTTP/1.0\r\n\r\n")
+            .await
+            .contains("hello")
+        {}
+    };
     timeout(TIMEOUT, room).await.expect("it stays full");
     server.stop().await;
 }
@@ -355,7 +363,7 @@ async fn silent_connections_over_the_limit_do_not_block_later_ones() {
     for _ in 0..=MAX_OVER_LIMIT {
         silent.push(server.connect().await);
     }
-    let response = server.ask(GET).await;
+    let response = server.request(GET).await;
     assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     assert_eq!(rest(&mut silent[1]).await, "");
     drop(silent);
@@ -427,7 +435,7 @@ async fn a_client_that_has_closed_its_side_is_answered() {
         let response = rest(&mut stream).await;
         assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     }
-    let old = server.ask("GET / HTTP/1.0\r\n\r\n").await;
+    let old = server.request("GET / HTTP/1.0\r\n\r\n").await;
     assert!(old.starts_with("HTTP/1.0 200 OK") && old.ends_with("hello"));
     server.stop().await;
 }
@@ -449,7 +457,7 @@ async fn every_response_has_security_headers_and_no_route_bypasses_the_guard() {
         ("/health", "", 404),
     ] {
         let request = format!("GET {path} HTTP/1.0\r\n{header}\r\n");
-        let response = server.ask(&request).await.to_lowercase();
+        let response = server.request(&request).await.to_lowercase();
         assert!(
             response.contains(&format!("http/1.0 {status} ")),
             "{response}"
@@ -460,7 +468,7 @@ async fn every_response_has_security_headers_and_no_route_bypasses_the_guard() {
         assert_eq!(asks, status == 401, "{response}");
     }
     let foreign = "GET / HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
-    assert!(server.ask(foreign).await.starts_with("HTTP/1.1 403 "));
+    assert!(server.request(foreign).await.starts_with("HTTP/1.1 403 "));
     server.stop().await;
 }
 

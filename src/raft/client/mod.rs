@@ -240,7 +240,7 @@ impl LeaderClient {
                     KnownLeader::Unknown => Ok(None),
                     KnownLeader::Me => self.read_index(confirmation).await,
                     KnownLeader::Other { id, address } => {
-                        self.ask_read_index(id, &address, confirmation).await
+                        self.request_read_index(id, &address, confirmation).await
                     }
                 }
             });

@@ -141,7 +141,7 @@ impl LeaderClient {
         voters.remove(&self.context.id);
         let peers = &self.context.peers;
         let links = voters.into_iter().filter_map(|id| peers.existing_link(id));
-        let mut responses: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
+        let mut responses: FuturesUnordered<_> = links.filter_map(query_vote).collect();
         let mut agreeing = BTreeSet::from([self.context.id]);
         while !leader_view.is_majority(&agreeing) {
             if let Ok(Some((id, vote))) = responses.next().await?
@@ -175,7 +175,7 @@ impl LeaderClient {
 
     /// Asks node `id`, the leader, for the read index. `None` if the request fails, or that node
     /// gives no index or is deposed meanwhile.
-    pub(super) async fn ask_read_index(
+    pub(super) async fn request_read_index(
         &self,
         id: u64,
         address: &str,
@@ -224,7 +224,7 @@ type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
 
 /// Asks a voter for its last vote, unless it runs an older release or has too many such queries
 /// pending.
-fn ask_vote(link: Link) -> Option<VoteQuery> {
+fn query_vote(link: Link) -> Option<VoteQuery> {
     let permit = link
         .vote_query_permit()
         .filter(|_| link.protocol() >= LAST_VOTE_PROTOCOL)?;

@@ -131,7 +131,7 @@ async fn write_first<T: Serialize>(
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
 /// protocol version. Bars this node if the peer says so. For [`Purpose::Requests`], also checks and
 /// records the peer's identity and the cluster id.
-pub(crate) async fn ask<S>(
+pub(crate) async fn initiate<S>(
     stream: &mut S,
     local: &LocalNode,
     to: u64,

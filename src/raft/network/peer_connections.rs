@@ -387,7 +387,7 @@ impl Peers {
             let stream = handshake::connect(local, address).await?;
             let (stream, receipts) = keep_alive::monitor(stream);
             let (mut stream, certificates) = local.connector.connect_tls(stream, id).await?;
-            let agreed = handshake::ask(&mut stream, local, id, purpose).await?;
+            let agreed = handshake::initiate(&mut stream, local, id, purpose).await?;
             Ok(Established {
                 stream,
                 certificates,

@@ -78,9 +78,13 @@ impl Node {
             return Err(error);
         }
         // Boxed, or each read would carry this large future.
-        Box::pin(forwarded_read::ask(&self.0.context, wanted, consistency))
-            .await
-            .ok_or(error)
+        Box::pin(forwarded_read::forward(
+            &self.0.context,
+            wanted,
+            consistency,
+        ))
+        .await
+        .ok_or(error)
     }
 
     /// Answers a confirmed read that has met a page with a wrong checksum: from another member, or from this
@@ -99,7 +103,7 @@ impl Node {
             // The check must begin, however soon a member answers.
             biased;
             read = here => read,
-            Some(found) = forwarded_read::ask(context, wanted.clone(), consistency) => Ok(found),
+            Some(found) = forwarded_read::forward(context, wanted.clone(), consistency) => Ok(found),
         };
         match read {
             Err(error) => {

@@ -125,7 +125,7 @@ mod tests {
         let (mut here, there) = tokio::io::duplex(4096);
         let (asks, responses) = (LocalNode::new(1), LocalNode::new(2));
         asks.cluster.set_id("c", false);
-        let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
+        let asking = handshake::initiate(&mut here, &asks, 2, Purpose::Requests);
         let responding = respond(Box::new(there), &responses, progress);
         let (asked, answered) = tokio::join!(asking, responding);
         answered.unwrap();

@@ -131,7 +131,7 @@ impl SettingsComparison {
         }
         let own_id = local.id();
         let both = BTreeMap::from([(own_id, String::new()), (id, peer.to_owned())]);
-        let tokens = self.ask(&both).await.tokens;
+        let tokens = self.fetch_settings(&both).await.tokens;
         let both = tokens.get(&own_id).zip(tokens.get(&id));
         let roles = both.map_or_else(Vec::new, |(own, new)| roles_with_other_tokens(own, new));
         if roles.is_empty() {
@@ -156,7 +156,7 @@ impl SettingsComparison {
         &self,
         members: BTreeMap<u64, String>,
     ) -> BTreeMap<u64, Vec<String>> {
-        let responses = self.ask(&members).await;
+        let responses = self.fetch_settings(&members).await;
         let found = responses.in_protection();
         let ids = members.into_keys();
         ids.map(|id| (id, differences::texts_of(&found, id)))
@@ -172,7 +172,7 @@ impl SettingsComparison {
         };
         let mut members = self.members();
         members.retain(|id, _| !unreached.contains_key(id));
-        if let Ok(responses) = timeout(RECHECK_TIME, self.ask(&members)).await {
+        if let Ok(responses) = timeout(RECHECK_TIME, self.fetch_settings(&members)).await {
             let found = responses.in_protection();
             let mut last_round = self.last_round.lock();
             last_round.in_protection.retain(|it| found.contains(it));
@@ -180,7 +180,7 @@ impl SettingsComparison {
     }
 
     async fn run_round(&self, addresses: &mut UnreachedAddresses) {
-        let responses = self.ask(&self.members()).await;
+        let responses = self.fetch_settings(&self.members()).await;
         let mut last_round = self.last_round.lock();
         let round = LastRound {
             number: last_round.number + 1,
@@ -210,7 +210,7 @@ impl SettingsComparison {
         ids.map(|id| (id, cluster.address_of(id))).collect()
     }
 
-    async fn ask(&self, members: &BTreeMap<u64, String>) -> Responses {
+    async fn fetch_settings(&self, members: &BTreeMap<u64, String>) -> Responses {
         let mut responses = Responses::default();
         let Some(own_settings) = self.own_settings() else {
             return responses;

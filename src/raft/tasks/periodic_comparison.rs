@@ -166,7 +166,7 @@ impl ComparisonTask {
                 if *id == own {
                     return Some(self.comparison.poll_digests(at));
                 }
-                match self.ask(*id, address, &Call::DigestsAt(at)).await? {
+                match self.request(*id, address, &Call::DigestsAt(at)).await? {
                     Answer::Digests(reply) => Some(reply),
                     _ => None,
                 }
@@ -192,7 +192,7 @@ impl ComparisonTask {
         }
     }
 
-    async fn ask(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
+    async fn request(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
         let response = self.context.peers.call(id, address, call, CALL_TIME);
         response.await.ok()
     }
@@ -203,7 +203,7 @@ impl ComparisonTask {
         let others = self.others();
         let reply = others
             .iter()
-            .map(|(id, address)| self.ask(*id, address, call));
+            .map(|(id, address)| self.request(*id, address, call));
         // Failures are ignored: a member that misses this result gets the result of the next
         // comparison.
         drop(join_all(reply).await);

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use common::client::{ask, put};
+use common::client::{put, send_request};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::listing;
@@ -96,7 +96,7 @@ fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
     assert_eq!(listing(&dir).len(), 2);
     assert_eq!(listing(&hook_dir), listing(&dir));
     let has_backup_metric = |id| {
-        let metrics = ask(cluster.address(id), "GET", "/metrics", None).body;
+        let metrics = send_request(cluster.address(id), "GET", "/metrics", None).body;
         metrics.contains("\naspen_last_backup_timestamp_seconds ")
     };
     assert_eq!([1, 3].map(has_backup_metric), [true, false]);
@@ -304,7 +304,7 @@ fn backups_on_the_disk_of_the_node_leave_it_room_for_writes() {
     let nightly = ["backup", dir.to_str().unwrap(), "--keep=7", "--make-room"];
     let reserve: u64 = 12 << 20;
     common::client::eventually("a measurement after the checkpoint", || {
-        let metrics = ask(address, "GET", "/metrics", None).body;
+        let metrics = send_request(address, "GET", "/metrics", None).body;
         metrics.contains(&format!("aspen_disk_reserved_bytes {reserve}"))
     });
     cluster.disk(1).leave_free(2 * reserve + (18 << 20));

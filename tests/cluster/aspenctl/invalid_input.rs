@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use common::client::{ask, put, value, wait_until_ready};
+use common::client::{put, send_request, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::listing;
@@ -223,7 +223,7 @@ fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
         wait_until_ready(address);
         assert_eq!(value(address, "key").as_deref(), Some("kept"));
     }
-    let members = ask(first, "GET", "/admin/members", None).json();
+    let members = send_request(first, "GET", "/admin/members", None).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 3, "{members}");
     until_printed(|| ctl(&cluster, &[3], &["digest"], ""), 0, "");
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::Output;
 use std::process::{Command, Stdio};
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::fixture::{Scratch, scratch};
 use common::node::{Launch, Node, bare_node, own_network, request};
 use common::paths::ctl_program;
@@ -66,7 +66,7 @@ impl Machines {
 
     #[track_caller]
     fn assert_unhealthy(&self, machine: u64, reason: &str) {
-        let health = || ask(self.api(machine), "GET", "/health", None);
+        let health = || send_request(self.api(machine), "GET", "/health", None);
         let health = until(health, |response| response.status == 503).json();
         assert_eq!(health["status"], "unhealthy");
         let message = health["checks"]["membership"]["message"].as_str().unwrap();
@@ -153,7 +153,7 @@ fn adding_a_node_that_does_not_wait_to_join_names_the_cause_and_changes_nothing(
     let refused = machines.add(4, 3);
     assert_eq!(printed(&refused, 65), "");
     assert!(text(&refused).contains("reached node 3"), "{refused:?}");
-    let members = ask(machines.api(1), "GET", "/admin/members", None).json();
+    let members = send_request(machines.api(1), "GET", "/admin/members", None).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
     let learner = ["members", "add", "2", &machines.peer(2), "--learner"];
     let report = printed(&machines.ctl(1, &learner), 0);
@@ -259,12 +259,12 @@ fn the_members_have_the_fields_of_the_first_release_unless_the_client_would_fail
     let machines = Machines::new();
     let _node = machines.start(1, 1);
     let api = machines.api(1);
-    let members = ask(api, "GET", "/admin/members", None).json();
+    let members = send_request(api, "GET", "/admin/members", None).json();
     let member = &members["members"][0];
     assert_eq!(member["peer"], machines.peer(1));
     assert_eq!(member["role"], "voter");
     assert_eq!(member["silent_ms"], 0);
-    let description = ask(api, "GET", "/openapi.json", None).json();
+    let description = send_request(api, "GET", "/openapi.json", None).json();
     for field in ["peer", "role", "silent_ms"] {
         let described = &description["components"]["schemas"]["Member"]["properties"][field];
         assert_eq!(described["deprecated"], true, "{described}");

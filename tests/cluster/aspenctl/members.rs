@@ -1,6 +1,6 @@
 //! What `aspenctl` reports about the members, for any endpoint and any token.
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 
@@ -71,10 +71,10 @@ fn without_a_majority_stale_reads_work_and_the_status_names_the_recovery() {
     }
     let address = cluster.address(left);
     until(
-        || ask(address, "GET", "/status", None),
+        || send_request(address, "GET", "/status", None),
         |response| response.json()["leader"].is_null(),
     );
-    let members = ask(address, "GET", "/admin/members", None).json();
+    let members = send_request(address, "GET", "/admin/members", None).json();
     assert!(members["leader"].is_null(), "{members}");
     let ctl = |arguments: &[&str]| ctl(&cluster, &[left], arguments, "");
     assert_eq!(printed(&ctl(&["leader"]), 1), "no node leads\n");

@@ -110,7 +110,11 @@ fn write_and_read_on_all(cluster: &Cluster) -> String {
         let body = json!({ "value": "the-value-that-is-kept" });
         let mut served = |method: &str, body: Option<&serde_json::Value>| {
             until(
-                || client.ask_with(method, &target, &headers, body).unwrap(),
+                || {
+                    client
+                        .request_with(method, &target, &headers, body)
+                        .unwrap()
+                },
                 |response| ![503, 504].contains(&response.status),
             )
         };
@@ -120,7 +124,11 @@ fn write_and_read_on_all(cluster: &Cluster) -> String {
     }
     let mut client = Client::new(cluster.address(1));
     let status = until(
-        || client.ask_with("GET", "/status", &headers, None).unwrap(),
+        || {
+            client
+                .request_with("GET", "/status", &headers, None)
+                .unwrap()
+        },
         |response| response.json()["cluster_id"].is_string(),
     );
     status.json()["cluster_id"].as_str().unwrap().to_owned()
@@ -172,7 +180,7 @@ fn tampering_with_peer_traffic_only_breaks_connections() {
     for n in 0.. {
         let (key, body) = (format!("key-{n}"), json!({ "value": n.to_string() }));
         let client = &mut clients[n % 3];
-        let response = client.ask("PUT", &format!("/api/kv/{key}"), Some(&body));
+        let response = client.request("PUT", &format!("/api/kv/{key}"), Some(&body));
         if response.is_ok_and(|response| response.status == 200) {
             written.push((key, n.to_string()));
         }

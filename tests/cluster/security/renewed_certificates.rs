@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use common::authority::Authority;
-use common::client::{ask, eventually, put, value, wait_until_ready};
+use common::client::{eventually, put, send_request, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::node::bare_node;
 use rustls::pki_types::CertificateDer;
@@ -103,10 +103,13 @@ fn running_nodes_reload_certificates_and_refuse_expired_ones() {
             cluster.logged(id, "certificate expired") > 0
         });
     }
-    assert_eq!(ask(cluster.address(3), "GET", "/readyz", None).status, 503);
+    assert_eq!(
+        send_request(cluster.address(3), "GET", "/readyz", None).status,
+        503
+    );
     put(cluster.address(1), "key", "third");
     let stale = "/api/kv/key?consistency=stale";
-    let old = ask(cluster.address(3), "GET", stale, None).json();
+    let old = send_request(cluster.address(3), "GET", stale, None).json();
     assert_eq!(old["value"], "second");
 
     // With a valid certificate the node rejoins, without a restart.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use common::client::{ask, eventually, put, until, value, wait_until_ready};
+use common::client::{eventually, put, send_request, until, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::{Scratch, scratch};
 use common::node::request;
@@ -82,7 +82,7 @@ fn a_secret_is_rotated_and_the_old_one_is_refused_afterwards() {
     eventually("word of the old secret", || {
         cluster.logged(3, "it does not know this node's cluster.secret") > 0
     });
-    assert_eq!(ask(address, "GET", "/readyz", None).status, 503);
+    assert_eq!(send_request(address, "GET", "/readyz", None).status, 503);
 }
 
 /// The HTTP status that a node returns for each of `tokens`.
@@ -256,7 +256,7 @@ fn an_authority_is_rotated_and_a_certificate_can_be_revoked() {
     rotation_step(&mut cluster, |id| tls_settings(&new, id, &only_new, &list));
     let revoked = cluster.address(3);
     until(
-        || ask(revoked, "GET", "/readyz", None),
+        || send_request(revoked, "GET", "/readyz", None),
         |response| response.status == 503,
     );
     put(cluster.address(1), "without-it", "value");
@@ -265,5 +265,5 @@ fn an_authority_is_rotated_and_a_certificate_can_be_revoked() {
         Some("value")
     );
     let stale = "/api/kv/without-it?consistency=stale";
-    assert_eq!(ask(revoked, "GET", stale, None).status, 404);
+    assert_eq!(send_request(revoked, "GET", stale, None).status, 404);
 }

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::cluster::security::fake_peer::{greet, hello};
 use common::authority::Authority;
-use common::client::{ask, put, value, wait_until_ready};
+use common::client::{put, send_request, value, wait_until_ready};
 use common::cluster::{Cluster, ELECTION};
 use common::fixture::scratch;
 use common::node::node_on;
@@ -81,9 +81,9 @@ fn assert_kept_out(
         let about_it = lines(id, peers_line);
         assert_eq!(about_it.len(), 1, "{about_it:#?}");
     }
-    assert_eq!(ask(address, "GET", "/readyz", None).status, 503);
+    assert_eq!(send_request(address, "GET", "/readyz", None).status, 503);
     let stale = "/api/kv/key?consistency=stale";
-    assert_eq!(ask(address, "GET", stale, None).status, 404);
+    assert_eq!(send_request(address, "GET", stale, None).status, 404);
     let after = cluster.status(1);
     assert_eq!(
         (&after["term"], &after["leader"]),
@@ -290,7 +290,7 @@ fn the_id_of_a_leader_is_not_given_to_an_empty_node() {
     new.ready();
     let body = json!({ "id": leader, "peer": peer, "role": "voter" });
     let address = cluster.address(leader);
-    let refused = ask(address, "POST", "/admin/members", Some(&body));
+    let refused = send_request(address, "POST", "/admin/members", Some(&body));
     assert_eq!(refused.status, 409, "{refused:?}");
     assert!(refused.body.contains("was met before"), "{refused:?}");
     for id in cluster.ids() {

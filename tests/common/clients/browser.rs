@@ -106,12 +106,12 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        let response = self.ask(method, parameters);
+        let response = self.try_call(method, parameters);
         response.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
     /// The result, or else the error.
-    fn ask(&mut self, method: &str, parameters: Value) -> Result<Value, Value> {
+    fn try_call(&mut self, method: &str, parameters: Value) -> Result<Value, Value> {
         self.last_id += 1;
         let id = self.last_id;
         let mut message = json!({ "id": id, "method": method, "params": parameters });
@@ -185,7 +185,7 @@ impl Browser {
     fn evaluate(&mut self, expression: &str) -> Option<Value> {
         let parameters =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
-        let mut result = match self.ask("Runtime.evaluate", parameters) {
+        let mut result = match self.try_call("Runtime.evaluate", parameters) {
             Ok(result) => result,
             Err(error) if error["message"] == NAVIGATED => return None,
             Err(error) => panic!("{expression}: {error}"),

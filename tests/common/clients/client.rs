@@ -49,17 +49,17 @@ impl Client {
     }
 
     /// Sends one request. After an error it is unknown whether the node carried it out.
-    pub fn ask(
+    pub fn request(
         &mut self,
         method: &str,
         target: &str,
         body: Option<&Value>,
     ) -> io::Result<Response> {
-        self.ask_with(method, target, "", body)
+        self.request_with(method, target, "", body)
     }
 
-    /// Like [`Self::ask`], with more header lines. Each must end in CRLF.
-    pub fn ask_with(
+    /// Like [`Self::request`], with more header lines. Each must end in CRLF.
+    pub fn request_with(
         &mut self,
         method: &str,
         target: &str,
@@ -154,20 +154,25 @@ pub(crate) fn receive_chunk(from: &mut impl io::BufRead, body: &mut Vec<u8>) -> 
 }
 
 /// Asks on a connection of its own; the node must answer.
-pub fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Response {
-    Client::new(address).ask(method, target, body).unwrap()
+pub fn send_request(
+    address: SocketAddr,
+    method: &str,
+    target: &str,
+    body: Option<&Value>,
+) -> Response {
+    Client::new(address).request(method, target, body).unwrap()
 }
 
 /// Repeats a request while the response is 503 or 504, as real clients do: on a busy machine leaders
 /// change and a sync can take seconds. Only for requests that may be carried out twice.
-pub fn ask_with_retry(
+pub fn request_with_retry(
     address: SocketAddr,
     method: &str,
     target: &str,
     body: Option<&Value>,
 ) -> Response {
     until(
-        || ask(address, method, target, body),
+        || send_request(address, method, target, body),
         |response| ![503, 504].contains(&response.status),
     )
 }
@@ -176,7 +181,7 @@ pub fn ask_with_retry(
 /// disk for some more seconds.
 pub fn healthy(address: SocketAddr) -> Response {
     until(
-        || ask(address, "GET", "/health", None),
+        || send_request(address, "GET", "/health", None),
         |response| response.status == 200,
     )
 }
@@ -184,7 +189,7 @@ pub fn healthy(address: SocketAddr) -> Response {
 /// Polls `/readyz` until it answers 200.
 pub fn wait_until_ready(address: SocketAddr) {
     until(
-        || ask(address, "GET", "/readyz", None),
+        || send_request(address, "GET", "/readyz", None),
         |response| response.status == 200,
     );
 }
@@ -192,14 +197,14 @@ pub fn wait_until_ready(address: SocketAddr) {
 /// Sets `key`, which must succeed, and returns the entry's index.
 pub fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });
-    let response = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
+    let response = request_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
     assert_eq!(response.status, 200, "{response:?}");
     response.json()["index"].as_u64().unwrap()
 }
 
 /// The value of `key`, if it is there.
 pub fn value(address: SocketAddr, key: &str) -> Option<String> {
-    let response = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
+    let response = request_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
     if response.status == 404 {
         return None;
     }
@@ -216,10 +221,10 @@ pub fn last_applied(address: SocketAddr) -> u64 {
 
 /// Asks until `wanted` is true of the response. Nothing is measured: the bound
 /// only turns a hang into a failure.
-pub fn until(mut ask: impl FnMut() -> Response, wanted: impl Fn(&Response) -> bool) -> Response {
+pub fn until(mut fetch: impl FnMut() -> Response, wanted: impl Fn(&Response) -> bool) -> Response {
     let since = Instant::now();
     loop {
-        let response = ask();
+        let response = fetch();
         if wanted(&response) {
             return response;
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use serde_json::{Value, json};
 
-use crate::client::{Client, ask_with_retry};
+use crate::client::{Client, request_with_retry};
 use crate::node::Response;
 use crate::seed::rng;
 
@@ -148,7 +148,7 @@ impl Writer {
         while !stop.load(Ordering::Relaxed) {
             let write = self.next();
             let (method, target, body) = write.request();
-            match client.ask(method, &target, body.as_ref()) {
+            match client.request(method, &target, body.as_ref()) {
                 Ok(response) => self.record_response(&write, &response),
                 Err(_) => {
                     self.record_unknown(&write);
@@ -243,7 +243,7 @@ impl Writer {
         let (method, target, body) = write.request();
         let mut client = Client::new(address);
         let response = crate::client::until(
-            || client.ask(method, &target, body.as_ref()).unwrap(),
+            || client.request(method, &target, body.as_ref()).unwrap(),
             |response| ![503, 504, 507].contains(&response.status),
         );
         assert_eq!(response.status, 200, "{response:?}");
@@ -253,7 +253,7 @@ impl Writer {
     /// Reads all keys of this writer; they must be one of the possible contents.
     pub fn check(&mut self, address: SocketAddr) {
         let target = format!("/api/kv?prefix={}&limit=1000", self.prefix);
-        let response = ask_with_retry(address, "GET", &target, None);
+        let response = request_with_retry(address, "GET", &target, None);
         assert_eq!(response.status, 200, "{response:?}");
         let pairs = response.json()["pairs"].as_array().unwrap().clone();
         let text = |value: &Value| value.as_str().unwrap().to_owned();

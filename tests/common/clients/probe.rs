@@ -38,7 +38,7 @@ impl Probe {
         let thread = std::thread::spawn(move || {
             loop {
                 enter_network(pid);
-                ask(pid, address);
+                probe(pid, address);
                 if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
@@ -63,7 +63,7 @@ impl Drop for Probe {
 }
 
 /// Asks once. A process that is killed, stopped or out of reach need not answer.
-fn ask(pid: Pid, address: SocketAddr) {
+fn probe(pid: Pid, address: SocketAddr) {
     let Ok(mut stream) = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) else {
         return;
     };

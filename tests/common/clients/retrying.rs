@@ -79,7 +79,7 @@ impl Retrying {
         let (prefix, count) = (self.prefix.clone(), self.count);
         self.write(&format!("{prefix}/count"), before);
         self.write(&format!("{prefix}/each/{count:06}"), Value::Null);
-        let response = self.ask("GET", &format!("{prefix}/count"), None);
+        let response = self.request("GET", &format!("{prefix}/count"), None);
         assert_eq!(response.json()["value"], count.to_string(), "{response:?}");
         // The next request may go to another node first.
         if rng().random() {
@@ -90,7 +90,7 @@ impl Retrying {
     /// Sets `key` to the count, exactly once. The key must hold `expect`.
     fn write(&mut self, key: &str, expect: Value) {
         let body = json!({ "value": self.count.to_string(), "expect": expect });
-        let response = self.ask("PUT", key, Some(&body));
+        let response = self.request("PUT", key, Some(&body));
         assert_eq!(
             response.status, 200,
             "{key}: {body} was answered {response:?}"
@@ -101,7 +101,7 @@ impl Retrying {
     }
 
     /// Asks one node, and the next if that does not answer.
-    fn ask(&mut self, method: &str, key: &str, body: Option<&Value>) -> Response {
+    fn request(&mut self, method: &str, key: &str, body: Option<&Value>) -> Response {
         let target = format!("/api/kv/{key}");
         // The first node may have applied the write without answering. The idempotency key keeps
         // the second from applying it again.
@@ -111,7 +111,7 @@ impl Retrying {
         }
         let mut failed = Vec::new();
         for (address, client) in self.nodes.iter_mut().take(self.tries) {
-            match client.ask_with(method, &target, &headers, body) {
+            match client.request_with(method, &target, &headers, body) {
                 Ok(response) if response.status < 500 => {
                     self.retried += u64::from(!failed.is_empty());
                     return response;
@@ -154,13 +154,13 @@ fn pairs_for(token: Option<&str>, node: SocketAddr, prefix: &str) -> Vec<(String
     let (mut client, headers) = (Client::new(node), authorization(token));
     // A follower may be behind. After a linearizable read, it has applied all confirmed writes.
     eventually("a linearizable read", || {
-        let response = client.ask_with("GET", "/api/kv?limit=1", &headers, None);
+        let response = client.request_with("GET", "/api/kv?limit=1", &headers, None);
         response.is_ok_and(|response| response.status == 200)
     });
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let target = format!("/api/kv?prefix={prefix}&limit=1000&consistency=stale{after}");
-        let response = client.ask_with("GET", &target, &headers, None).unwrap();
+        let response = client.request_with("GET", &target, &headers, None).unwrap();
         assert_eq!(response.status, 200, "{response:?}");
         let page = response.json();
         for pair in page["pairs"].as_array().unwrap() {

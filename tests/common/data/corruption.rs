@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::client::{ask_with_retry, put};
+use crate::client::{put, request_with_retry};
 
 pub const KEY: &str = "balance";
 pub const RIGHT: &str = "BALANCE-1000";
@@ -19,7 +19,7 @@ pub fn fill(address: SocketAddr) {
         let pair = |n| json!({"key": format!("{prefix}{n:03}"), "value": "v".repeat(100)});
         let body = json!({"set": Vec::from_iter(numbers.map(pair))});
         assert_eq!(
-            ask_with_retry(address, "POST", "/api/kv", Some(&body)).status,
+            request_with_retry(address, "POST", "/api/kv", Some(&body)).status,
             200
         );
         if prefix == "a" {
@@ -49,8 +49,8 @@ pub fn zero_page(file: &Path) {
 
 /// Checks that a scrub passes, and that the node has never reported corruption.
 pub fn assert_no_alarm(address: SocketAddr) {
-    let scrubbed = ask_with_retry(address, "POST", "/admin/scrub", None);
+    let scrubbed = request_with_retry(address, "POST", "/admin/scrub", None);
     assert_eq!(scrubbed.status, 200, "{scrubbed:?}");
-    let status = ask_with_retry(address, "GET", "/status", None).json();
+    let status = request_with_retry(address, "GET", "/status", None).json();
     assert_eq!(status["integrity"]["history"]["findings"], 0, "{status}");
 }

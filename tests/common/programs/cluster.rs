@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::client::{ask, until};
+use crate::client::{send_request, until};
 use crate::disk::Disk;
 use crate::fixture::{self, Scratch};
 use crate::memory::quick_dir;
@@ -256,14 +256,14 @@ impl Cluster {
     }
 
     pub fn status(&self, id: u64) -> Value {
-        ask(self.address(id), "GET", "/status", None).json()
+        send_request(self.address(id), "GET", "/status", None).json()
     }
 
     /// Waits until node `id` knows the cluster's id, and returns it. The members agree on the id
     /// shortly after they begin to serve.
     pub fn cluster_id(&self, id: u64) -> String {
         let status = until(
-            || ask(self.address(id), "GET", "/status", None),
+            || send_request(self.address(id), "GET", "/status", None),
             |response| response.json()["cluster_id"].is_string(),
         );
         status.json()["cluster_id"].as_str().unwrap().to_owned()

@@ -111,7 +111,7 @@ impl Operator {
         }
         assert!(!crate::all_tests_required(), "this needs curl");
         let body = (!body.is_empty()).then(|| serde_json::from_str(body).unwrap());
-        client::ask(self.address, method, target, body.as_ref()).body
+        client::send_request(self.address, method, target, body.as_ref()).body
     }
 
     /// `curl http://localhost:8080/health`, once the node is well.

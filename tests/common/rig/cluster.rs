@@ -3,7 +3,7 @@
 
 use super::node::{install, provision};
 use super::{Machine, Network};
-use crate::client::{ask, until, wait_until_ready};
+use crate::client::{send_request, until, wait_until_ready};
 use crate::paths::all_programs;
 use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -148,13 +148,13 @@ impl Cluster {
 
     /// What the node says of itself.
     pub fn status(&self, id: u64) -> Value {
-        ask(api(id), "GET", "/status", None).json()
+        send_request(api(id), "GET", "/status", None).json()
     }
 
     /// Waits until node `id` knows the leader, and returns the leader's id.
     pub fn leader(&self, id: u64) -> u64 {
         let knows = |response: &crate::node::Response| response.json()["leader"].is_u64();
-        let response = until(|| ask(api(id), "GET", "/status", None), knows);
+        let response = until(|| send_request(api(id), "GET", "/status", None), knows);
         response.json()["leader"].as_u64().unwrap()
     }
 
@@ -163,7 +163,7 @@ impl Cluster {
         wait_until_ready(api(id));
         let committed = self.status(self.leader(id))["committed"].as_u64();
         until(
-            || ask(api(id), "GET", "/status", None),
+            || send_request(api(id), "GET", "/status", None),
             |response| response.json()["last_applied"].as_u64() >= committed,
         );
     }

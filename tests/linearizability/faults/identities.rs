@@ -47,7 +47,7 @@ pub(crate) const TWIN: Fault = Fault {
         testbed.start(victim);
         let (twin, http) = start_beside(testbed, victim, &copy, &copy.join("data"), 7001);
         until_barred("the copy", || {
-            let answer = Client::new(http).ask("GET", "/status", None);
+            let answer = Client::new(http).request("GET", "/status", None);
             answer.ok().map(|answer| answer.json())
         });
         until_barred("the member", || testbed.status(victim));
@@ -124,7 +124,7 @@ pub(crate) const RESTORED: Fault = Fault {
         let (node, http) = start_beside(testbed, victim, &dir, &data, 7000);
         // No recorded client wrote this value: a read of it in the real cluster fails the check.
         let body = serde_json::json!({ "value": "4000000000 of another cluster" });
-        let written = Client::new(http).ask("PUT", "/api/kv/contended/0", Some(&body));
+        let written = Client::new(http).request("PUT", "/api/kv/contended/0", Some(&body));
         assert_eq!(written.unwrap().status, 200);
         std::thread::sleep(random_duration(rng));
         node.signal(Signal::SIGKILL);

@@ -460,7 +460,7 @@ fn wait_for_writes(testbed: &Testbed, victim: u64, fault: &str) {
     // The leader may have taken the first before it noticed.
     for _ in 0..3 {
         wait_for("no write is acknowledged while a disk is in fault", || {
-            let response = client.ask("PUT", "/api/kv/filler/0", Some(&body));
+            let response = client.request("PUT", "/api/kv/filler/0", Some(&body));
             response
                 .is_ok_and(|response| response.status == 200)
                 .then_some(())

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use common::client::{ask, eventually, put, until};
+use common::client::{eventually, put, send_request, until};
 use common::cluster::Cluster;
 use common::fixture::{self, scratch};
 use common::has;
@@ -144,7 +144,7 @@ fn a_compaction_publishes_its_copy_durably() {
         let mut node = traced(launch, &trace).start();
         let address = node.ready();
         put(address, "key", "value");
-        let response = ask(address, "POST", "/admin/compact", None);
+        let response = send_request(address, "POST", "/admin/compact", None);
         assert_eq!(response.status, 200, "{response:?}");
         node.stop().with(0);
         let mut calls = calls(&trace);

@@ -110,7 +110,7 @@ fn a_corrupt_page_gives_no_wrong_response_and_a_good_source_in_its_place_loses_n
     change(address);
     assert_fails(address, "is corrupt");
     for target in [&path, &format!("/api/kv?prefix={key}")] {
-        let response = common::client::ask_with_retry(address, "GET", target, None);
+        let response = common::client::request_with_retry(address, "GET", target, None);
         assert_eq!(response.error_code(), "data_corrupt");
     }
     let export = ctl_at(address, &format!("export {}", good.join("all").display()));
@@ -121,7 +121,7 @@ fn a_corrupt_page_gives_no_wrong_response_and_a_good_source_in_its_place_loses_n
     let if_absent = json!({"value": "wrong", "expect": null});
     for (method, body) in [("POST", Some(&if_absent)), ("DELETE", None)] {
         assert_eq!(
-            ask(address, method, &path, body).error_code(),
+            send_request(address, method, &path, body).error_code(),
             "data_corrupt"
         );
     }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use common::client::{ask, eventually, healthy, put, until, value};
+use common::client::{eventually, healthy, put, send_request, until, value};
 use common::events::Events;
 use common::fixture::{self, Fixture, Scratch};
 use common::hold::{CATCH_UP, COPY, Hold, PUBLISH, SYNC, VERIFY};
@@ -48,7 +48,7 @@ fn changed(dir: &Path) -> (Hold, Node, SocketAddr) {
 fn change(address: SocketAddr) {
     put(address, "new", "kept");
     let delete = json!({ "delete": [OLD_KEY] });
-    common::client::ask_with_retry(address, "POST", "/api/kv", Some(&delete));
+    common::client::request_with_retry(address, "POST", "/api/kv", Some(&delete));
     for _ in 0..3 {
         put(address, "large", &"x".repeat(600_000));
     }
@@ -177,7 +177,7 @@ fn the_progress_is_reported_and_work_on_the_whole_data_waits() {
         ("POST", "/admin/snapshot"),
     ];
     for (method, path) in whole {
-        let response = ask(address, method, path, None);
+        let response = send_request(address, method, path, None);
         assert!(
             response.status == 503 && response.body.contains("wait-migration"),
             "{response:?}"
@@ -186,7 +186,10 @@ fn the_progress_is_reported_and_work_on_the_whole_data_waits() {
     hold.release();
     assert!(node.wait_for_notification("Ready: sqlite"));
     for (method, path) in &whole[1..] {
-        until(|| ask(address, method, path, None), |it| it.status == 200);
+        until(
+            || send_request(address, method, path, None),
+            |it| it.status == 200,
+        );
     }
     assert!(!node.stop().with(0).log.contains("ERROR"));
 }
@@ -196,9 +199,9 @@ fn a_killed_node_on_redb_migrates_live_and_remembers_its_idempotent_writes() {
     let (dir, hold) = (fixture::scratch(), Hold::at(COPY));
     let once = |address| {
         let (mut client, body) = (common::client::Client::new(address), json!({"value": "1"}));
-        let mut ask =
-            || client.ask_with("PUT", "/api/kv/once", "Idempotency-Key: k\r\n", Some(&body));
-        until(|| ask().unwrap(), |response| response.status == 200).json()
+        let mut fetch =
+            || client.request_with("PUT", "/api/kv/once", "Idempotency-Key: k\r\n", Some(&body));
+        until(|| fetch().unwrap(), |response| response.status == 200).json()
     };
     let mut node = launch(&dir, &hold)
         .env("ASPEN_STORAGE_BACKEND", "redb")

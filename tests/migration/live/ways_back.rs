@@ -61,7 +61,7 @@ fn a_new_cluster_has_every_write_and_adds_no_member_while_its_log_has_the_old_on
     let address = node.ready();
     assert_changed(address);
     let add = || {
-        ask(
+        send_request(
             address,
             "POST",
             "/admin/members",

@@ -197,7 +197,8 @@ fn the_advice_leads_out_of_every_mishap_in_every_state() {
             assert_changed(address);
             assert_eq!(value(address, "later").unwrap().len(), 500_000);
             site.disk.free_up();
-            let write = || ask(address, "PUT", "/api/kv/last", Some(&json!({"value": ""})));
+            let write =
+                || send_request(address, "PUT", "/api/kv/last", Some(&json!({"value": ""})));
             until(write, |response| response.status == 200);
             node.stop().with(0);
             assert!(!site.dir.join(MARKER).exists());
@@ -216,7 +217,12 @@ fn a_node_that_scattered_updates_have_filled_stops_and_starts() {
     let set = |keys: &mut dyn Iterator<Item = u32>, value: &str| {
         let pairs =
             Value::from_iter(keys.map(|n| json!({"key": format!("{n:05}"), "value": value})));
-        common::client::ask_with_retry(address, "POST", "/api/kv", Some(&json!({ "set": pairs })))
+        common::client::request_with_retry(
+            address,
+            "POST",
+            "/api/kv",
+            Some(&json!({ "set": pairs })),
+        )
     };
     // One row for each page, and then a small change of each.
     for value in [&"x".repeat(2_100), "small"] {
@@ -341,7 +347,7 @@ fn a_new_member_is_a_learner_until_it_has_the_data() {
     );
 
     let member = json!({"id": 2, "peer": peer, "role": "voter"});
-    let added = ask(address, "POST", "/admin/members", Some(&member));
+    let added = send_request(address, "POST", "/admin/members", Some(&member));
     assert!(
         added.body.contains("is a learner") && added.body.contains("wait-migration"),
         "{added:?}"

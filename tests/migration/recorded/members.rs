@@ -1,7 +1,7 @@
 //! What else a legacy cluster can be in when it stops. Each node serves, or is refused with its true
 //! cause.
 
-use common::client::{ask, eventually, put, value};
+use common::client::{eventually, put, send_request, value};
 use common::node::get;
 
 use super::clusters::Members;
@@ -41,7 +41,7 @@ fn assert_serve(members: &Members, ids: &[u64]) {
 }
 
 fn voters(members: &Members, id: u64) -> Vec<u64> {
-    let listed = ask(members.address(id), "GET", "/admin/members", None).json();
+    let listed = send_request(members.address(id), "GET", "/admin/members", None).json();
     let all = listed["members"].as_array().unwrap().iter();
     let voters = all.filter(|it| it["voter"] == true);
     voters.map(|it| it["id"].as_u64().unwrap()).collect()

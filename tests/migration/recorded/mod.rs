@@ -15,7 +15,7 @@ mod ways_out;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use common::client::{ask_with_retry, put};
+use common::client::{put, request_with_retry};
 use common::each;
 use common::node::Launch;
 use common::recorded::Installation;
@@ -34,7 +34,7 @@ fn rows(address: SocketAddr) -> Rows {
     let mut rows = Rows::new();
     let mut target = "/api/kv?limit=1000".to_owned();
     loop {
-        let page = ask_with_retry(address, "GET", &target, None).json();
+        let page = request_with_retry(address, "GET", &target, None).json();
         for pair in page["pairs"].as_array().unwrap() {
             rows.insert(text(&pair["key"]), text(&pair["value"]));
         }

@@ -89,7 +89,8 @@ fn an_index_above_the_largest_signed_integer_serves_for_retries_and_ttls() {
             for key in ["a", "b"] {
                 let (target, body) = (format!("/api/kv/{key}"), json!({"value": "1", "ttl": 1}));
                 let header = format!("Idempotency-Key: {key}\r\n");
-                let response = Client::new(address).ask_with("PUT", &target, &header, Some(&body));
+                let response =
+                    Client::new(address).request_with("PUT", &target, &header, Some(&body));
                 responses.push(response.unwrap().json()["index"].as_u64().unwrap());
             }
             eventually("the expiry", || value(address, "b").is_none());

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use common::client::{Client, ask_with_retry, eventually, put, value};
+use common::client::{Client, eventually, put, request_with_retry, value};
 use common::events::Events;
 use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
@@ -15,7 +15,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 fn post(address: SocketAddr, path: &str, body: &Value) -> Response {
-    ask_with_retry(address, "POST", &format!("/api/kv{path}"), Some(body))
+    request_with_retry(address, "POST", &format!("/api/kv{path}"), Some(body))
 }
 
 fn put_for(address: SocketAddr, key: &str, ttl: u32) -> u64 {
@@ -41,7 +41,7 @@ fn a_batch_is_written_only_if_all_conditions_hold_and_a_retry_gets_the_first_res
     let send = |name: &str| {
         let header = format!("Idempotency-Key: {name}\r\n");
         let response = Client::new(address)
-            .ask_with("POST", "/api/kv", &header, Some(&batch))
+            .request_with("POST", "/api/kv", &header, Some(&batch))
             .unwrap();
         let body = response.json();
         json!([

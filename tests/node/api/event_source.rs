@@ -41,7 +41,7 @@ fn count_until(proxy: SocketAddr, stop: &AtomicBool) -> u64 {
             json!({"value": count.to_string()}),
         );
         eventually("a write", || {
-            let written = client.ask_with("PUT", "/api/kv/busy", &once, Some(&body));
+            let written = client.request_with("PUT", "/api/kv/busy", &once, Some(&body));
             written.is_ok_and(|it| it.status == 200)
         });
         count += 1;

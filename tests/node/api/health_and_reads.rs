@@ -86,7 +86,7 @@ fn a_node_without_a_majority_is_healthy_but_not_ready_and_serves_only_stale_read
         let stale = get(address, &format!("{key}?consistency=stale"));
         assert_eq!(stale.json()["value"], "value-1014");
         assert_eq!(get(address, key).status, 503);
-        let write = client::ask(
+        let write = client::send_request(
             address,
             "PUT",
             key,

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common::client::{ask, put};
+use common::client::{put, send_request};
 use common::ctl_at;
 use common::fixture::scratch;
 use common::node::{bare_node_of, get, node_on};
@@ -16,7 +16,7 @@ fn fill_and_list(address: SocketAddr, thousands: usize) {
     for batch in keys.chunks(1000) {
         let set = Vec::from_iter(batch.iter().map(|key| json!({"key": key, "value": "v"})));
         assert_eq!(
-            ask(address, "POST", "/api/kv", Some(&json!({"set": set}))).status,
+            send_request(address, "POST", "/api/kv", Some(&json!({"set": set}))).status,
             200
         );
     }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common::client::{ask, ask_with_retry, value, wait_until_ready};
+use common::client::{request_with_retry, send_request, value, wait_until_ready};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
 use common::hold::{COPY, Hold};
@@ -37,7 +37,7 @@ fn has_fields_of(ours: &Value, theirs: &Value) -> bool {
 fn replay(address: SocketAddr, exchange: &Value) {
     let [method, path] = ["method", "path"].map(|name| exchange[name].as_str().unwrap());
     let body = Some(&exchange["body"]).filter(|body| !body.is_null());
-    let response = ask_with_retry(address, method, path, body);
+    let response = request_with_retry(address, method, path, body);
     let (ours, theirs) = (response.json(), &exchange["response"]);
     let status = exchange["status"].as_u64().unwrap();
     let (status, fits) = match path {
@@ -119,7 +119,11 @@ fn a_write_that_is_malformed_or_over_a_limit_changes_nothing() {
         (multi(json!(vec![["k", "v"]; 1025])), 413, "1024"),
     ] {
         let body = json!({ "command": command });
-        assert_refused(&ask(address, "POST", "/write", Some(&body)), status, words);
+        assert_refused(
+            &send_request(address, "POST", "/write", Some(&body)),
+            status,
+            words,
+        );
     }
     assert_refused(&send(address, "POST", "/write", "{"), 400, "body");
     assert_eq!(value(address, "k"), None);
@@ -132,7 +136,8 @@ fn a_write_that_a_proxy_repeats_happens_once() {
     let mut client = common::client::Client::new(node.ready());
     let body = json!({"command": {"Set": {"key": "a\0b", "value": "v"}}});
     for replayed in [None, Some("true")] {
-        let response = client.ask_with("POST", "/write", "Idempotency-Key: once\r\n", Some(&body));
+        let response =
+            client.request_with("POST", "/write", "Idempotency-Key: once\r\n", Some(&body));
         let response = response.unwrap();
         assert_eq!(response.json(), body);
         assert_eq!(response.header("idempotent-replayed"), replayed);

@@ -1,6 +1,6 @@
 //! A script for the legacy release grows a cluster, replaces its leader, and shrinks it.
 
-use common::client::{ask_with_retry, put, value, wait_until_ready};
+use common::client::{put, request_with_retry, value, wait_until_ready};
 use common::cluster::{Cluster, ELECTION};
 use common::node::{get, node_on};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ fn the_member_routes_change_a_cluster_through_any_member() {
             .start()
     });
     let [first, second, _, fourth] = nodes.each_mut().map(|node| node.ready());
-    let post = |to, path: &str, body: Value| ask_with_retry(to, "POST", path, Some(&body));
+    let post = |to, path: &str, body: Value| request_with_retry(to, "POST", path, Some(&body));
     let done = |to, path: &str, body: Value| {
         let response = post(to, path, body);
         assert_eq!(response.status, 200, "{path}: {response:?}");

@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 
 use common::authority::Authority;
-use common::client::{Client, ask, ask_with_retry, eventually, put, until};
+use common::client::{Client, eventually, put, request_with_retry, send_request, until};
 use common::cluster::Cluster;
 use common::events::Events;
 use common::fixture::{Scratch, scratch};
@@ -206,7 +206,7 @@ fn check_with_tls_and_tokens(example: &Example) {
     let trusting = |ca: &Authority| Proxy::trusting(example, ca, &cluster);
 
     let other_ca = Authority::new();
-    let refused = Client::new(trusting(&other_ca).address).ask("GET", "/livez", None);
+    let refused = Client::new(trusting(&other_ca).address).request("GET", "/livez", None);
     // HAProxy closes the request instead, if a health check fails meanwhile.
     if let Ok(refused) = refused {
         assert!([502, 503].contains(&refused.status), "{refused:?}");
@@ -214,7 +214,10 @@ fn check_with_tls_and_tokens(example: &Example) {
 
     let proxy = trusting(&ca);
     proxy.wait_until_ready();
-    assert_eq!(ask(proxy.address, "GET", "/api/kv/k", None).status, 401);
+    assert_eq!(
+        send_request(proxy.address, "GET", "/api/kv/k", None).status,
+        401
+    );
     let authorization = format!("Authorization: Bearer {TOKEN}\r\n");
     assert_eq!(Events::open(proxy.address, "", &authorization).status, 200);
     let mut clients = clients(4, &[proxy.address; TRIES]);
@@ -284,7 +287,7 @@ fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
-            match connection.ask(method, &key, body) {
+            match connection.request(method, &key, body) {
                 Ok(response) if response.status == 200 => {}
                 Ok(response) if response.status < 500 => {
                     panic!("{method} {key} was answered {response:?}")
@@ -305,7 +308,7 @@ fn a_watch_gets_each_change_as_it_happens(cluster: &mut Cluster, proxy: SocketAd
     let mut events = Events::open(proxy, &format!("after={}", after - 1), "");
     assert_eq!(events.next().unwrap()["changes"][0]["value"], "first");
     let poll = std::thread::spawn(move || {
-        ask_with_retry(
+        request_with_retry(
             proxy,
             "GET",
             &format!("/api/watch?after={after}&wait=300"),

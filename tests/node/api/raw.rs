@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
 use common::node::{Response, exchange, get, node_on, parse};
@@ -176,7 +176,7 @@ fn a_retry_on_another_node_gets_the_first_result_under_a_leader_of_the_previous_
     cluster.program = node_program().into();
     let [first, second] = [2, 3].map(|id| cluster.start(id));
     until(
-        || ask(first, "POST", "/admin/leader", Some(&json!({"id": 1}))),
+        || send_request(first, "POST", "/admin/leader", Some(&json!({"id": 1}))),
         |response| response.status == 200,
     );
     for (request, bytes) in [

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common::client::{ask, eventually, put, until, value};
+use common::client::{eventually, put, send_request, until, value};
 use common::cluster::Cluster;
 use common::fixture::quick_scratch;
 use common::node::{Response, node_on};
@@ -188,7 +188,7 @@ pub(super) fn while_the_leader_hangs<T: Send>(
     let (leader, follower) = (cluster.address(LEADER), cluster.address(FOLLOWER));
     let transfer = json!({"id": LEADER});
     until(
-        || ask(follower, "POST", "/admin/leader", Some(&transfer)),
+        || send_request(follower, "POST", "/admin/leader", Some(&transfer)),
         |response| response.status == 200,
     );
     put(leader, "applied", "");

@@ -5,18 +5,18 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use common::client::{ask, ask_with_retry, put, until, value};
+use common::client::{put, request_with_retry, send_request, until, value};
 use common::cluster::Cluster;
 use common::node::{Response, parse};
 
 fn read(address: SocketAddr, query: &str) -> Response {
-    ask(address, "GET", &format!("/api/kv/key?{query}"), None)
+    send_request(address, "GET", &format!("/api/kv/key?{query}"), None)
 }
 
 #[track_caller]
 fn assert_reads(address: SocketAddr, query: &str, wanted: &str) {
     for target in ["/api/kv/key?", "/api/kv?prefix=key&"] {
-        let response = ask_with_retry(address, "GET", &format!("{target}{query}"), None);
+        let response = request_with_retry(address, "GET", &format!("{target}{query}"), None);
         assert_eq!(response.status, 200, "{target}{query}: {response:?}");
         let found = response.json();
         let pair = found["pairs"].get(0).unwrap_or(&found);
@@ -133,7 +133,7 @@ fn a_deposed_leader_answers_no_read_by_its_lease() {
     let response = until(
         || {
             let body = serde_json::json!({ "value": "new" });
-            ask(one, "PUT", "/api/kv/key", Some(&body))
+            send_request(one, "PUT", "/api/kv/key", Some(&body))
         },
         |response| response.status == 200,
     );

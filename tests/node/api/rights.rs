@@ -44,21 +44,21 @@ fn basic_header(who: &str) -> String {
 }
 
 /// `request` is a method and a target.
-fn ask(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Response {
+fn send_request(address: SocketAddr, headers: &str, request: &str, body: &Value) -> Response {
     let ((method, target), body) = (
         request.split_once(' ').unwrap(),
         Some(body).filter(|it| !it.is_null()),
     );
     let once = || {
         Client::new(address)
-            .ask_with(method, target, headers, body)
+            .request_with(method, target, headers, body)
             .unwrap()
     };
     until(once, |response| response.status != 503)
 }
 
 fn metrics(address: SocketAddr) -> String {
-    ask(address, &header("monitor"), "GET /metrics", &Value::Null).body
+    send_request(address, &header("monitor"), "GET /metrics", &Value::Null).body
 }
 
 const EVERYBODY: &str = "nobody wrong monitor other reader shop all admin";
@@ -97,7 +97,8 @@ fn rule(method: &str, path: &str) -> (&'static str, &'static str, Value) {
 fn every_route_admits_exactly_the_tokens_of_its_rule() {
     let cluster = started(1);
     let address = cluster.address(1);
-    let description = ask(address, &header("all"), "GET /openapi.json", &Value::Null).json();
+    let description =
+        send_request(address, &header("all"), "GET /openapi.json", &Value::Null).json();
     let mut paths = Vec::from_iter(description["paths"].as_object().unwrap());
     paths.sort_by_key(|(path, _)| *path == "/admin/shutdown");
     for (path, methods) in paths {
@@ -114,13 +115,13 @@ fn every_route_admits_exactly_the_tokens_of_its_rule() {
                 .replace("{key}", "shop/k")
                 .replace("{id}", "9");
             for who in EVERYBODY.split(' ') {
-                let basic = ask(address, &basic_header(who), &request, &body);
+                let basic = send_request(address, &basic_header(who), &request, &body);
                 let expected = match who {
                     _ if allowed.contains(who) => None,
                     "nobody" | "wrong" => Some(401),
                     _ => Some(403),
                 };
-                let status = ask(address, &header(who), &request, &body).status;
+                let status = send_request(address, &header(who), &request, &body).status;
                 assert_eq!(
                     Some(status).filter(|it| [401, 403].contains(it)),
                     expected,
@@ -181,18 +182,18 @@ fn no_member_lets_a_request_reach_beyond_its_prefixes() {
         let address = cluster.address(id);
         for (request, body) in &denied {
             assert_eq!(
-                ask(address, &header("shop"), request, body).status,
+                send_request(address, &header("shop"), request, body).status,
                 403,
                 "{request} {body}"
             );
         }
         let readable = json!({"set": own, "expect": [pair("common/k")]});
         assert_eq!(
-            ask(address, &header("shop"), "POST /api/kv", &readable).status,
+            send_request(address, &header("shop"), "POST /api/kv", &readable).status,
             409
         );
         assert_eq!(
-            ask(address, &header("all"), "GET /api/kv", &Value::Null).json()["pairs"],
+            send_request(address, &header("all"), "GET /api/kv", &Value::Null).json()["pairs"],
             json!([])
         );
         assert!(metrics(address).contains("aspen_http_denied_total{client=\"shop\"} 14\n"));
@@ -211,7 +212,7 @@ fn each_client_has_its_own_idempotency_keys() {
     let cluster = started(2);
     let index = |id, who| {
         let headers = format!("{}Idempotency-Key: {}\r\n", header(who), "k".repeat(255));
-        let response = ask(
+        let response = send_request(
             cluster.address(id),
             &headers,
             "PUT /api/kv/shop/k",
@@ -233,7 +234,7 @@ fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_o
     let [mut replaced, mut narrowed, mut kept] =
         ["all", "reader", "shop"].map(|who| Events::open(address, "prefix=shop/", &header(who)));
     let poll = std::thread::spawn(move || {
-        ask(
+        send_request(
             address,
             &header("all"),
             "GET /api/watch?wait=300",
@@ -249,7 +250,7 @@ fn a_reload_ends_the_watches_that_have_lost_their_token_or_their_prefix_and_no_o
     cluster.configure(1, &cluster.members());
     cluster.reload(1);
     assert_eq!(poll.join().unwrap().status, 401);
-    ask(
+    send_request(
         address,
         &header("next"),
         "PUT /api/kv/shop/k",
@@ -283,7 +284,7 @@ fn a_reload_warns_when_it_opens_the_keys_to_everyone() {
         cluster.reload(1);
         eventually("the reload", || cluster.logged(1, "Reloaded: ") > reloads);
         assert_eq!(cluster.logged(1, "read and write all keys"), warnings);
-        let listing = ask(cluster.address(1), "", "GET /api/kv", &Value::Null);
+        let listing = send_request(cluster.address(1), "", "GET /api/kv", &Value::Null);
         assert_eq!(listing.status, status);
     }
 }
@@ -319,7 +320,7 @@ fn writes_of_several(keys: &[&str]) -> Vec<(&'static str, Value)> {
 }
 
 fn last_log_index(address: SocketAddr) -> Value {
-    let status = ask(address, &header("monitor"), "GET /status", &Value::Null).json();
+    let status = send_request(address, &header("monitor"), "GET /status", &Value::Null).json();
     assert!(status["last_log_index"].is_u64(), "{status}");
     status["last_log_index"].clone()
 }
@@ -329,12 +330,12 @@ fn settled() -> Cluster {
     let cluster = started(1);
     let address = cluster.address(1);
     until(
-        || ask(address, &header("monitor"), "GET /status", &Value::Null),
+        || send_request(address, &header("monitor"), "GET /status", &Value::Null),
         |status| status.json()["cluster_id"].is_string(),
     );
     let body = json!({"value": "v"});
     assert_eq!(
-        ask(address, &header("shop"), "PUT /api/kv/shop/k", &body).status,
+        send_request(address, &header("shop"), "PUT /api/kv/shop/k", &body).status,
         200
     );
     cluster
@@ -347,7 +348,7 @@ fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
     let before = last_log_index(address);
     let assert_refused = |request: &str, body: &Value, key: &str| {
         for more in ["", "Idempotency-Key: once\r\n"] {
-            let response = ask(address, &(header("shop") + more), request, body);
+            let response = send_request(address, &(header("shop") + more), request, body);
             let is_named = response.body.contains(&format!("the key \\\"{key}\\\""));
             assert!(
                 response.status == 403 && is_named,
@@ -381,7 +382,7 @@ fn a_foreign_key_at_any_place_of_any_write_is_refused_and_named() {
     assert_refused("POST /write", &set, "common/k");
     assert_eq!(last_log_index(address), before);
     for (request, body) in writes_of_several(&["shop/a", "shop/b", "store/a"]) {
-        let response = ask(address, &header("shop"), request, &body);
+        let response = send_request(address, &header("shop"), request, &body);
         assert!(
             [200, 409].contains(&response.status),
             "{body}: {response:?}"
@@ -408,12 +409,12 @@ fn a_client_that_may_only_read_cannot_write_even_without_keys() {
         ),
     ];
     for (request, body) in &writes {
-        let response = ask(address, &header("reader"), request, body);
+        let response = send_request(address, &header("reader"), request, body);
         assert_eq!(response.status, 403, "{body}: {response:?}");
     }
     assert_eq!(last_log_index(address), before);
     for (request, body) in &writes {
-        let response = ask(address, &header("shop"), request, body);
+        let response = send_request(address, &header("shop"), request, body);
         assert_eq!(response.status, 200, "{body}: {response:?}");
     }
 }
@@ -461,7 +462,7 @@ fn a_command_that_stops_at_a_foreign_key_names_it_and_advises_no_plain_retry() {
 fn refusals(cluster: &Cluster) -> u64 {
     let mut count = 0;
     for id in cluster.ids() {
-        let text = ask(
+        let text = send_request(
             cluster.address(id),
             &header("admin"),
             "GET /metrics",
@@ -496,7 +497,7 @@ fn a_command_that_succeeds_counts_no_refusal_and_a_wrong_token_does() {
     // If the leader does not answer `status`, a follower is asked for the leader's list of members.
     let probe = |address, who| {
         let headers = format!("{}User-Agent: aspenctl/0.4.0\r\n", header(who));
-        ask(address, &headers, "GET /admin/members", &Value::Null).status
+        send_request(address, &headers, "GET /admin/members", &Value::Null).status
     };
     assert_eq!(probe(cluster.address(1), "monitor"), 403);
     assert_eq!(refusals(&cluster), 0);

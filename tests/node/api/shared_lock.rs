@@ -144,7 +144,7 @@ impl Application {
 
     fn count_by_if_match(&self) {
         let mut endpoints = self.endpoints.iter().cycle().peekable();
-        let mut ask = |options: &[&str]| loop {
+        let mut fetch = |options: &[&str]| loop {
             let url = format!("{}/api/raw/app/raw-counter", endpoints.peek().unwrap());
             let response = self.curl(&url, APP_TOKEN, options);
             if (200..500).contains(&response.0) {
@@ -155,15 +155,15 @@ impl Application {
         };
         let mut done = 0;
         while done < INCREMENTS {
-            let (_, etag, count) = ask(&[]);
+            let (_, etag, count) = fetch(&[]);
             let next = (count.parse::<u64>().unwrap() + 1).to_string();
             let condition = format!("If-Match: {etag}");
             let name = format!("Idempotency-Key: \"{}\"", rand::random::<u128>());
             let put = ["-X", "PUT", "-d", &next, "-H", &condition, "-H", &name];
-            let (status, _, body) = ask(&put);
+            let (status, _, body) = fetch(&put);
             assert!(matches!(status, 200 | 412), "{status} {body}");
             // As if the response had been lost.
-            assert_eq!(ask(&put).0, status);
+            assert_eq!(fetch(&put).0, status);
             done += usize::from(status == 200);
         }
     }

@@ -44,7 +44,7 @@ fn protected(dir: &Path, listen: &str) -> Launch {
 }
 
 /// Sends a GET over TLS. Returns `None` if the certificate is not trusted.
-fn ask(
+fn send_request(
     address: SocketAddr,
     root: &CertificateDer<'static>,
     path: &str,
@@ -74,7 +74,8 @@ fn a_node_with_tls_and_tokens_listens_on_all_addresses_and_requires_both() {
     let root = write_certificate(&dir);
     let (node, address) = ready(protected(&dir, "0.0.0.0:0").start());
     let address = on_loopback(address);
-    let status = |path: &str, token: &str| ask(address, &root, path, token).unwrap().status;
+    let status =
+        |path: &str, token: &str| send_request(address, &root, path, token).unwrap().status;
     for token in ["", "wrong", TOKEN, ADMIN] {
         for path in ["/livez", "/readyz", "/health"] {
             // A briefly slow disk causes a 503.
@@ -82,7 +83,7 @@ fn a_node_with_tls_and_tokens_listens_on_all_addresses_and_requires_both() {
         }
     }
     for path in ["/api/kv/x", "/metrics", "/nothing", "/admin/shutdown"] {
-        let response = ask(address, &root, path, "wrong").unwrap();
+        let response = send_request(address, &root, path, "wrong").unwrap();
         assert_eq!(
             (response.status, response.error_code()),
             (401, "unauthorized".into())
@@ -109,7 +110,8 @@ fn a_reload_uses_a_new_certificate_but_keeps_the_old_one_if_the_new_one_is_inval
     let dir = scratch();
     let old = write_certificate(&dir);
     let (mut node, address) = ready(protected(&dir, "127.0.0.1:0").start());
-    let trusted = |root: &_| ask(address, root, "/livez", "").map(|response| response.status);
+    let trusted =
+        |root: &_| send_request(address, root, "/livez", "").map(|response| response.status);
     assert_eq!(trusted(&old), Some(200));
     let mut reload = || {
         node.signal(Signal::SIGHUP);

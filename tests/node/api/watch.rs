@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
-use common::client::{ask, ask_with_retry, put, until};
+use common::client::{put, request_with_retry, send_request, until};
 use common::events::Events;
 use common::fixture::quick_scratch;
 use common::node::{Response, get, node_on};
@@ -11,7 +11,7 @@ use common::seed::one_of;
 use serde_json::json;
 
 fn watch(address: SocketAddr, query: &str) -> Response {
-    ask_with_retry(address, "GET", &format!("/api/watch?{query}"), None)
+    request_with_retry(address, "GET", &format!("/api/watch?{query}"), None)
 }
 
 fn until_watchers(address: SocketAddr, count: usize) {
@@ -42,9 +42,12 @@ fn a_watch_from_a_read_gets_exactly_the_changes_since() {
             assert_eq!(seen, after, "{target}");
         }
         put(address, "b", "other");
-        assert_eq!(ask(address, "DELETE", "/api/kv/a/none", None).status, 404);
         assert_eq!(
-            ask(
+            send_request(address, "DELETE", "/api/kv/a/none", None).status,
+            404
+        );
+        assert_eq!(
+            send_request(
                 address,
                 "PUT",
                 "/api/kv/a/old",
@@ -56,7 +59,7 @@ fn a_watch_from_a_read_gets_exactly_the_changes_since() {
         let long = "ä\"\n\u{10FFFF}x".repeat(9000);
         let batch =
             json!({"set": [{"key": "a/older", "value": long}], "delete": ["a/none", "a/old", "b"]});
-        let index = &ask(address, "POST", "/api/kv", Some(&batch)).json()["index"];
+        let index = &send_request(address, "POST", "/api/kv", Some(&batch)).json()["index"];
         let removal = json!({"key": "a/old", "value": null, "index": index});
         let all = json!({"index": index, "changes": [{"key": "a/older", "value": long, "index": index}, removal]});
         assert_eq!(
@@ -139,7 +142,7 @@ fn write_on_conditions(address: SocketAddr, key: &str) {
     let path = format!("/api/kv/{key}");
     for status in [200, 409] {
         assert_eq!(
-            ask(
+            send_request(
                 address,
                 "PUT",
                 &path,
@@ -150,7 +153,7 @@ fn write_on_conditions(address: SocketAddr, key: &str) {
         );
     }
     assert_eq!(
-        ask(
+        send_request(
             address,
             "POST",
             "/api/kv",
@@ -260,7 +263,7 @@ fn many_concurrent_listings_and_watches_on_a_follower_miss_no_earlier_write() {
             "/api/watch?wait=0",
         ] {
             let written = put(leader, "k", "v");
-            let read = ask_with_retry(follower, "GET", target, None);
+            let read = request_with_retry(follower, "GET", target, None);
             assert!(read.json()["index"].as_u64() >= Some(written), "{read:?}");
         }
     };

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use common::client::{Client, ask, put, until, value};
+use common::client::{Client, put, send_request, until, value};
 use common::fixture::scratch;
 use common::load::{under_load, writers};
 use common::node::{Launch, get, node_on};
@@ -28,7 +28,7 @@ fn launch(dir: &Path, backend: &str) -> Launch {
 /// Writes [`KEYS`] keys, and deletes nine of ten. The values say which they are.
 fn write_and_delete(address: SocketAddr) {
     let batch = |body: Value| {
-        let response = ask(address, "POST", "/api/kv", Some(&body));
+        let response = send_request(address, "POST", "/api/kv", Some(&body));
         assert_eq!(response.status, 200, "{response:?}");
     };
     let keys: Vec<_> = (0..KEYS).collect();
@@ -44,7 +44,10 @@ fn write_and_delete(address: SocketAddr) {
         let delete = keys.iter().filter(|n| !is_kept(n)).map(|n| format!("k{n}"));
         batch(json!({ "delete": delete.collect::<Vec<_>>() }));
     }
-    assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+    assert_eq!(
+        send_request(address, "POST", "/admin/checkpoint", None).status,
+        200
+    );
 }
 
 /// Asserts that the file holds the values that remain, no other, and little else.
@@ -90,7 +93,7 @@ fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() 
         let mut node = launch(&dir, backend).start();
         let address = node.ready();
         let (once, body) = ("Idempotency-Key: once\r\n", json!({ "value": "v" }));
-        let write = || Client::new(address).ask_with("PUT", "/api/kv/once", once, Some(&body));
+        let write = || Client::new(address).request_with("PUT", "/api/kv/once", once, Some(&body));
         let first = write().unwrap().json();
         write_and_delete(address);
         let reclaimable = |status: &Value| status["storage"]["reclaimable_bytes"].as_u64();
@@ -104,7 +107,7 @@ fn a_compaction_gives_back_about_what_the_status_announced_and_keeps_all_data() 
         assert!(metrics.contains("\naspen_storage_reclaimable_bytes "));
         let before = digest(address);
 
-        let done = ask(address, "POST", "/admin/compact", None).json();
+        let done = send_request(address, "POST", "/admin/compact", None).json();
         let bytes = |name: &str| done[name].as_u64().unwrap_or_else(|| panic!("{done}"));
         let freed = bytes("database_bytes_before") - bytes("database_bytes_after");
         assert!(freed >= announced / 10 * 8, "{announced} announced: {done}");
@@ -128,7 +131,7 @@ fn writes_during_compactions_are_kept_although_the_raft_log_is_short() {
         let mut writers = writers(4, 20_000);
         under_load(&mut writers, address, || {
             for _ in 0..10 {
-                let done = ask(address, "POST", "/admin/compact", None);
+                let done = send_request(address, "POST", "/admin/compact", None);
                 assert_eq!(done.status, 200, "{done:?}");
             }
         });
@@ -170,7 +173,10 @@ fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_fil
                 .count()
         };
         let first = operations() + 1;
-        assert_eq!(ask(address, "POST", "/admin/compact", None).status, 200);
+        assert_eq!(
+            send_request(address, "POST", "/admin/compact", None).status,
+            200
+        );
         let last = operations();
         node.stop().with(0);
 
@@ -182,7 +188,7 @@ fn a_kill_at_each_file_operation_of_a_compaction_loses_nothing_and_leaves_no_fil
             let address = node.ready();
             put(address, "point", &point);
             let before = digest(address);
-            let response = Client::new(address).ask("POST", "/admin/compact", None);
+            let response = Client::new(address).request("POST", "/admin/compact", None);
             kills += usize::from(response.is_err());
             drop(node);
             let mut node = launch(&dir, backend).start();
@@ -204,7 +210,7 @@ fn a_compaction_does_not_drop_a_table_that_an_operator_has_added() {
     let database = rusqlite::Connection::open(dir.join("state-machine.db")).unwrap();
     database.execute_batch("CREATE TABLE notes(x)").unwrap();
     drop(database);
-    let refused = ask(address, "POST", "/admin/compact", None);
+    let refused = send_request(address, "POST", "/admin/compact", None);
     assert_eq!(refused.error_code(), "refused", "{refused:?}");
     assert!(refused.body.contains("notes"), "{refused:?}");
 }
@@ -213,6 +219,6 @@ fn a_compaction_does_not_drop_a_table_that_an_operator_has_added() {
 fn a_node_without_a_file_has_nothing_to_compact() {
     let dir = scratch();
     let mut node = launch(&dir, "memory").start();
-    let done = ask(node.ready(), "POST", "/admin/compact", None);
+    let done = send_request(node.ready(), "POST", "/admin/compact", None);
     assert_eq!(done.json()["compacted"], false, "{done:?}");
 }

@@ -32,7 +32,7 @@ fn a_failed_sync_of_a_sqlite_file_stops_the_node_and_the_next_start_recovers_the
         let (file, error) = (dir.join(name), format!("error=EIO{when}"));
         let _failing = inject_fault(node.pid(), &[], "fsync", &error, Some(&file));
         if is_manual {
-            let _ = Client::new(address).ask("POST", "/admin/snapshot", None);
+            let _ = Client::new(address).request("POST", "/admin/snapshot", None);
         }
         let ended = node.end().with(74);
         let expected = "copies the write-ahead log again";
@@ -70,7 +70,7 @@ fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
         let mut node = node_on(&dir).wrapped_in(&strace).start();
         let address = node.ready();
         put(address, "k", "v");
-        let response = Client::new(address).ask("POST", "/admin/checkpoint", None);
+        let response = Client::new(address).request("POST", "/admin/checkpoint", None);
         let is_done = response.is_ok_and(|response| response.status == 200);
         assert_eq!(is_done, !is_lost, "{error}");
         if is_lost {
@@ -94,7 +94,7 @@ fn a_write_to_redb_that_the_disk_fails_is_not_acknowledged() {
     put(address, "k", "v");
     let _failing = inject_fault(node.pid(), &["apply"], "fsync,fdatasync", "error=EIO", None);
     let response =
-        Client::new(address).ask("PUT", "/api/kv/k", Some(&serde_json::json!({"value": "w"})));
+        Client::new(address).request("PUT", "/api/kv/k", Some(&serde_json::json!({"value": "w"})));
     assert!(response.map_or(true, |response| response.status != 200));
     node.end().with(74);
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::disk::{Disk, is_root};
 use common::has;
 use common::load::{Writer, under_load, writers};
@@ -94,12 +94,12 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     put(address, "before", "a value");
     put(address, "unneeded", "a value");
     disk.leave_free(NEARLY_FULL);
-    let write = || ask(address, "PUT", "/api/kv/k", Some(&json!({ "value": "v" })));
+    let write = || send_request(address, "PUT", "/api/kv/k", Some(&json!({ "value": "v" })));
     // The result of the last disk check is cached briefly.
     until(write, |response| response.status == 507);
     let (last, old_value) = (last_log_index(address), value(address, "k"));
     for (method, target, body) in every_write("k") {
-        let refused = ask(address, method, &target, body.as_ref());
+        let refused = send_request(address, method, &target, body.as_ref());
         assert_eq!(refused.status, 507, "{method} {target}: {refused:?}");
         assert_eq!(refused.error_code(), "disk_full");
         assert!(refused.body.contains("df -h"), "{refused:?}");
@@ -119,7 +119,10 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     assert_degraded(&get(address, "/health"), backend);
     assert!(get(address, "/status").json()["disk_full"].is_string());
     assert_eq!(get(address, "/livez").status, 200);
-    assert_eq!(ask(address, "DELETE", "/api/kv/unneeded", None).status, 200);
+    assert_eq!(
+        send_request(address, "DELETE", "/api/kv/unneeded", None).status,
+        200
+    );
 
     disk.free_up();
     until(|| get(address, "/health"), is_healthy);
@@ -163,7 +166,7 @@ fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_rest
             under_load(&mut writers, address, || {
                 fill_up(&disk, address);
                 let body = json!({ "value": "v" });
-                let write = || ask(address, "PUT", "/api/kv/k", Some(&body));
+                let write = || send_request(address, "PUT", "/api/kv/k", Some(&body));
                 let refused = until(write, |response| response.status != 200);
                 assert_eq!((refused.status, &*refused.error_code()), (507, "disk_full"));
                 for _ in 0..20 {
@@ -292,7 +295,7 @@ fn write_until_refused(address: SocketAddr) -> String {
     let write = || {
         writes.set(writes.get() + 1);
         let key = format!("/api/kv/large-{}", writes.get());
-        ask(address, "PUT", &key, Some(&body))
+        send_request(address, "PUT", &key, Some(&body))
     };
     let refused = until(write, |response| response.status == 507);
     assert_eq!(refused.error_code(), "disk_full");

@@ -75,7 +75,7 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_reports_its_status_and_
             // Whether and how it is answered does not matter.
             spawn(move || {
                 Client::new(address)
-                    .ask(method, target, body.as_ref())
+                    .request(method, target, body.as_ref())
                     .map(drop)
             });
         }

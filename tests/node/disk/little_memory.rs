@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use common::client::ask;
+use common::client::send_request;
 use common::finished;
 use common::fixture::scratch;
 use common::node::{get, node_on};
@@ -29,7 +29,7 @@ fn scatter(dir: &Path, more: &str) {
     database.execute_batch(&statements).unwrap();
     drop(database);
     let mut node = node_on(dir).start();
-    let accepted = ask(node.ready(), "POST", "/admin/scrub?accept", None);
+    let accepted = send_request(node.ready(), "POST", "/admin/scrub?accept", None);
     assert!(accepted.status == 200 && accepted.json()["damage"].is_null());
     node.stop().with(0);
 }

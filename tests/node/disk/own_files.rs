@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::json;
 
-use common::client::{Client, ask, put, until, value};
+use common::client::{Client, put, send_request, until, value};
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
 use common::node::{Node, get, node_on};
@@ -36,7 +36,7 @@ fn write_until_refused(address: SocketAddr, pairs: u64, bytes: usize) -> u64 {
             let first = next.fetch_add(pairs, Ordering::Relaxed);
             let set = (first..first + pairs).map(|n| json!({ "key": key(n), "value": value }));
             let batch = json!({ "set": set.collect::<Vec<_>>() });
-            let response = client.ask("POST", "/api/kv", Some(&batch)).unwrap();
+            let response = client.request("POST", "/api/kv", Some(&batch)).unwrap();
             if response.status != 200 {
                 return assert_eq!(response.error_code(), "disk_full", "{response:?}");
             }
@@ -67,7 +67,7 @@ fn a_full_node_reads_stops_starts_deletes_and_compacts(
     assert_eq!(value(address, "first").as_deref(), Some("value"));
     let deleted: Vec<_> = (0..keys).filter(|n| n % 20 != 0).map(key).collect();
     for delete in deleted.chunks(1000) {
-        let response = ask(
+        let response = send_request(
             address,
             "POST",
             "/api/kv",
@@ -76,7 +76,7 @@ fn a_full_node_reads_stops_starts_deletes_and_compacts(
         assert_eq!(response.status, 200, "{response:?}");
     }
     let before = disk.free();
-    let compacted = ask(address, "POST", "/admin/compact", None);
+    let compacted = send_request(address, "POST", "/admin/compact", None);
     assert_eq!(compacted.status, 200, "{compacted:?}");
     assert!(disk.free() > before + stored / 2, "{compacted:?}");
     until(|| get(address, "/health"), |health| health.status == 200);
@@ -119,15 +119,15 @@ fn without_room_to_compact_the_node_says_what_is_missing_and_reuses_the_deleted_
     disk.leave_free(10 * MIB);
     let (node, address) = start(&disk, "sqlite");
     for (method, path) in [("POST", "/admin/compact"), ("GET", "/admin/backup")] {
-        let refused = ask(address, method, path, None);
+        let refused = send_request(address, method, path, None);
         assert_eq!(refused.error_code(), "disk_full", "{refused:?}");
         assert!(refused.body.contains("no room in"), "{refused:?}");
     }
     let body = json!({ "value": "v" });
-    let write = || ask(address, "PUT", "/api/kv/again", Some(&body));
+    let write = || send_request(address, "PUT", "/api/kv/again", Some(&body));
     assert_eq!(write().status, 507, "{} bytes are free", disk.free());
     for n in 0..keys / 4 {
-        let response = ask(address, "DELETE", &format!("/api/kv/{}", key(n)), None);
+        let response = send_request(address, "DELETE", &format!("/api/kv/{}", key(n)), None);
         assert_eq!(response.status, 200, "{response:?}");
     }
     until(write, |response| response.status == 200);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use common::client::{Client, ask, put, value};
+use common::client::{Client, put, send_request, value};
 use common::corruption::{KEY, assert_no_alarm, fill, flip_bit};
 use common::disk::inject_fault;
 use common::fixture::scratch;
@@ -33,7 +33,7 @@ fn start(dir: &Path) -> Node {
 
 fn is_acknowledged(address: SocketAddr, key: &str) -> bool {
     let body = json!({"value": "new"});
-    let response = Client::new(address).ask("PUT", &format!("/api/kv/{key}"), Some(&body));
+    let response = Client::new(address).request("PUT", &format!("/api/kv/{key}"), Some(&body));
     response.is_ok_and(|response| response.status == 200)
 }
 
@@ -130,7 +130,7 @@ fn a_watch_can_begin_at_any_index_that_the_node_has_reported() {
     under_load(&mut writers(1, 100), address, || {
         for _ in 0..200 {
             let index = &get(address, "/status").json()["last_applied"];
-            let response = ask(
+            let response = send_request(
                 address,
                 "GET",
                 &format!("/api/watch?wait=0&after={index}"),

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::json;
 
-use common::client::{ask, eventually, put, until, value};
+use common::client::{eventually, put, send_request, until, value};
 use common::fixture::scratch;
 use common::node::{get, node_on};
 use common::{finished, has};
@@ -64,7 +64,7 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         shell.run(begin);
         let waiting = std::thread::spawn(move || {
             let body = json!({ "value": "v" });
-            ask(address, "PUT", "/api/kv/during", Some(&body))
+            send_request(address, "PUT", "/api/kv/during", Some(&body))
         });
         let health = until(
             || get(address, "/health"),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use aspen::telemetry::events;
-use common::client::{ask, put, until};
+use common::client::{put, send_request, until};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{Ended, Node, exchange, node_on, request, send};
@@ -19,7 +19,7 @@ fn with_id(ended: &Ended, id: &str) -> Vec<Value> {
 }
 
 fn leads(node: std::net::SocketAddr) -> bool {
-    ask(node, "GET", "/status", None).json()["role"] == "leader"
+    send_request(node, "GET", "/status", None).json()["role"] == "leader"
 }
 
 /// Three nodes; the leader is killed and comes back after the others have gone
@@ -39,7 +39,7 @@ fn every_node_logs_leader_changes_and_unreachable_peers() {
         let addresses: Vec<_> = nodes.iter().map(|(id, (_, at))| (*id, *at)).collect();
         let first = addresses[0].1;
         until(
-            || ask(first, "GET", "/status", None),
+            || send_request(first, "GET", "/status", None),
             |_| addresses.iter().any(|(_, at)| leads(*at)),
         );
         let leader = addresses.iter().find(|(_, at)| leads(*at));
@@ -51,7 +51,7 @@ fn every_node_logs_leader_changes_and_unreachable_peers() {
     // Two nodes can elect a leader and write before the third has connected.
     for (_, at) in nodes.values() {
         until(
-            || ask(*at, "GET", "/status", None),
+            || send_request(*at, "GET", "/status", None),
             |response| response.json()["leader"] == first,
         );
     }
@@ -65,7 +65,7 @@ fn every_node_logs_leader_changes_and_unreachable_peers() {
     nodes.insert(first, start(first));
     let back = nodes[&first].1;
     until(
-        || ask(back, "GET", "/api/kv/key", None),
+        || send_request(back, "GET", "/api/kv/key", None),
         |response| response.status == 200 && response.json()["value"] == "another",
     );
     let ended: BTreeMap<_, _> = nodes

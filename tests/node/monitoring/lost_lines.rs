@@ -32,7 +32,7 @@ fn lost_lines_are_counted_and_reported_when_the_log_is_read_again() {
     let (mut client, body) = (Client::new(address), json!({ "value": "v" }));
     let write = || {
         for _ in 0..100 {
-            client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
+            client.request("PUT", "/api/kv/key", Some(&body)).unwrap();
         }
         get(address, "/livez")
     };

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use common::client::{ask, ask_with_retry, put, until};
+use common::client::{put, request_with_retry, send_request, until};
 use common::cluster::Cluster;
 use common::fixture::{RELEASES, scratch};
 use common::node::{get, node_on, parse, request, send};
@@ -213,10 +213,10 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
     for target in ["/admin/backup", "/admin/scrub"] {
-        let done = ask_with_retry(cluster.address(leader), "POST", target, None);
+        let done = request_with_retry(cluster.address(leader), "POST", target, None);
         assert_eq!(done.status, 200);
     }
-    let scrape = || ask(cluster.address(leader), "GET", "/metrics", None);
+    let scrape = || send_request(cluster.address(leader), "GET", "/metrics", None);
     let scrape = until(scrape, |response| {
         response.body.contains("aspen_raft_member_lag_entries{")
     });
@@ -226,7 +226,7 @@ pub(crate) fn exported_names() -> BTreeSet<String> {
     }
     let mut purged = Cluster::from_fixtures(&["sqlite"; 3], RELEASES[0], &["three-1-sqlite-clean"]);
     let address = purged.start(1);
-    let scrape = || ask(address, "GET", "/metrics", None);
+    let scrape = || send_request(address, "GET", "/metrics", None);
     let scrape = until(scrape, |response| response.body.contains("_purged_index "));
     all.extend(names(&scrape.body));
     all.extend(names(&metrics_after_migration()));

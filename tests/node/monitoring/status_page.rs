@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use common::browser::Browser;
-use common::client::{ask, put};
+use common::client::{put, send_request};
 use common::cluster::Cluster;
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
@@ -77,14 +77,14 @@ fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     for n in 0..40 {
         put(address, &format!("page/{n}"), "value");
         assert_eq!(
-            ask(address, "GET", &format!("/api/kv/page/{n}"), None).status,
+            send_request(address, "GET", &format!("/api/kv/page/{n}"), None).status,
             200
         );
     }
     // Wait until the charts show the requests between two refreshes.
     browser.until("document.querySelectorAll('#charts figure').length === 3");
     browser.until("[...document.querySelectorAll('#charts svg path')].some(p => p.getAttribute('d').includes('L'))");
-    let status = ask(address, "GET", "/status", None).json();
+    let status = send_request(address, "GET", "/status", None).json();
     browser.wait_for_text(&["a quorum", status["cluster_id"].as_str().unwrap()]);
     browser.wait_for_text(&["Error rate, last 5 min", "0 % of 80"]);
     let record = text_of(&mut browser, "record");
@@ -310,7 +310,7 @@ fn a_corrupt_single_node_shows_only_the_advice_for_that() {
     common::corruption::flip_bit(&dir.join("state-machine.db"));
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    ask(address, "POST", "/admin/scrub", None);
+    send_request(address, "POST", "/admin/scrub", None);
     browser.navigate(&format!("http://{address}/"));
     browser.wait_for_text(&["data is corrupt"]);
     assert!(text_of(&mut browser, "notices").contains("aspenctl repair"));

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::node::monitoring::status_page::take_screenshots;
 use common::browser::Browser;
-use common::client::{ask, put, until, value};
+use common::client::{put, send_request, until, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::node::{get, node_on, reserved_address};
@@ -18,7 +18,7 @@ fn start_ready(cluster: Cluster) -> Cluster {
     for id in 1..=3 {
         let address = cluster.address(id);
         until(
-            || ask(address, "GET", "/readyz?restart", None),
+            || send_request(address, "GET", "/readyz?restart", None),
             |response| response.status == 200,
         );
     }
@@ -60,7 +60,7 @@ fn the_page_shows_each_member_as_up_as_absent_or_as_never_reached_by_this_leader
     let body = json!({ "id": successor });
     until(
         || {
-            ask(
+            send_request(
                 cluster.address(leader),
                 "POST",
                 "/admin/leader",
@@ -109,7 +109,7 @@ fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again(
     let one = cluster.followers()[0];
     let other = cluster.address(cluster.others(one)[0]);
     until(
-        || ask(other, "DELETE", &format!("/admin/members/{one}"), None),
+        || send_request(other, "DELETE", &format!("/admin/members/{one}"), None),
         // If the response to the first try was lost, there is no such member any more.
         |response| [200, 404].contains(&response.status),
     );
@@ -162,10 +162,10 @@ fn failed_requests_are_shown_as_a_share_of_all() {
     browser.wait_for_text(&["Error rate, last 5 min", "no reads or writes"]);
     let body = json!({ "value": "v" });
     for _ in 0..6 {
-        let refused = ask(address, "PUT", "/api/kv/key", Some(&body));
+        let refused = send_request(address, "PUT", "/api/kv/key", Some(&body));
         assert_eq!(refused.status, 503, "{refused:?}");
     }
-    let requests = ask(address, "GET", "/status", None).json()["requests"].take();
+    let requests = send_request(address, "GET", "/status", None).json()["requests"].take();
     let expected = json!({ "seconds": 300, "total": 6, "failed": 6 });
     assert_eq!(requests, expected);
     browser.wait_for_text(&["100 % of 6", "Many reads and writes fail"]);
@@ -194,7 +194,10 @@ fn the_age_of_the_last_backup_is_known_after_a_restart() {
     open(&mut browser, address);
     browser.wait_for_text(&["Last backup", "none known"]);
     assert_eq!(last_backup(address), None);
-    assert_eq!(ask(address, "POST", "/admin/backup", None).status, 200);
+    assert_eq!(
+        send_request(address, "POST", "/admin/backup", None).status,
+        200
+    );
     let kept = last_backup(address);
     assert!(kept.is_some());
     let is_shown = r"/Last backup\s+\S+ \S+ ago/.test(document.getElementById('node').innerText)";

@@ -6,7 +6,7 @@
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use common::client::{ask, eventually, healthy, put, value};
+use common::client::{eventually, healthy, put, send_request, value};
 use common::fixture::scratch;
 use common::node::{Node, get, node_on};
 use nix::sys::ptrace;
@@ -58,7 +58,7 @@ fn with_any_one_thread_stopped_the_node_reports_its_status_and_recovers() {
         waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
         let write = spawn(move || {
             let body = json!({ "value": name });
-            ask(address, "PUT", &format!("/api/kv/{name}"), Some(&body)).status
+            send_request(address, "PUT", &format!("/api/kv/{name}"), Some(&body)).status
         });
         let since = Instant::now();
         while since.elapsed() < STOPPED {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use common::client::{ask, put, value};
+use common::client::{put, send_request, value};
 use common::fixture::scratch;
 use common::node::{Ended, node_on};
 use common::operator::move_wal_away;
@@ -54,7 +54,10 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
         put(address, &format!("{n}"), "new");
     }
     // After the checkpoint, these writes are no longer in the write-ahead log.
-    assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+    assert_eq!(
+        send_request(address, "POST", "/admin/checkpoint", None).status,
+        200
+    );
     put(address, "0", "newest");
     node.signal(Signal::SIGKILL);
     node.end().killed();
@@ -189,7 +192,10 @@ fn overwritten_while_it_runs(keeps_writing: bool, overwrite: impl Fn(&Path, &Pat
     for n in 0..KEYS {
         put(address, &format!("{n}"), "new");
     }
-    assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+    assert_eq!(
+        send_request(address, "POST", "/admin/checkpoint", None).status,
+        200
+    );
     // Stopped, so that the node never sees half a file.
     node.signal(Signal::SIGSTOP);
     overwrite(&older, &database);
@@ -257,7 +263,10 @@ fn a_node_exits_if_cp_overwrites_its_database_with_a_recent_backup() {
         .output();
     assert!(made.unwrap().status.success());
     put(address, "key", "new");
-    assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
+    assert_eq!(
+        send_request(address, "POST", "/admin/checkpoint", None).status,
+        200
+    );
     node.signal(Signal::SIGSTOP);
     std::fs::write(dir.join(DATABASE), std::fs::read(backup).unwrap()).unwrap();
     node.signal(Signal::SIGCONT);

@@ -198,7 +198,7 @@ fn a_log_with_another_history_is_refused() {
     let mut client = Client::new(node.ready());
     let body = serde_json::json!({ "value": "v" });
     for _ in 0..1300 {
-        let response = client.ask("PUT", "/api/kv/a", Some(&body)).unwrap();
+        let response = client.request("PUT", "/api/kv/a", Some(&body)).unwrap();
         assert_eq!(response.status, 200, "{response:?}");
     }
     node.stop().with(0);

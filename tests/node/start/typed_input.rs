@@ -126,16 +126,16 @@ fn certificates_are_read_as_they_are_saved_and_a_corrupt_one_is_named() {
         .env("ASPEN_HTTP__TLS_CERTIFICATE", dir.join("tls.crt"))
         .env("ASPEN_HTTP__TLS_KEY", dir.join("tls.key"))
         .start();
-    let ask = format!("aspenctl --endpoint {} put key value", node.ready());
+    let fetch = format!("aspenctl --endpoint {} put key value", node.ready());
     for line in [
-        format!("{ask} --cacert tls.crt"),
-        format!("{ask} --cacert tls.der"),
-        format!("cat damaged.crt tls.crt | {ask} --cacert /dev/stdin"),
+        format!("{fetch} --cacert tls.crt"),
+        format!("{fetch} --cacert tls.der"),
+        format!("cat damaged.crt tls.crt | {fetch} --cacert /dev/stdin"),
     ] {
         let run = shell(&dir, &line);
         assert_eq!(run.code, 0, "{line}: {run:?}");
     }
-    let refused = shell(&dir, &format!("{ask} --cacert damaged.crt"));
+    let refused = shell(&dir, &format!("{fetch} --cacert damaged.crt"));
     let named = "damaged.crt: its certificate is corrupt";
     assert!(refused.err.contains(named), "{refused:?}");
     node.stop().with(0);

@@ -34,10 +34,10 @@ impl Cluster<'_> {
         assert_eq!(members(&self.machines[0]), expected);
         for machine in &self.machines[..ids.len()] {
             for token in &self.revoked {
-                let ask = format!(
+                let fetch = format!(
                     "curl -sk -o /dev/null -w %{{http_code}} -H 'Authorization: Bearer {token}' https://localhost:8080/api/kv"
                 );
-                assert_eq!(machine.ok(&ask), "401");
+                assert_eq!(machine.ok(&fetch), "401");
             }
         }
     }

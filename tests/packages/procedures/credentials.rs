@@ -13,8 +13,8 @@ const PROCESS: &str = "systemctl show -P MainPID aspen-node";
 
 /// What each of three members answers to `token`.
 fn status_with(machine: &Machine, token: &str) -> String {
-    let ask = format!("{CURL} -H 'Authorization: Bearer {token}' https://10.0.0.$n:8080/api/kv");
-    machine.ok(&format!("for n in 1 2 3; do {ask}; done | xargs"))
+    let fetch = format!("{CURL} -H 'Authorization: Bearer {token}' https://10.0.0.$n:8080/api/kv");
+    machine.ok(&format!("for n in 1 2 3; do {fetch}; done | xargs"))
 }
 
 /// Runs `procedure` while a client without retries writes to each member. No request may fail.
@@ -229,8 +229,8 @@ fn certificates_cover_the_machine_and_renew_themselves_unless_they_are_the_opera
         );
         let assert_covers = |hosts: &[&str]| {
             for host in hosts {
-                let ask = format!("{CURL} --connect-to ::10.0.0.1: 'https://{host}:8080/livez'");
-                assert_eq!(second.ok(&ask), "200", "{host}");
+                let fetch = format!("{CURL} --connect-to ::10.0.0.1: 'https://{host}:8080/livez'");
+                assert_eq!(second.ok(&fetch), "200", "{host}");
             }
         };
         assert_covers(&["db1", "10.0.0.1", "[fd00::1]", "lb.example.org"]);

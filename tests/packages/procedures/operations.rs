@@ -23,12 +23,12 @@ fn copy_file(from: &Machine, name: &str, to: &Machine) {
 /// Runs `command` on the first machine, and prints for how long no member served meanwhile.
 fn print_outage(machines: &[Machine], command: &str) {
     for (machine, port) in machines.iter().zip(22001..) {
-        let ask = format!(
+        let fetch = format!(
             "curl -skf -m 1 http://localhost:{port}/raft-metrics || curl -skf -m 1 https://localhost:{port}/readyz"
         );
         machine.write(
             "/root/watcher",
-            format!("while sleep 0.1; do ({ask}) >/dev/null && date +%s%3N; done >/root/served"),
+            format!("while sleep 0.1; do ({fetch}) >/dev/null && date +%s%3N; done >/root/served"),
         );
         machine.ok("rm -f /root/served; systemd-run -q --unit watcher sh /root/watcher");
         machine.wait_until("test -s /root/served");

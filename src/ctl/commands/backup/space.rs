@@ -28,7 +28,7 @@ pub(super) struct NodeDisk {
 
 impl NodeDisk {
     /// `None` if the node does not tell. That prevents no backup.
-    pub(super) fn ask(client: &Client, endpoint: &str) -> Option<Self> {
+    pub(super) fn fetch(client: &Client, endpoint: &str) -> Option<Self> {
         let mut response = client.send(endpoint, HttpRequest::get("/metrics")).ok()?;
         let metrics = response.body_mut().read_to_string().ok()?;
         let gauge = |name: &str| -> Option<u64> {

@@ -14,7 +14,7 @@ use crate::config::sections::Sections;
 use crate::config::settings::Secret;
 use crate::ctl::ConnectionOptions;
 use crate::ctl::commands::compare_members::compare;
-use crate::ctl::connection::client::{Client, HttpRequest, STATUS, ask_in_parallel};
+use crate::ctl::connection::client::{Client, HttpRequest, STATUS, request_in_parallel};
 use crate::ctl::connection::discover_members::Survey;
 use crate::ctl::connection::endpoints::Endpoints;
 use crate::ctl::connection::explore::Responses;
@@ -91,9 +91,9 @@ impl ClusterAccess {
     }
 
     pub(crate) fn statuses(&self) -> Responses {
-        let responses = ask_in_parallel(&self.addresses, |address| {
+        let responses = request_in_parallel(&self.addresses, |address| {
             let client = self.client_of(address)?;
-            client.ask_briefly(&client.endpoints()[0], STATUS)
+            client.request_with_short_timeout(&client.endpoints()[0], STATUS)
         });
         self.addresses.iter().cloned().zip(responses).collect()
     }
@@ -118,7 +118,7 @@ impl ClusterAccess {
 
     /// The members, as the leader knows them now.
     pub(crate) fn members_now(&self) -> Result<Members, CtlError> {
-        let members: Members = self.ask_any(HttpRequest::get("/admin/members"))?;
+        let members: Members = self.request_from_any(HttpRequest::get("/admin/members"))?;
         if members.leader.is_none() {
             return Err(CtlError::Transient("the cluster has no leader".to_owned()));
         }
@@ -157,7 +157,7 @@ impl ClusterAccess {
                 peer: peer.to_owned(),
                 role
             });
-            self.ask_any::<IgnoredAny>(HttpRequest::post("/admin/members", Some(&body)))
+            self.request_from_any::<IgnoredAny>(HttpRequest::post("/admin/members", Some(&body)))
                 .map(drop)
         })
     }
@@ -182,7 +182,7 @@ impl ClusterAccess {
                     target: &target,
                     body: None,
                 };
-                self.ask_any::<IgnoredAny>(request)?;
+                self.request_from_any::<IgnoredAny>(request)?;
             }
             Ok(())
         })
@@ -190,7 +190,10 @@ impl ClusterAccess {
 
     /// The response of the leader, or else of a member that knows one. No member can forward a request to a
     /// leader that has moved.
-    fn ask_any<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
+    fn request_from_any<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+    ) -> Result<T, CtlError> {
         let mut reason = Vec::new();
         let mut refusal = None;
         let mut has_response = false;
@@ -205,7 +208,7 @@ impl ClusterAccess {
             match status {
                 Ok(status) if status.leader.is_some() && status.is_member() => {
                     let client = self.client_of(&address)?;
-                    return client.ask_one(&client.endpoints()[0], request);
+                    return client.request_from(&client.endpoints()[0], request);
                 }
                 Ok(status) => reason.push(no_leader_reason(&status)),
                 Err(error) => {

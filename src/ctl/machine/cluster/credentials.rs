@@ -177,7 +177,8 @@ pub(in crate::ctl::machine) fn by_key(file: &ClusterFile) -> BTreeMap<&'static s
 
 /// Whether the only endpoint of `client` takes its token.
 pub(in crate::ctl::machine) fn accepts_token(client: &Client) -> Result<bool, CtlError> {
-    match client.ask_briefly::<serde::de::IgnoredAny>(&client.endpoints()[0], STATUS) {
+    match client.request_with_short_timeout::<serde::de::IgnoredAny>(&client.endpoints()[0], STATUS)
+    {
         Ok(_) => Ok(true),
         Err(CtlError::Refused { status: 401, .. }) => Ok(false),
         Err(error) => Err(error),

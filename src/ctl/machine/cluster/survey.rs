@@ -187,12 +187,12 @@ impl ClusterSurvey {
                 Err(CtlError::Transient("not asked".to_owned())),
             );
         }
-        let ask = |addresses: &[String]| nodes.statuses_at(addresses);
+        let fetch = |addresses: &[String]| nodes.statuses_at(addresses);
         let lines = file.members.keys().map(|line| http_of(file, *line));
         explore(
             &mut survey.responses,
             lines.chain(known.into_iter().map(api_of)),
-            ask,
+            fetch,
         );
         let Some(id) = survey.clusters().choose(intended).cloned() else {
             return survey;
@@ -228,7 +228,7 @@ impl ClusterSurvey {
                 .keys()
                 .map(|line| http_of(file, *line))
                 .chain(present),
-            ask,
+            fetch,
         );
         survey.match_lines(&mut cluster, file);
         cluster.left_behind = survey.outside_of(&cluster.id, Some(file));

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::host_of;
 use crate::config::cluster_file::ClusterFile;
 use crate::config::settings::Secret;
-use crate::ctl::connection::client::ask_in_parallel;
+use crate::ctl::connection::client::request_in_parallel;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::refusal::Refusal;
 use crate::ctl::output::{self, PROGRESS_MARK, REPORT_MARK};
@@ -128,7 +128,7 @@ impl RemoteMachines {
     }
 
     /// Like [`Self::dry_run`], but leaves out the members that fail.
-    pub(crate) fn ask<F: DeserializeOwned + Send>(
+    pub(crate) fn try_dry_run<F: DeserializeOwned + Send>(
         &self,
         arguments: &str,
     ) -> Result<MemberReports<F>, CtlError> {
@@ -159,7 +159,7 @@ impl RemoteMachines {
         ids: &[u64],
         arguments: &str,
     ) -> Result<(MemberReports<F>, Vec<MemberFailure>), CtlError> {
-        let results = ask_in_parallel(ids, |&id| {
+        let results = request_in_parallel(ids, |&id| {
             self.run_one(id, arguments)
                 .map_err(CtlError::file("run", Path::new("sh")))
         });
@@ -336,7 +336,7 @@ mod tests {
     fn the_thread_that_starts_a_command_passes_no_blocked_signal_on() {
         use nix::sys::signal::{SigSet, Signal};
         let machines = crate::ctl::machine::samples::machines();
-        let masks = ask_in_parallel(&[1], |&id| {
+        let masks = request_in_parallel(&[1], |&id| {
             machines.run_one(id, "").unwrap();
             Ok(SigSet::thread_get_mask().unwrap())
         });

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::config::cluster_file::ClusterFile;
-use crate::ctl::connection::client::ask_in_parallel;
+use crate::ctl::connection::client::request_in_parallel;
 use crate::ctl::connection::tls::ClientTls;
 use crate::ctl::error::CtlError;
 use crate::ctl::machine::cluster::access::{ClusterAccess, no_leader_reason};
@@ -51,7 +51,7 @@ pub(super) fn run(file: &ClusterFile, own_line: u64, survey: &ClusterSurvey) -> 
             .copied()
             .filter(|line| *line != own_line),
     );
-    let found = ask_in_parallel(&lines, |&line| match response_of(line) {
+    let found = request_in_parallel(&lines, |&line| match response_of(line) {
         Some(Ok(status)) if cluster.lines.contains(&line) => try_member(file, line, status),
         Some(Ok(status)) => Ok(Some(Problem::Silent(no_leader_reason(status)))),
         Some(Err(error)) => Ok(Some(problem_of_error(file, line, error))),

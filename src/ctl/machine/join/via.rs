@@ -31,8 +31,8 @@ pub(super) fn run_on_all(
     let mut survey = read(&mut file, intended);
     if survey.cluster.is_none() && file.members.values().any(|line| line.http.is_none()) {
         // Upgraded members have the ports of their legacy nodes, which only their machines can tell.
-        let reports: MemberReports<MemberFacts> =
-            RemoteMachines::of_file(template, &file).ask(&arguments_of(may_replace, intended))?;
+        let reports: MemberReports<MemberFacts> = RemoteMachines::of_file(template, &file)
+            .try_dry_run(&arguments_of(may_replace, intended))?;
         reports::take_ports(&mut file, |id| Some(reports.get(&id)?.found.port));
         survey = read(&mut file, intended);
     }

@@ -190,7 +190,8 @@ fn find_corruption(dir: &DataDir, own: Option<&OwnService>) -> Result<Option<Str
         }
         let client = Client::of_node(&loaded.settings)?;
         let request = HttpRequest::post("/admin/scrub", None);
-        let scrubbed: Scrubbed = client.ask_long(&client.endpoints()[0], request)?;
+        let scrubbed: Scrubbed =
+            client.request_with_long_timeout(&client.endpoints()[0], request)?;
         return Ok(scrubbed.damage);
     }
     let log = read_log(dir)?;

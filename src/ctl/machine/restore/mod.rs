@@ -32,7 +32,7 @@ use crate::config::sections::Sections;
 use crate::config::settings::Backend;
 use crate::ctl::commands::restore::{RestoreOptions, join_command};
 use crate::ctl::commands::verify_backup;
-use crate::ctl::connection::client::{Client, STATUS, ask_in_parallel};
+use crate::ctl::connection::client::{Client, STATUS, request_in_parallel};
 use crate::ctl::connection::discover_members::status_of;
 use crate::ctl::connection::explore::{Clusters, explore};
 use crate::ctl::error::CtlError;
@@ -244,8 +244,9 @@ fn left_behind(facts: &RestoreFacts, restored: &str) -> BTreeSet<String> {
         &mut survey.responses,
         others.map(api_of).chain(configured),
         |addresses| {
-            let responses = ask_in_parallel(addresses, |address| {
-                Client::of_node(settings)?.ask_briefly(&format!("{scheme}://{address}"), STATUS)
+            let responses = request_in_parallel(addresses, |address| {
+                Client::of_node(settings)?
+                    .request_with_short_timeout(&format!("{scheme}://{address}"), STATUS)
             });
             addresses.iter().cloned().zip(responses).collect()
         },

@@ -38,7 +38,7 @@ impl RaftMetrics {
         let endpoints = Endpoints::named(vec![url.clone()], None, None);
         let client = Client::for_endpoints(endpoints, &ConnectionOptions::default()).ok()?;
         client
-            .ask_briefly(&url, HttpRequest::get("/raft-metrics"))
+            .request_with_short_timeout(&url, HttpRequest::get("/raft-metrics"))
             .ok()
     }
 
@@ -51,11 +51,11 @@ impl RaftMetrics {
     }
 }
 
-/// Whether nodes answer, but none has become the leader in time. `ask` says for each whether it leads.
-pub(super) fn stays_missing(mut ask: impl FnMut() -> Vec<bool>) -> bool {
+/// Whether nodes answer, but none has become the leader in time. `fetch` says for each whether it leads.
+pub(super) fn stays_missing(mut fetch: impl FnMut() -> Vec<bool>) -> bool {
     let began = Instant::now();
     while began.elapsed() < ELECTION_TIME {
-        let responses = ask();
+        let responses = fetch();
         if responses.is_empty() || responses.contains(&true) {
             return false;
         }

@@ -104,7 +104,7 @@ pub(super) fn run_on_all(
 
 fn has_no_leader(machines: &RemoteMachines) -> bool {
     leader::stays_missing(|| {
-        let reports = machines.ask::<MemberFacts>("rollback --part leader");
+        let reports = machines.try_dry_run::<MemberFacts>("rollback --part leader");
         let reports = reports.unwrap_or_default().into_values();
         reports
             .filter_map(|report| report.found.has_leader)
@@ -114,7 +114,7 @@ fn has_no_leader(machines: &RemoteMachines) -> bool {
 
 /// What a rollback would have said about the legacy cluster that an undo has brought back.
 pub(in crate::ctl::machine) fn warnings_after_undo(machines: &RemoteMachines) -> Vec<String> {
-    let reports = machines.ask::<MemberFacts>("rollback --part limits");
+    let reports = machines.try_dry_run::<MemberFacts>("rollback --part limits");
     let mut warnings = plan_of(machines, &reports.unwrap_or_default(), "rollback").warnings;
     if has_no_leader(machines) {
         warnings.push(format!(

@@ -112,7 +112,7 @@ impl ExpectedNode {
         if expected.has_keys {
             // A member may have no leader yet.
             let request = HttpRequest::get("/api/kv?limit=1&consistency=stale");
-            let page: Page<'static> = client.ask_one(endpoint, request)?;
+            let page: Page<'static> = client.request_from(endpoint, request)?;
             if page.pairs.is_empty() {
                 return Err(CtlError::Data(format!("{unit} serves no keys")));
             }

@@ -184,7 +184,7 @@ impl Exchange<'_> {
         let mut stopped = BTreeMap::from([(self.id, self.progress)]);
         let mut silent = Vec::new();
         for id in self.others() {
-            match self.ask(id, ExchangeRequest::Progress) {
+            match self.request(id, ExchangeRequest::Progress) {
                 Ok((reply, _)) if reply.has_files => return self.take_files_of(id),
                 Ok((reply, _)) => drop(stopped.insert(id, reply.progress)),
                 Err(_) => silent.push(id),
@@ -211,7 +211,7 @@ impl Exchange<'_> {
             legacy_files::convert_for_members(&self.dir, self.file)?;
             return Ok(Attempt::Done);
         }
-        match self.ask(source, ExchangeRequest::Files) {
+        match self.request(source, ExchangeRequest::Files) {
             Ok((reply, mut stream)) if reply.has_files => {
                 transfer::receive(&self.dir, &mut stream).map(|()| Attempt::Done)
             }
@@ -225,7 +225,7 @@ impl Exchange<'_> {
         if awaited.is_empty() {
             return Attempt::Done;
         }
-        let is_silent = |id: &u64| self.ask(*id, ExchangeRequest::Progress).is_err();
+        let is_silent = |id: &u64| self.request(*id, ExchangeRequest::Progress).is_err();
         let silent = Vec::from_iter(awaited.into_iter().filter(is_silent));
         if silent.is_empty() {
             return Attempt::Waiting;
@@ -235,7 +235,7 @@ impl Exchange<'_> {
 
     fn report_to_source(&self) {
         let report = ExchangeRequest::Report { has_files: self.id };
-        let reaches_source = |id| self.ask(id, report).is_ok_and(|(it, _)| it.is_source);
+        let reaches_source = |id| self.request(id, report).is_ok_and(|(it, _)| it.is_source);
         let began = Instant::now();
         while !self.others().into_iter().any(reaches_source) && began.elapsed() < REPORT_PATIENCE {
             sleep(PAUSE);
@@ -243,7 +243,11 @@ impl Exchange<'_> {
     }
 
     /// Returns the reply, and what follows it.
-    fn ask(&self, id: u64, request: ExchangeRequest) -> io::Result<(ExchangeReply, impl BufRead)> {
+    fn request(
+        &self,
+        id: u64,
+        request: ExchangeRequest,
+    ) -> io::Result<(ExchangeReply, impl BufRead)> {
         let socket = credentials::connect(&self.file.members[&id].peer)?;
         set_timeout(&socket, MESSAGE_TIMEOUT)?;
         let mut stream = BufReader::new(self.tls.connect_blocking(socket, id)?);

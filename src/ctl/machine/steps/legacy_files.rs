@@ -204,7 +204,7 @@ fn catch_up(dir: &DataDir, node_id: u64) -> Result<(), CtlError> {
         // A linearizable read waits until all entries are applied.
         let read = HttpRequest::get("/api/kv?limit=1");
         Client::of_node(&loaded.settings)
-            .and_then(|it| it.ask_patiently::<IgnoredAny>(read).map(drop))
+            .and_then(|it| it.request_with_retry::<IgnoredAny>(read).map(drop))
     } else {
         Err(running::failure_of(&UnitFacts::of(CATCH_UP_UNIT)?))
     };

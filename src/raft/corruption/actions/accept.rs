@@ -41,7 +41,8 @@ pub(crate) async fn require_no_intact_member(context: &Context) -> Result<(), St
                  rows. Upgrade it, or remove it"
             ));
         }
-        match repair_snapshot::ask(&context.peers, id, &member.address, purged.unwrap_or(0)).await {
+        match repair_snapshot::fetch(&context.peers, id, &member.address, purged.unwrap_or(0)).await
+        {
             Err(NoCopy::Corrupt) => {}
             // It waits for a snapshot.
             Err(NoCopy::Behind) if purged.is_some() => {}
@@ -84,8 +85,9 @@ pub(crate) async fn wait_for_members(context: &Context) {
         }
         for member in other_members(context).unwrap_or_default() {
             // No member has applied that much, so none makes a copy.
-            let ask = || repair_snapshot::ask(&context.peers, member.id, &member.address, u64::MAX);
-            while matches!(ask().await, Err(NoCopy::Corrupt)) {
+            let fetch =
+                || repair_snapshot::fetch(&context.peers, member.id, &member.address, u64::MAX);
+            while matches!(fetch().await, Err(NoCopy::Corrupt)) {
                 sleep(SPREAD_POLL).await;
             }
         }

@@ -26,7 +26,7 @@ use crate::raft::timing::{LEADER_WAIT_LIMIT, REQUEST_TIME};
 use crate::storage::{PairPage, Query, QueryResult, Range, StorageError, without_row_check};
 
 /// After this time without a response, the next member is asked too: the first may be down.
-const ASK_NEXT_AFTER: Duration = Duration::from_millis(100);
+const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// What to read. The number of a variant is on the wire, here and below.
 #[derive(Clone, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ struct ForwardedResponse {
 }
 
 /// `None` if no other member answers.
-pub(crate) async fn ask(
+pub(crate) async fn forward(
     context: &Context,
     wanted: Wanted,
     consistency: Consistency,
@@ -121,7 +121,7 @@ pub(crate) async fn ask(
                 link.unary(grpc::READ, question, REQUEST_TIME).await
             });
         }
-        match timeout(ASK_NEXT_AFTER, pending.next()).await {
+        match timeout(HEDGE_AFTER, pending.next()).await {
             Ok(Some(Ok(response))) => break response,
             Ok(None) => return None,
             Ok(Some(Err(_))) | Err(_) => {}

@@ -197,7 +197,7 @@ impl Repairer {
         let own = self.context.state_machine.applied().last_applied;
         let at_least = own.map_or(0, |last| last.index);
         let peers = &self.context.peers;
-        let copy = repair_snapshot::ask(peers, member.id, &member.address, at_least).await?;
+        let copy = repair_snapshot::fetch(peers, member.id, &member.address, at_least).await?;
         self.needed_bytes = copy.length;
         repair_snapshot::receive(copy, path).await?;
         self.needed_bytes = 0;

@@ -138,7 +138,7 @@ pub(super) struct OfferedCopy {
 }
 
 /// Asks node `id` for a copy that has applied the entry `at_least`.
-pub(super) async fn ask(
+pub(super) async fn fetch(
     peers: &Peers,
     id: u64,
     address: &str,

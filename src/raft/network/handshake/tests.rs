@@ -47,7 +47,7 @@ async fn meet(
             .connector
             .connect_tls(Box::new(here), to)
             .await?;
-        ask(&mut here, client.local(), to, Purpose::Requests).await
+        initiate(&mut here, client.local(), to, Purpose::Requests).await
     };
     let responding = async {
         let (mut there, certificates) = server.local().connector.accept(Box::new(there)).await?;
@@ -71,7 +71,7 @@ async fn a_refusal_has_its_reason_if_the_peer_closes_before_the_hello() {
     );
     assert!(accepted.is_err());
     let (mut here, _) = connected.unwrap();
-    let asked = ask(&mut here, &client, 2, Purpose::Requests).await;
+    let asked = initiate(&mut here, &client, 2, Purpose::Requests).await;
     let error = asked.unwrap_err().explained(&client).to_string();
     assert!(error.contains("does not accept this node"), "{error}");
 }

@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 
 use common::authority::Authority;
-use common::client::{Client, ask, ask_with_retry, eventually, put, wait_until_ready};
+use common::client::{Client, eventually, put, request_with_retry, send_request, wait_until_ready};
 use common::cluster::Cluster;
 use common::events::Events;
 use common::fixture::scratch;
@@ -43,7 +43,7 @@ fn key_requests() -> [Request; 7] {
 
 /// Returns the status.
 fn send(address: SocketAddr, who: &str, (method, target, body): &Request) -> u16 {
-    let response = Client::new(address).ask_with(method, target, &header(who), body.as_ref());
+    let response = Client::new(address).request_with(method, target, &header(who), body.as_ref());
     response.unwrap().status
 }
 
@@ -73,7 +73,7 @@ fn under_load(addresses: &[SocketAddr], change: impl FnOnce()) {
             scope.spawn(move || {
                 for (method, target, body) in key_requests().iter().cycle() {
                     let mut client = Client::new(*address);
-                    let _ = client.ask_with(method, target, &header("shop"), body.as_ref());
+                    let _ = client.request_with(method, target, &header("shop"), body.as_ref());
                     if request_ended.send(()).is_err() {
                         return;
                     }
@@ -189,7 +189,7 @@ fn leaders_that_keep_changing_and_a_node_that_keeps_starting_fire() {
     wait_until_all_ready(&cluster);
     let mut recording = Recording::of(&addresses(&cluster));
     recording.record(6, || {
-        let moved = ask_with_retry(
+        let moved = request_with_retry(
             cluster.address(1),
             "POST",
             "/admin/leader",
@@ -286,7 +286,10 @@ fn an_old_backup_and_an_old_scrub_fire() {
     let address = cluster.address(1);
     put(address, "key", "value");
     for target in ["/admin/backup", "/admin/scrub"] {
-        assert_eq!(ask_with_retry(address, "POST", target, None).status, 200);
+        assert_eq!(
+            request_with_retry(address, "POST", target, None).status,
+            200
+        );
     }
     wait_for(address, "aspen_last_scrub_timestamp_seconds", |it| it > 0.0);
     let mut recording = Recording::of(&[address]);
@@ -314,7 +317,7 @@ fn lost_log_lines_fire() {
     let before = lost();
     eventually("a lost line", || {
         for _ in 0..100 {
-            ask(address, "PUT", "/api/kv/key", Some(&json!({"value": "v"})));
+            send_request(address, "PUT", "/api/kv/key", Some(&json!({"value": "v"})));
         }
         lost() > before
     });

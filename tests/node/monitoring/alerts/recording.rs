@@ -36,7 +36,7 @@ type Samples = BTreeMap<String, f64>;
 
 /// `None` if the node does not answer.
 fn scrape(address: SocketAddr) -> Option<Samples> {
-    let response = Client::new(address).ask_with("GET", "/metrics", &header("monitor"), None);
+    let response = Client::new(address).request_with("GET", "/metrics", &header("monitor"), None);
     let response = response.ok()?;
     assert_eq!(response.status, 200, "{response:?}");
     Some(parse(&response.body))

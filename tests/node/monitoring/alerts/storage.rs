@@ -172,7 +172,7 @@ fn a_disk_that_hangs_or_is_full_fires() {
     put(address, "key", "value");
     let frozen = cluster.disk(1).freeze();
     let body = json!({"value": "v"});
-    std::thread::spawn(move || Client::new(address).ask("PUT", "/api/kv/k", Some(&body)));
+    std::thread::spawn(move || Client::new(address).request("PUT", "/api/kv/k", Some(&body)));
     wait_for(address, "aspen_disk_stalled", |it| it > 0.0);
     let recording = Recording::of(&[address]);
     drop(frozen);
@@ -201,7 +201,7 @@ fn a_repair_between_two_scrapes_fires() {
     let address = cluster.start(id);
     wait_until_led(address);
     let mut recording = Recording::of(&[address]);
-    ask(address, "POST", "/admin/scrub", None);
+    send_request(address, "POST", "/admin/scrub", None);
     wait_for(address, "aspen_storage_repairs_total", |it| it > 0.0);
     recording
         .idle(1)

@@ -80,7 +80,7 @@ impl Nodes for Asked<'_> {
         let accepts = |at: &usize| {
             self.own == Some(*at) || world.accepts(*at, Credential::AdminToken, &self.token)
         };
-        let ask = |address: &String| {
+        let fetch = |address: &String| {
             let status = world
                 .machine_at(address)
                 .filter(accepts)
@@ -90,7 +90,7 @@ impl Nodes for Asked<'_> {
                 status.ok_or_else(|| CtlError::Transient(String::new())),
             )
         };
-        addresses.iter().map(ask).collect()
+        addresses.iter().map(fetch).collect()
     }
 
     fn members_at(&self, _: &[String], _: &ClusterFile) -> Option<Vec<Member>> {
