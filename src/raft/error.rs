@@ -11,7 +11,7 @@ pub enum RequestError {
     /// There is no leader, or it is unreachable, or it has no majority: nothing was done.
     #[error("the cluster has no leader at the moment, or this node does not reach it; try again")]
     NoLeader,
-    /// This node is not a member, or is barred: nothing was done.
+    /// This node is not a member, or is fenced: nothing was done.
     #[error("{0}")]
     NoMember(String),
     /// The disk is full or nearly full: the request was refused, and nothing was done.

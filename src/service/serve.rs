@@ -135,7 +135,7 @@ impl Lifecycle {
                 errors
             });
             let errors = errors.await;
-            // Read the status after the reload: the node may have been barred or removed meanwhile.
+            // Read the status after the reload: the node may have been fenced or removed meanwhile.
             let line = status_line(&url, &node, &app_state);
             let status = match errors {
                 Ok(errors) if errors.is_empty() => line,
@@ -147,7 +147,7 @@ impl Lifecycle {
     }
 }
 
-/// The line that `systemctl status` shows. It says what a node waits for, and if it is barred or
+/// The line that `systemctl status` shows. It says what a node waits for, and if it is fenced or
 /// removed: the other members report such a node only as unreachable.
 fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let migration = app_state.live_migration();

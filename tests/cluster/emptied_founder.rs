@@ -42,7 +42,7 @@ fn grow_and_lose_the_founder(cluster: &Cluster) -> [(Node, SocketAddr); 2] {
     others
 }
 
-fn assert_barred(address: SocketAddr) {
+fn assert_fenced(address: SocketAddr) {
     let status = get(address, "/status").json();
     assert_eq!(status["membership"], "barred", "{status}");
     let reason = status["barred"].as_str().unwrap();
@@ -66,12 +66,12 @@ fn assert_barred(address: SocketAddr) {
 }
 
 #[test(slow)]
-fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
+fn it_is_fenced_before_it_serves_and_stays_fenced_when_the_others_are_down() {
     // The node waits for a call for two election timeouts: long enough on a busy machine.
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let others = grow_and_lose_the_founder(&cluster);
     let (emptied, address) = start(&cluster, 1);
-    assert_barred(address);
+    assert_fenced(address);
     assert_eq!(value(others[0].1, "key").as_deref(), Some("of the cluster"));
     // Its own cluster id does not keep a client from the members.
     let endpoints = [address, others[0].1].map(|it| format!("--endpoint=http://{it}"));
@@ -79,11 +79,11 @@ fn it_is_barred_before_it_serves_and_stays_barred_when_the_others_are_down() {
     drop(others);
     emptied.stop().with(0);
     let (_emptied, address) = start(&cluster, 1);
-    assert_barred(address);
+    assert_fenced(address);
 }
 
 #[test(slow)]
-fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpose() {
+fn if_it_starts_first_it_is_fenced_once_the_others_call_and_can_be_kept_on_purpose() {
     let cluster = Cluster::new(&["sqlite"; 3]);
     drop(grow_and_lose_the_founder(&cluster));
     let (emptied, address) = start(&cluster, 1);
@@ -93,7 +93,7 @@ fn if_it_starts_first_it_is_barred_once_the_others_call_and_can_be_kept_on_purpo
         || get(address, "/status"),
         |status| status.json()["membership"] == "barred",
     );
-    assert_barred(address);
+    assert_fenced(address);
 
     emptied.stop().with(0);
     let data = cluster.data(1);
@@ -146,12 +146,12 @@ fn empty_members_that_had_data_form_a_cluster_only_if_they_are_told_to() {
             || get(address, "/status"),
             |status| status.json()["membership"] == "barred",
         );
-        assert_barred(address);
+        assert_fenced(address);
         emptied.stop().with(0);
     }
 }
 
-/// Empties member 2, and starts it with `cluster.join = true`. Returns once its cluster has barred it.
+/// Empties member 2, and starts it with `cluster.join = true`. Returns once its cluster has fenced it.
 fn rejoin_without_data(cluster: &mut Cluster) -> (Node, SocketAddr) {
     put(cluster.address(2), "key", "of the cluster");
     cluster.stop(2);
@@ -171,7 +171,7 @@ fn rejoin_without_data(cluster: &mut Cluster) -> (Node, SocketAddr) {
 fn an_emptied_member_that_waits_to_join_says_how_it_is_replaced() {
     let mut cluster = Cluster::all(&["sqlite"; 2]);
     let (_emptied, address) = rejoin_without_data(&mut cluster);
-    assert_barred(address);
+    assert_fenced(address);
     assert_eq!(cluster.logged(2, "needs a new node.id"), 1);
 }
 

@@ -356,8 +356,8 @@ fn row(
         (_, Some(member), _) => member.membership().to_owned(),
         _ => "-".to_owned(),
     };
-    // A barred node may have lost the entries that the leader counts as acknowledged.
-    let barred = status.is_some_and(|status| status.barred.is_some());
+    // A fenced node may have lost the entries that the leader counts as acknowledged.
+    let fenced = status.is_some_and(|status| status.barred.is_some());
     MemberRow {
         id,
         role,
@@ -368,7 +368,7 @@ fn row(
         keys: status.and_then(|status| status.storage.keys),
         live_migration: status.and_then(|status| status.live_migration.clone()),
         last_applied: status.and_then(|status| status.last_applied),
-        lag: member.and_then(|member| member.lag).filter(|_| !barred),
+        lag: member.and_then(|member| member.lag).filter(|_| !fenced),
         last_heard_ms: member.and_then(|member| member.last_heard_ms),
         address: member.map(|member| member.address.clone()),
     }

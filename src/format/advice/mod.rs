@@ -70,7 +70,7 @@ pub(crate) enum NodeState {
     TornCommit { drop_commit: String },
     /// A backup is corrupt.
     CorruptBackup,
-    /// A member is barred or has lost its data, and the other members have it.
+    /// A member is fenced or has lost its data, and the other members have it.
     LostMember,
     /// The same for a member of a legacy cluster, which has no cluster file.
     LostLegacyMember { id: Option<u64>, set_aside: String },
@@ -80,7 +80,7 @@ pub(crate) enum NodeState {
     Missing(MissingData),
 }
 
-/// It is short, because a barred node sends it to its peers, which cut off long texts.
+/// It is short, because a fenced node sends it to its peers, which cut off long texts.
 fn replace_member(has_systemd: bool) -> &'static str {
     if has_systemd {
         "run `aspenctl join /etc/credstore/aspen-node.cluster.toml --replace` on its machine (without \

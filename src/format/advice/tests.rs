@@ -106,7 +106,7 @@ fn each_state_gets_only_the_commands_that_work_in_it() {
 fn without_systemd_a_member_is_replaced_by_commands_that_need_none() {
     let advice = next_step_on(&LostMember, false);
     assert_eq!(commands_in(&advice), "members members");
-    // A barred node's message has no room for more.
+    // A fenced node's message has no room for more.
     assert!(advice.len() <= next_step_on(&LostMember, true).len());
 }
 

@@ -72,7 +72,7 @@ pub struct Hello {
     #[serde(default)]
     pub feature_level: u32,
     /// Whether the sender's process has been the leader, or has followed a leader while that leader
-    /// committed an entry. If so, it is not barred as an older copy.
+    /// committed an entry. If so, it is not fenced as an older copy.
     #[serde(default)]
     pub admitted: bool,
     /// The [short sessions](Process::short_session) of the latest starts on the sender's data,
@@ -90,7 +90,7 @@ pub enum Purpose {
     Requests,
     /// To learn which node listens at this address; nothing follows.
     Identify,
-    /// To tell the receiver that it is barred, with the reason. The receiver obeys only if it is
+    /// To tell the receiver that it is fenced, with the reason. The receiver obeys only if it is
     /// the given process. Nothing follows.
     Bar(Process, String),
 }
@@ -119,7 +119,7 @@ pub enum Verdict {
         #[serde(default)]
         history: Vec<u64>,
     },
-    /// The connection is refused, with the reason, and the connecting node is barred: it no longer
+    /// The connection is refused, with the reason, and the connecting node is fenced: it no longer
     /// takes part in the cluster.
     Barred(String),
     /// The connection is refused for now: the listening node is migrating its data.

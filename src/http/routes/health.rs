@@ -7,7 +7,7 @@
 //! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
 //!   write-ahead log is large, the state machine is corrupt, members hold different data, or the
 //!   node is behind its cluster or cannot replicate. The problem may resolve by itself.
-//! - Unhealthy: an operator has to act, as on a node that is barred or was removed; or the node is
+//! - Unhealthy: an operator has to act, as on a node that is fenced or was removed; or the node is
 //!   starting or stopping.
 //!
 //! `/livez` says only that the process answers. A supervisor restarts a node that fails this check,

@@ -209,7 +209,7 @@ impl NodeChecks<'_> {
     }
 
     /// Legacy data has no cluster id, and may be the operator's only copy. A member starts on such
-    /// data without its log, but is barred.
+    /// data without its log, but is fenced.
     fn missing_log(&self, files: &NodeFiles) -> Option<StartObstacle> {
         let state = &self.contents.state;
         if state.cluster.is_some() {

@@ -212,7 +212,7 @@ impl LeaderClient {
         members.nodes().all(|(id, _)| *id == metrics.id)
             && metrics.last_applied >= *members.log_id()
             && is_established_leader(&metrics)
-            && self.context.peers.local().cluster.barred().is_none()
+            && self.context.peers.local().cluster.fenced().is_none()
     }
 
     /// Records that a majority confirmed the round that began at `began`, and its index is applied
@@ -322,8 +322,8 @@ impl LeaderClient {
         let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            // A barred node that is alone would go on leading.
-            _ if self.context.peers.local().cluster.barred().is_some() => KnownLeader::Unknown,
+            // A fenced node that is alone would go on leading.
+            _ if self.context.peers.local().cluster.fenced().is_some() => KnownLeader::Unknown,
             None => KnownLeader::Unknown,
             Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {
@@ -342,7 +342,7 @@ impl LeaderClient {
     /// has a reason to wait for a leader.
     pub(crate) fn inactive_reason(&self) -> Option<String> {
         let local = self.context.peers.local();
-        if let Some(reason) = local.cluster.barred() {
+        if let Some(reason) = local.cluster.fenced() {
             return Some(format!("this node takes no part in the cluster: {reason}"));
         }
         let (has_membership, is_listed) = {

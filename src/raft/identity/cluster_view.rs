@@ -40,7 +40,7 @@ struct ClusterFacts {
     membership_index: Option<u64>,
     members: BTreeMap<u64, String>,
     feature_level: u32,
-    barred: Option<String>,
+    fenced: Option<String>,
     /// The log index of the latest membership without this node that a peer has reported.
     removed_at: Option<u64>,
 }
@@ -126,16 +126,16 @@ impl ClusterView {
         self.state.read().members.contains_key(&id)
     }
 
-    /// Why this node takes no part in the cluster, if it is barred.
-    pub(crate) fn barred(&self) -> Option<String> {
-        self.state.read().barred.clone()
+    /// Why this node takes no part in the cluster, if it is fenced.
+    pub(crate) fn fenced(&self) -> Option<String> {
+        self.state.read().fenced.clone()
     }
 
-    /// Bars this process until it ends, and so closes its connections. The first reason is kept.
-    pub(crate) fn bar(&self, reason: &str) {
+    /// Fences this process until it ends, and so closes its connections. The first reason is kept.
+    pub(crate) fn fence(&self, reason: &str) {
         let mut state = self.state.write();
-        if state.barred.is_none() {
-            state.barred = Some(reason.to_owned());
+        if state.fenced.is_none() {
+            state.fenced = Some(reason.to_owned());
             drop(state);
             self.changes.send_replace(());
             tracing::error!(

@@ -2,13 +2,13 @@
 //!
 //! A node records a member's incarnation in the handshake, before they exchange a vote or an entry.
 //! If it learns only later that the peer is a member, `membership_watcher` records it then. A
-//! member that comes back with a different incarnation is refused, and is barred once it learns of
+//! member that comes back with a different incarnation is refused, and is fenced once it learns of
 //! the refusal. The operator must then replace it with a new member that has a new id.
 //!
-//! A node is also barred if its directory was restored from an older copy: its history lacks a
+//! A node is also fenced if its directory was restored from an older copy: its history lacks a
 //! start that a peer has seen, or it lacks entries that it has acknowledged to the leader. Two
-//! processes that run on copies of one directory are both barred. `leader_contact` says when it is
-//! too late to bar an older copy.
+//! processes that run on copies of one directory are both fenced. `leader_contact` says when it is
+//! too late to fence an older copy.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! This process's contact with a leader: when it last heard one, and whether it is admitted.
 //!
-//! A node on an older copy of its data is barred, unless its process is *admitted*. The cluster
-//! already works with an admitted process, so barring it could stop the cluster. A process is
+//! A node on an older copy of its data is fenced, unless its process is *admitted*. The cluster
+//! already works with an admitted process, so fencing it could stop the cluster. A process is
 //! admitted:
 //!
 //! - when it is elected, or
@@ -19,7 +19,7 @@
 //!   lost. A node that has applied those writes keeps them: see `message_checks`.
 //! - A copy from a time when the node was the only voter elects itself, and so is admitted.
 //! - A follower is not admitted while its leader commits nothing, and a restart ends the admission.
-//!   So an idle cluster may still bar a copy that it has worked with before.
+//!   So an idle cluster may still fence a copy that it has worked with before.
 
 use std::time::Duration;
 

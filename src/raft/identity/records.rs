@@ -12,7 +12,7 @@ use crate::format::wire::peer::Process;
 use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log};
 
-/// Key of the reason why this node is barred at every start: its log, or all its data, was lost.
+/// Key of the reason why this node is fenced at every start: its log, or all its data, was lost.
 const ORPHANED: &str = "orphaned";
 
 /// Key of the incarnation, 16 bytes, little-endian: see
@@ -168,7 +168,7 @@ pub(crate) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
     Ok(position.transpose()?)
 }
 
-/// Records that the original log of this data is missing. Every later start then bars the node for
+/// Records that the original log of this data is missing. Every later start then fences the node for
 /// this `reason`, until a new cluster is founded on the data.
 pub(crate) fn record_orphaned(log: &Log, reason: &str) -> Result<(), StartError> {
     Ok(log.set_meta(ORPHANED, reason.as_bytes())?)

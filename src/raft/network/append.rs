@@ -365,7 +365,7 @@ fn encode_response(result: Result<AppendResult<Types>, Fatal<Types>>) -> Result<
     Ok(bytes.into())
 }
 
-/// Decodes an append from node `from`, or says why it is refused. Also bars this node if the append
+/// Decodes an append from node `from`, or says why it is refused. Also fences this node if the append
 /// shows that the leader has lost entries that this node has.
 fn decode_and_check(
     raft: &Raft,
@@ -380,7 +380,7 @@ fn decode_and_check(
     }
     let id = local.id();
     if let Some(applied) = reverted_entry(raft, &append) {
-        local.cluster.bar(&format!(
+        local.cluster.fence(&format!(
             "node {from} leads without entry {applied}, which node {id} has applied: a member has \
              lost acknowledged writes, for example because it was restored from an older copy. {}",
             lost_writes_advice(id)
@@ -390,7 +390,7 @@ fn decode_and_check(
     if let Some((log, _)) = local.recorder.log_and_path.get()
         && let Some(entry) = rewritten_entry(log, &append)
     {
-        local.cluster.bar(&format!(
+        local.cluster.fence(&format!(
             "node {from} leads and has written entry {entry} a second time: it was rolled back while it \
              ran, for example as a virtual machine with its memory, and has lost acknowledged writes. {}",
             lost_writes_advice(id)
@@ -409,7 +409,7 @@ fn decode_and_check(
 }
 
 /// The advice for the operator if node `id` holds confirmed writes that the leader lacks. It names
-/// the node, because a barred node sends its reason to peers, which print it, too.
+/// the node, because a fenced node sends its reason to peers, which print it, too.
 fn lost_writes_advice(id: u64) -> String {
     format!(
         "Node {id} still has those writes: keep this data directory. To continue with it, stop the \

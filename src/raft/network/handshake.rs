@@ -9,7 +9,7 @@
 //! second process runs on a copy of its data directory. To find out which, the listening node
 //! connects to the peer's address and asks which process answers there. It also has the new process
 //! repeat its hello, to prove that this process still runs. If two different processes answer, both
-//! are barred. If only the new process answers, but its data is an older copy, it is barred, unless
+//! are fenced. If only the new process answers, but its data is an older copy, it is fenced, unless
 //! it is admitted (`leader_contact`).
 //!
 //! Each message is JSON, preceded by its length as a little-endian `u16`.
@@ -129,7 +129,7 @@ async fn write_first<T: Serialize>(
 }
 
 /// The connecting side of the handshake with node `to`. Returns the listening process and the
-/// protocol version. Bars this node if the peer says so. For [`Purpose::Requests`], also checks and
+/// protocol version. Fences this node if the peer says so. For [`Purpose::Requests`], also checks and
 /// records the peer's identity and the cluster id.
 pub(crate) async fn initiate<S>(
     stream: &mut S,
@@ -140,7 +140,7 @@ pub(crate) async fn initiate<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    if let Some(cause) = local.cluster.barred() {
+    if let Some(cause) = local.cluster.fenced() {
         return Err(rejected(cause));
     }
     let Some(cluster) = local.cluster.id_and_provisional() else {
@@ -174,7 +174,7 @@ where
         Verdict::Migrating(progress) => return Err(HandshakeError::Migrating(progress)),
         Verdict::Again => return Err(refused("it asks for the hello again and again")),
         Verdict::Barred(reason) => {
-            local.cluster.bar(&sanitize(&reason));
+            local.cluster.fence(&sanitize(&reason));
             return Err(refused(&reason));
         }
     };

@@ -120,7 +120,7 @@ impl LocalNode {
     }
 
     /// Resolves once a connection to or from node `id` has to close: that `session` or its
-    /// certificate is no longer accepted, or this node is barred.
+    /// certificate is no longer accepted, or this node is fenced.
     pub(crate) fn until_rejected(
         self: &Arc<Self>,
         id: u64,
@@ -147,6 +147,6 @@ impl LocalNode {
     }
 
     fn accepts(&self, id: u64, session: u128) -> bool {
-        self.cluster.barred().is_none() && self.known.identities.read().is_accepted(id, session)
+        self.cluster.fenced().is_none() && self.known.identities.read().is_accepted(id, session)
     }
 }

@@ -234,7 +234,7 @@ impl Peers {
         time_limit: Duration,
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
-        if let Some(reason) = self.0.local.cluster.barred() {
+        if let Some(reason) = self.0.local.cluster.fenced() {
             return Err(self.unreached(id, fallback_address, HandshakeError::Rejected(reason)));
         }
         let address = self.address(id, fallback_address);

@@ -33,7 +33,7 @@ pub struct RaftStatus {
     /// This node's membership: `voter`, `learner`, `joining` (not yet a
     /// member), `removed`, or `barred`.
     pub membership: &'static str,
-    /// Why this node takes no part, if it is barred.
+    /// Why this node takes no part, if it is fenced.
     pub barred: Option<String>,
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`. A leader that has lost its
     /// majority is a candidate.
@@ -205,7 +205,7 @@ impl Node {
         let (gate, health) = (&node.context.gate, node.context.gate.health());
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
-            _ if local.cluster.barred().is_some() => "barred",
+            _ if local.cluster.fenced().is_some() => "barred",
             None => "joining",
             Some(_) if !is_member(node.options.id) || local.cluster.is_removed() => "removed",
             Some(_) if voters.contains(&node.options.id) => "voter",
@@ -218,7 +218,7 @@ impl Node {
             feature_level: level,
             feature_level_waits_for: feature_level::waits_for(local, membership, level + 1),
             membership: own_membership,
-            barred: local.cluster.barred(),
+            barred: local.cluster.fenced(),
             role: match lost_majority {
                 // openraft still calls this node the leader, but it has no majority.
                 true => role(ServerState::Candidate),

@@ -39,8 +39,8 @@ where
     let (hello, introduction): (Hello, Introduction) = read_introduced(stream).await?;
     let verdict = match check_hello(&hello, peers, certificates) {
         Err(refusal @ Verdict::OtherCluster(_)) => {
-            accidental_cluster::bar_if_listed(local, &hello).await;
-            local.cluster.barred().map_or(refusal, Verdict::Refused)
+            accidental_cluster::fence_if_listed(local, &hello).await;
+            local.cluster.fenced().map_or(refusal, Verdict::Refused)
         }
         Err(refusal) => refusal,
         Ok(common) => match &hello.purpose {
@@ -49,7 +49,7 @@ where
             Purpose::Bar(target, reason) => {
                 if target.session == local.process().session && local.cluster.is_member(hello.from)
                 {
-                    local.cluster.bar(&sanitize(reason));
+                    local.cluster.fence(&sanitize(reason));
                 }
                 accepted(local, common)
             }
@@ -96,7 +96,7 @@ fn accepted(local: &LocalNode, common: Common) -> Verdict {
     }
 }
 
-/// Decides whether the connecting process is accepted, refused or barred. Records it if it is
+/// Decides whether the connecting process is accepted, refused or fenced. Records it if it is
 /// accepted.
 async fn classify_and_accept<S>(
     stream: &mut S,
@@ -154,10 +154,10 @@ where
             session: other_session,
             ..process
         };
-        notify_barred(peers, from, other);
+        notify_fenced(peers, from, other);
         return Ok(Verdict::Barred(duplicate_message(from)));
     }
-    // An older copy that is `admitted` is not barred: the cluster already works with it, and could
+    // An older copy that is `admitted` is not fenced: the cluster already works with it, and could
     // stop without it (see `leader_contact`). If the copy tries to roll back applied entries,
     // `message_checks` detects that.
     if class == ProcessClass::OlderCopy && !hello.admitted {
@@ -185,8 +185,8 @@ async fn identify(peers: &Peers, id: u64) -> Option<Process> {
     responding.ok()?.ok()
 }
 
-/// Tells a process of node `id` that it is barred, if it listens at that node's address.
-fn notify_barred(peers: &Peers, id: u64, process: Process) {
+/// Tells a process of node `id` that it is fenced, if it listens at that node's address.
+fn notify_fenced(peers: &Peers, id: u64, process: Process) {
     let peers = peers.clone();
     tokio::spawn(async move {
         let purpose = Purpose::Bar(process, duplicate_message(id));
@@ -230,10 +230,10 @@ fn check_hello(
             name_of(from)
         ));
     }
-    // A barred node still answers a hello that only asks for its identity.
+    // A fenced node still answers a hello that only asks for its identity.
     if let Some(reason) = local
         .cluster
-        .barred()
+        .fenced()
         .filter(|_| hello.purpose != Purpose::Identify)
     {
         return refused(reason);
@@ -259,9 +259,9 @@ fn check_hello(
         Some(cluster) => {
             choose_cluster_id(hello, peers, cluster).map_err(|verdict| match verdict {
                 // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
-                // clusters from serving clients at once. A barred node serves no clients, so it
+                // clusters from serving clients at once. A fenced node serves no clients, so it
                 // answers with a plain refusal.
-                Verdict::OtherCluster(reason) if local.cluster.barred().is_some() => {
+                Verdict::OtherCluster(reason) if local.cluster.fenced().is_some() => {
                     Verdict::Refused(reason)
                 }
                 verdict => verdict,

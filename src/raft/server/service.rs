@@ -91,7 +91,7 @@ impl StreamingService<Bytes> for Rpc {
         let path = std::mem::take(&mut self.path);
         Box::pin(async move {
             let messages = request.into_inner();
-            if let Some(reason) = service.local().cluster.barred() {
+            if let Some(reason) = service.local().cluster.fenced() {
                 return Err(Status::failed_precondition(reason));
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };

@@ -80,13 +80,13 @@ pub(crate) struct Formation {
 
 impl Formation {
     /// For an empty initial member that forms no cluster: once a cluster has called it, it calls back. A
-    /// node learns that it is barred only from a handshake that it has begun.
+    /// node learns that it is fenced only from a handshake that it has begun.
     pub(super) fn spawn_call_back(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
         tokio::spawn(async move {
             let cluster = &peers.local().cluster;
             // An error means that this node is stopping.
-            while matches!(raft.is_initialized().await, Ok(false)) && cluster.barred().is_none() {
+            while matches!(raft.is_initialized().await, Ok(false)) && cluster.fenced().is_none() {
                 if cluster.agreed_id().is_some() {
                     peers.handshake_with_initial_members(&members).await;
                 }
@@ -96,7 +96,7 @@ impl Formation {
     }
 
     /// Spawns a task that contacts the initial members and then starts the first election. If one
-    /// of them belongs to another cluster, the task bars this node instead.
+    /// of them belongs to another cluster, the task fences this node instead.
     pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
         let condition = Arc::clone(&self.condition);
@@ -104,15 +104,15 @@ impl Formation {
         peers.local().cluster.set_members(Some(0), members.clone());
         condition.run.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
-            let barred = peers.handshake_with_initial_members(&members).await;
-            if let Some(reason) = &barred {
-                peers.local().cluster.bar(reason);
+            let fenced = peers.handshake_with_initial_members(&members).await;
+            if let Some(reason) = &fenced {
+                peers.local().cluster.fence(reason);
             }
             condition
                 .run
                 .forming_cluster
                 .store(false, Ordering::Relaxed);
-            if barred.is_none() {
+            if fenced.is_none() {
                 // `true` asks for a pre-vote, which fails if the other nodes already have a leader.
                 // The call returns an error only if this node is stopping.
                 let _ = raft.trigger().elect(true).await;

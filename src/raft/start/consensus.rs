@@ -74,7 +74,7 @@ pub(crate) fn open_log(
     if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
         orphan_reason = checks::orphan_reason(&applied.membership.membership, &files, options);
         // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
-        // operator's only copy. On such data the node starts, but is barred.
+        // operator's only copy. On such data the node starts, but is fenced.
         if let Some(reason) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(reason));
         }
@@ -277,7 +277,7 @@ pub(crate) async fn peers(
                 .set_id(&identity.cluster_id, identity.provisional);
         }
         if let Some(reason) = records::orphaned(&log)? {
-            local.cluster.bar(&reason);
+            local.cluster.fence(&reason);
         }
         Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
     });
@@ -388,7 +388,7 @@ async fn establish_identity(
     let (log, local) = (&opened.log, peers.local());
     let calls_back = if options.join {
         // With a recorded cluster, this node's hello lists the configured nodes as members. They may be
-        // none, and a single node that is listed bars itself.
+        // none, and a single node that is listed fences itself.
         opened.recorded.is_none() && options.members.contains_key(&options.id)
     } else {
         options.names_peers()

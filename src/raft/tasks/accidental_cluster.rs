@@ -3,7 +3,7 @@
 //! The first node of a cluster that has grown is configured as a single node. With an empty data
 //! directory, it knows nothing of the other members, and founds a new cluster. Only they can tell
 //! it: they keep connecting to its address. So a single node that is configured for peers listens
-//! for them, and is barred if a node of another cluster lists it as a member. While it holds no
+//! for them, and is fenced if a node of another cluster lists it as a member. While it holds no
 //! key, it also waits for such a call before it serves.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::raft::identity::records;
 use crate::raft::network::handshake::sanitize;
 use crate::raft::network::{CONNECT_TIME, LocalNode};
 
-/// How often a waiting node checks whether it is barred.
+/// How often a waiting node checks whether it is fenced.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for as long as a running cluster needs to call: its leader reconnects within
@@ -30,15 +30,15 @@ pub(crate) async fn wait_for_former_peers(context: &Context) {
     );
     tracing::info!(target: "aspen::raft::cluster_formation", "This node is alone and has no keys: waiting {time:?} for former members");
     let deadline = Instant::now() + time;
-    while local.cluster.barred().is_none() && Instant::now() < deadline {
+    while local.cluster.fenced().is_none() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Takes a `hello` from another cluster. Bars this node, also at every later start, if it is alone
+/// Takes a `hello` from another cluster. Fences this node, also at every later start, if it is alone
 /// and that cluster lists it as a member. A node on which an operator has founded a cluster on
-/// purpose is not barred: the nodes of its old cluster may still call.
-pub(crate) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
+/// purpose is not fenced: the nodes of its old cluster may still call.
+pub(crate) async fn fence_if_listed(local: &LocalNode, hello: &Hello) {
     let (own, from) = (local.id(), hello.from);
     let [_, own_address] = &hello.addresses;
     let is_listed = !hello.provisional && !own_address.is_empty();
@@ -60,12 +60,12 @@ pub(crate) async fn bar_if_listed(local: &LocalNode, hello: &Hello) {
         let identity = records::recorded(&log, &path).ok().flatten();
         let is_accident = identity.is_some_and(|identity| identity.since.is_none());
         if is_accident {
-            // The record may have to wait for disk space, and the bar must not.
+            // The record may have to wait for disk space, and the fencing must not.
             records::save_orphaned(&log, &reason);
         }
         is_accident
     });
     if is_accident.await.unwrap_or(false) {
-        local.cluster.bar(&cause);
+        local.cluster.fence(&cause);
     }
 }

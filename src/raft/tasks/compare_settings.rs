@@ -123,7 +123,7 @@ impl SettingsComparison {
         if !has_tokens || members.is_empty() || members.contains_key(&id) {
             return Ok(());
         }
-        // The leader refuses a node that has lost its data, and says why. A connection would bar it.
+        // The leader refuses a node that has lost its data, and says why. A connection would fence it.
         match self.peers.identify_at(id, peer).await {
             Ok(found)
                 if local.known.classify(id, found.process, &[]) != ProcessClass::OtherData => {}
@@ -203,7 +203,7 @@ impl SettingsComparison {
     fn members(&self) -> BTreeMap<u64, String> {
         let local = self.peers.local();
         let cluster = &local.cluster;
-        if !cluster.is_member(local.id()) || cluster.is_removed() || cluster.barred().is_some() {
+        if !cluster.is_member(local.id()) || cluster.is_removed() || cluster.fenced().is_some() {
             return BTreeMap::new();
         }
         let ids = cluster.member_ids().into_iter();

@@ -161,7 +161,7 @@ async fn notice_removal(leader: &LeaderClient) {
 }
 
 /// Does a handshake with each member whose identity is not known yet, and retries until all are
-/// known or this node is barred. Followers send each other no Raft messages, so without this task
+/// known or this node is fenced. Followers send each other no Raft messages, so without this task
 /// they might never learn each other's identity. A node needs that identity to notice later that
 /// the member has lost its data, runs on an older copy, or belongs to another cluster with the same
 /// members.
@@ -169,7 +169,7 @@ async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {
         members.retain(|id, _| *id != local.id() && !local.known.knows_process(*id));
-        if members.is_empty() || local.cluster.barred().is_some() {
+        if members.is_empty() || local.cluster.fenced().is_some() {
             return;
         }
         for (id, address) in &members {

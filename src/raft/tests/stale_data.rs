@@ -31,7 +31,7 @@ impl Cluster {
 /// Regression test: a follower that was restored from a copy lacked entries that it had
 /// acknowledged. The leader sent it later entries for ever, logged nothing, and showed no lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
+async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_fenced() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let restored = cluster.follower().await;
@@ -154,10 +154,10 @@ async fn send_heartbeat(leader: &Peers, to: u64, term: u64) -> bool {
     responses.next().await.unwrap().unwrap().is_ok()
 }
 
-/// Regression test: any append exempted an older copy from being barred, even one from a deposed
+/// Regression test: any append exempted an older copy from being fenced, even one from a deposed
 /// leader. To compare votes is not enough: the copy's vote is old, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_is_barred_although_it_has_heard_from_a_deposed_leader() {
+async fn an_older_copy_is_fenced_although_it_has_heard_from_a_deposed_leader() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     // It plays node 1 as a leader that has no majority, and has missed the restart of node 3.
@@ -180,19 +180,19 @@ async fn an_older_copy_is_barred_although_it_has_heard_from_a_deposed_leader() {
     }
     // Node 2 knows the later start of node 3.
     cluster.start(2).await;
-    let barred = eventually("a verdict on the copy", || {
-        let barred = cluster.node(3).status().barred;
+    let fenced = eventually("a verdict on the copy", || {
+        let fenced = cluster.node(3).status().barred;
         let is_accepted = cluster.node(2).has_met(3, cluster.node(3));
-        (barred.is_some() || is_accepted).then_some(barred)
+        (fenced.is_some() || is_accepted).then_some(fenced)
     })
     .await;
-    let reason = barred.expect("node 2 has accepted the older copy");
+    let reason = fenced.expect("node 2 has accepted the older copy");
     assert!(reason.contains("Put the newer directory back"), "{reason}");
 }
 
 /// Two nodes led in one term, and took each other's confirmed writes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_barred() {
+async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_fenced() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let twice = cluster.leader().await;

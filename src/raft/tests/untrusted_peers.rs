@@ -68,12 +68,12 @@ async fn untrusted_peers_are_refused_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_member_can_bar_a_node() {
+async fn only_a_member_can_fence_a_node() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let outsider = impostor(&cluster, 9, &cluster.id().await, SECRET);
-    let bar = Purpose::Bar(cluster.node(1).process(), "a lie".to_owned());
-    outsider.handshake_only(1, bar).await.unwrap();
+    let fence = Purpose::Bar(cluster.node(1).process(), "a lie".to_owned());
+    outsider.handshake_only(1, fence).await.unwrap();
     assert_eq!(get(cluster.node(1), "key").await.as_deref(), Some("value"));
 }
 

@@ -1,4 +1,4 @@
-//! Members that are added, moved, barred and removed, in a cluster that grew from one node.
+//! Members that are added, moved, fenced and removed, in a cluster that grew from one node.
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -175,7 +175,7 @@ fn the_status_asks_to_add_an_empty_node_only_until_it_is_added() {
 }
 
 #[test(slow)]
-fn a_barred_node_is_unhealthy_and_commands_that_need_it_say_why() {
+fn a_fenced_node_is_unhealthy_and_commands_that_need_it_say_why() {
     let machines = Machines::new();
     let [_first, _second, third] = machines.three();
     // The copy is older than the next start.

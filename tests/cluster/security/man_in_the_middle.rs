@@ -162,7 +162,7 @@ fn peer_traffic_is_readable_only_without_a_secret() {
     }
 }
 
-/// Regression: nothing was protected after the handshake. A forged last message barred all nodes
+/// Regression: nothing was protected after the handshake. A forged last message fenced all nodes
 /// permanently.
 #[test(slow)]
 fn tampering_with_peer_traffic_only_breaks_connections() {

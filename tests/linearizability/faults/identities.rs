@@ -32,7 +32,7 @@ pub(crate) const OLDER_COPY: Fault = Fault {
         std::fs::remove_dir_all(testbed.data(victim)).unwrap();
         std::fs::rename(copy.join("data"), testbed.data(victim)).unwrap();
         testbed.start(victim);
-        until_barred("an older copy", || testbed.status(victim));
+        until_fenced("an older copy", || testbed.status(victim));
         replace(testbed, rng, victim);
     },
 };
@@ -46,11 +46,11 @@ pub(crate) const TWIN: Fault = Fault {
         let copy = copy_of(&testbed.data(victim));
         testbed.start(victim);
         let (twin, http) = start_beside(testbed, victim, &copy, &copy.join("data"), 7001);
-        until_barred("the copy", || {
+        until_fenced("the copy", || {
             let answer = Client::new(http).request("GET", "/status", None);
             answer.ok().map(|answer| answer.json())
         });
-        until_barred("the member", || testbed.status(victim));
+        until_fenced("the member", || testbed.status(victim));
         std::thread::sleep(random_duration(rng));
         twin.signal(Signal::SIGKILL);
         twin.end().killed();
@@ -192,7 +192,7 @@ fn copy_of(data: &Path) -> Scratch {
     copy
 }
 
-fn until_barred(who: &str, status: impl Fn() -> Option<serde_json::Value>) {
+fn until_fenced(who: &str, status: impl Fn() -> Option<serde_json::Value>) {
     wait_for(
         &format!("{who} is never told that it takes no part"),
         || (status()?["membership"] == "barred").then_some(()),

@@ -125,7 +125,7 @@ fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again(
 }
 
 #[test(slow)]
-fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_barred() {
+fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_fenced() {
     let Some(mut browser) = Browser::open() else {
         return;
     };

@@ -72,7 +72,7 @@ impl Roster {
     }
 }
 
-/// A node that has just started, waits to be added, or is barred, serves no cluster.
+/// A node that has just started, waits to be added, or is fenced, serves no cluster.
 fn serving_cluster(status: &Result<Value, Error>) -> Option<&str> {
     match status {
         Ok(status) if status["barred"].is_null() => status["cluster_id"].as_str(),

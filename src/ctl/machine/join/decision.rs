@@ -6,7 +6,7 @@
 //! | none | none | is a founder, unless the file is of a cluster that has run |
 //! | none, or its own | some | keeps its data and its id, and gets the deliberate changes in the file |
 //! | with a leader | none | joins; it replaces a member at its address only with `--replace` |
-//! | with a leader | of another cluster or a removed member, or barred, corrupt or stopped | joins empty, with `--replace` |
+//! | with a leader | of another cluster or a removed member, or fenced, corrupt or stopped | joins empty, with `--replace` |
 //! | without a leader | none, or not its own | is refused |
 
 use std::collections::{BTreeMap, BTreeSet};

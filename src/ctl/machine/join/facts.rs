@@ -94,7 +94,7 @@ pub(super) struct OwnData {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum NodeState {
-    /// It is stopped, barred or corrupt.
+    /// It is stopped, fenced or corrupt.
     #[default]
     Down,
     WithoutLeader,

@@ -110,7 +110,7 @@ fn add_member(
     patiently(own_status)?;
     let added = access.add(settings.node.id, peer, role);
     patiently(|| {
-        // If this node has stopped or is barred, that explains a failure better than `added` does.
+        // If this node has stopped or is fenced, that explains a failure better than `added` does.
         let status = own_status()?;
         if added.is_err() {
             return Ok(());

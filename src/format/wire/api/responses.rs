@@ -287,7 +287,7 @@ impl Status {
         matches!(self.membership.as_str(), "voter" | "learner")
     }
 
-    /// The cluster that this node serves. A barred node serves none, whatever id its data has.
+    /// The cluster that this node serves. A fenced node serves none, whatever id its data has.
     pub(crate) fn serving_cluster(&self) -> Option<&String> {
         self.cluster_id.as_ref().filter(|_| self.barred.is_none())
     }

@@ -15,7 +15,7 @@ use crate::raft::network::LocalNode;
 pub(crate) struct Introduction {
     /// Where the node's API listens. The host may be a wildcard.
     http: Option<String>,
-    /// Why the node is barred.
+    /// Why the node is fenced.
     pub(crate) barred: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl<T> Introduced<T> {
             http: local.http.told(local.id()),
             barred: local
                 .cluster
-                .barred()
+                .fenced()
                 .map(|reason| super::sanitize(&reason)),
         };
         Self {

@@ -231,7 +231,7 @@ async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later(
 }
 
 #[tokio::test]
-async fn a_member_that_comes_back_with_other_data_is_barred() {
+async fn a_member_that_comes_back_with_other_data_is_fenced() {
     let server = local(2, "c");
     server
         .cluster
@@ -242,7 +242,7 @@ async fn a_member_that_comes_back_with_other_data_is_barred() {
     let (asked, answered) = meet(&lost, 2, &server).await;
     assert!(asked.unwrap_err().contains("with other data"));
     assert!(answered.is_err());
-    assert!(lost.local().cluster.barred().is_some());
+    assert!(lost.local().cluster.fenced().is_some());
     // Nor is it talked to from the other side, nor by somebody else.
     assert!(meet(&server, 1, &lost).await.0.is_err());
     assert!(meet(&lost, 3, &peers(local(3, "c"))).await.0.is_err());
@@ -250,7 +250,7 @@ async fn a_member_that_comes_back_with_other_data_is_barred() {
 
 /// Two processes of one node's data, as long as both live.
 #[tokio::test]
-async fn a_restart_is_let_in_and_two_processes_at_once_are_both_barred() {
+async fn a_restart_is_let_in_and_two_processes_at_once_are_both_fenced() {
     let server = peers(local(2, "c"));
     let process = |session| {
         let mut local = local(1, "c");
@@ -268,10 +268,10 @@ async fn a_restart_is_let_in_and_two_processes_at_once_are_both_barred() {
     assert!(meet(&second, 2, &server).await.0.is_ok());
     let (asked, _) = meet(&first, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
-    assert!(first.local().cluster.barred().is_some());
+    assert!(first.local().cluster.fenced().is_some());
     let (asked, _) = meet(&second, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
-    assert!(second.local().cluster.barred().is_some());
+    assert!(second.local().cluster.fenced().is_some());
     assert!(meet(&process(3), 2, &server).await.0.is_ok());
 }
 
@@ -337,7 +337,7 @@ async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_ei
 }
 
 #[test]
-fn the_reason_for_barring_a_node_is_not_truncated_with_the_longest_id() {
+fn the_reason_for_fencing_a_node_is_not_truncated_with_the_longest_id() {
     for message in [duplicate_message, older_copy_message, other_data_message] {
         let reason = message(u64::MAX);
         assert!(reason.contains("To replace the member"), "{reason}");
