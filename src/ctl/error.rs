@@ -139,7 +139,7 @@ pub(super) enum CtlError {
     /// A configuration file cannot be changed.
     #[error(transparent)]
     Rewrite(#[from] RewriteFailure),
-    /// A command that changes this machine does not begin. There is at least one obstacle.
+    /// A command that changes this machine does not begin. There is at least one refusal.
     #[error("{}", refusal::message(.0))]
     Machine(Vec<Refusal>),
     /// The data directory is in use, or its lock cannot be taken.
@@ -180,8 +180,8 @@ impl<T: Into<String>> From<T> for EndpointFailure {
 }
 
 impl From<Refusal> for CtlError {
-    fn from(obstacle: Refusal) -> Self {
-        Self::Machine(vec![obstacle])
+    fn from(refusal: Refusal) -> Self {
+        Self::Machine(vec![refusal])
     }
 }
 
@@ -307,8 +307,8 @@ impl CtlError {
             }
             Self::Config(error) => error.exit(),
             Self::Rewrite(_) => Exit::Config,
-            Self::Machine(obstacles) => {
-                return obstacles
+            Self::Machine(refusals) => {
+                return refusals
                     .first()
                     .map_or(Exit::Software.code(), Refusal::exit);
             }

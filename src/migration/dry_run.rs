@@ -40,7 +40,7 @@ struct StepsSoFar {
 }
 
 impl DryRun<'_> {
-    /// Adds what the steps of `plan` would fail at to its obstacles, or to its warnings if the node
+    /// Adds what the steps of `plan` would fail at to its preflight errors, or to its warnings if the node
     /// would serve all the same.
     pub(crate) fn run(&self, plan: &mut StartPlan) {
         let mut so_far = StepsSoFar::default();
@@ -67,7 +67,7 @@ impl DryRun<'_> {
             }
         }
         plan.log_bytes = so_far.log_bytes;
-        if plan.obstacles.is_empty() {
+        if plan.errors.is_empty() {
             plan.warnings
                 .extend(so_far.low_space.map(StartWarning::LowSpace));
         } else {

@@ -177,8 +177,8 @@ fn plan_without_node(
         caller: PlanCaller::Start,
         node: None,
     });
-    if let Some(obstacle) = plan.obstacles.pop() {
-        return Err(wording::as_migration_error(obstacle, dir));
+    if let Some(error) = plan.errors.pop() {
+        return Err(wording::as_migration_error(error, dir));
     }
     for warning in &plan.warnings {
         let event = match warning {

@@ -62,13 +62,13 @@ pub(super) enum NodeError {
         fix: String,
         exit: Exit,
     },
-    /// An obstacle in the plan of the start.
+    /// A preflight error in the plan of the start.
     #[error(transparent)]
-    Refused(#[from] Explained),
+    Preflight(#[from] Explained),
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("{}", numbered(.0))]
-    Obstacles(Vec<NodeError>),
+    Multiple(Vec<NodeError>),
     /// The result of a dry run beside the process that uses the data directory.
     #[error(
         "{} is in use by another process ({owner}), so the exit code is 75. It may keep running \
@@ -112,9 +112,9 @@ fn items(errors: &[NodeError]) -> String {
         .collect()
 }
 
-fn numbered(obstacles: &[NodeError]) -> String {
-    let count = obstacles.len();
-    let items = items(obstacles);
+fn numbered(errors: &[NodeError]) -> String {
+    let count = errors.len();
+    let items = items(errors);
     format!("the node cannot start, and no data was changed. There are {count} problems:{items}")
 }
 
@@ -126,11 +126,11 @@ fn once_stopped(problems: &[NodeError]) -> String {
 }
 
 impl NodeError {
-    /// One error that names all `obstacles`; the first decides its exit code.
-    pub(super) fn of_all(mut obstacles: Vec<Self>) -> Option<Self> {
-        match obstacles.len() {
-            0 | 1 => obstacles.pop(),
-            _ => Some(Self::Obstacles(obstacles)),
+    /// One error that names all `errors`; the first decides its exit code.
+    pub(super) fn of_all(mut errors: Vec<Self>) -> Option<Self> {
+        match errors.len() {
+            0 | 1 => errors.pop(),
+            _ => Some(Self::Multiple(errors)),
         }
     }
 
@@ -150,10 +150,10 @@ impl NodeError {
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
             Self::Config(error) => error.exit(),
-            Self::Obstacles(all) => all.first().map_or(Exit::Software, Self::exit),
+            Self::Multiple(all) => all.first().map_or(Exit::Software, Self::exit),
             Self::BesideNode { .. } => Exit::TemporaryFailure,
             Self::ManualStart { .. } => Exit::Config,
-            Self::Refused(obstacle) => obstacle.exit,
+            Self::Preflight(error) => error.exit,
             Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }
@@ -162,9 +162,9 @@ impl NodeError {
     /// Whether the message is laid out in lines, with settings and commands indented.
     pub(super) fn has_lines_to_copy(&self) -> bool {
         match self {
-            Self::Refused(obstacle) => obstacle.text.contains("\n    "),
+            Self::Preflight(error) => error.text.contains("\n    "),
             Self::BesideNode { problems, .. } => !problems.is_empty(),
-            other => matches!(other, Self::Obstacles(_) | Self::HiddenHome { .. }),
+            other => matches!(other, Self::Multiple(_) | Self::HiddenHome { .. }),
         }
     }
 
@@ -172,8 +172,8 @@ impl NodeError {
     pub(super) fn source_path(&self) -> Option<&Path> {
         match self {
             Self::Migration(error) => error.source_path(),
-            Self::Refused(obstacle) => obstacle.path.as_deref(),
-            Self::Obstacles(all) => all.first()?.source_path(),
+            Self::Preflight(error) => error.path.as_deref(),
+            Self::Multiple(all) => all.first()?.source_path(),
             _ => None,
         }
     }
@@ -182,8 +182,8 @@ impl NodeError {
     pub(super) fn message_id(&self) -> &'static str {
         match self {
             Self::Lock(LockError::Held { .. }) | Self::BesideNode { .. } => events::DATA_DIR_LOCKED,
-            Self::Obstacles(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
-            Self::Refused(obstacle) => obstacle.event,
+            Self::Multiple(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
+            Self::Preflight(error) => error.event,
             Self::Migration(error) => wording::event_of_failure(error),
             _ => events::NODE_FAILED,
         }

@@ -68,5 +68,5 @@ fn load_config(
     if arguments.check_config {
         return Err(error);
     }
-    Err(dry_run::with_other_obstacles(error, &loaded))
+    Err(dry_run::with_other_errors(error, &loaded))
 }

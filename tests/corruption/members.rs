@@ -345,8 +345,8 @@ fn a_copy_is_kept_while_a_reader_blocks_the_repair_and_watchers_are_told() {
     assert!(scrub(&cluster, 3).is_string());
     assert_eq!(events.next().unwrap()["error"]["code"], "data_corrupt");
     eventually("an obstacle", || {
-        let obstacle = &super::integrity(address)["damage"]["obstacle"];
-        obstacle.as_str().is_some_and(|it| it.contains("waits"))
+        let problem = &super::integrity(address)["damage"]["obstacle"];
+        problem.as_str().is_some_and(|it| it.contains("waits"))
     });
     // Another member answers its reads meanwhile, with what was just written.
     put(cluster.address(1), "fresh", "value");

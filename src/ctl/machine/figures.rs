@@ -75,8 +75,8 @@ pub(super) fn add_start(
     mode: MigrationMode,
 ) -> Result<(), CtlError> {
     let forecast = &start.forecast;
-    if !forecast.obstacles.is_empty() {
-        let problems = forecast.obstacles.iter().cloned();
+    if !forecast.errors.is_empty() {
+        let problems = forecast.errors.iter().cloned();
         let refusals = problems.map(|(reason, exit)| Refusal::Start { reason, exit });
         return Err(CtlError::Machine(refusals.collect()));
     }

@@ -451,14 +451,14 @@ impl Refusal {
 }
 
 /// One message for all of them.
-pub(in crate::ctl) fn message(obstacles: &[Refusal]) -> String {
-    if let [only] = obstacles {
+pub(in crate::ctl) fn message(refusals: &[Refusal]) -> String {
+    if let [only] = refusals {
         return format!("{only}\nNothing was changed.");
     }
-    let numbered = (1..).zip(obstacles).map(|(n, it)| format!("\n({n}) {it}"));
+    let numbered = (1..).zip(refusals).map(|(n, it)| format!("\n({n}) {it}"));
     let numbered: String = numbered.collect();
     format!(
         "there are {} problems:{numbered}\nNothing was changed.",
-        obstacles.len()
+        refusals.len()
     )
 }

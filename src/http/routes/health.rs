@@ -190,10 +190,10 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
     let (is_ready, checks) = match app.phase() {
         NodePhase::Serving(node) => {
             let restart = match check_restart {
-                true => Some(restart_obstacle(&node).await),
+                true => Some(restart_blocker(&node).await),
                 false => None,
             };
-            let restart_ok = restart.as_ref().is_none_or(|obstacle| obstacle.is_none());
+            let restart_ok = restart.as_ref().is_none_or(|blocker| blocker.is_none());
             let restart = restart.map(restart_check);
             let may_be_ready = restart_ok && !node.is_corrupt();
             // Only a verbose response needs the status.
@@ -214,18 +214,18 @@ pub(crate) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Resp
 }
 
 /// Why the node must not restart now, or why that is unknown; `None` if it may restart.
-async fn restart_obstacle(node: &Node) -> Option<String> {
+async fn restart_blocker(node: &Node) -> Option<String> {
     match timeout(READY_TIMEOUT, node.may_restart()).await {
-        Ok(Ok(obstacle)) => obstacle,
+        Ok(Ok(blocker)) => blocker,
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some("the leader did not answer in time".to_owned()),
     }
 }
 
-fn restart_check(obstacle: Option<String>) -> Check {
-    match obstacle {
+fn restart_check(blocker: Option<String>) -> Check {
+    match blocker {
         None => Standing::Healthy.check(None),
-        obstacle => Standing::Degraded.check(obstacle),
+        blocker => Standing::Degraded.check(blocker),
     }
 }
 

@@ -8,7 +8,7 @@ use super::corrupt_records;
 use super::data_files::DataFiles;
 use super::fit::LogAndState;
 use super::last_writes;
-use super::obstacle::StartObstacle;
+use super::preflight_error::PreflightError;
 use super::request::{PlanCaller, ReadWal, StartRequest};
 use super::stale_ttls;
 use super::stored_log::{Disorder, StoredLog};
@@ -52,7 +52,7 @@ impl FileContents {
     pub(super) fn read(
         files: &DataFiles,
         request: &StartRequest<'_>,
-    ) -> Result<Self, StartObstacle> {
+    ) -> Result<Self, PreflightError> {
         let log = files.inventory.log.as_ref().map(|_| files.log.as_path());
         // Beside a running node, the two files are read at different moments.
         let is_still = request.caller != PlanCaller::BesideNode;
@@ -108,7 +108,7 @@ pub(super) struct ContentsReader {
 }
 
 impl ContentsReader {
-    pub(super) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, StartObstacle> {
+    pub(super) fn open(state: Option<&Path>, log: Option<&Path>) -> Result<Self, PreflightError> {
         let peek = |path| Source::peek(path, FileRole::StateMachine);
         Ok(Self {
             log: log.map(StoredLog::peek).transpose()?,
@@ -118,7 +118,7 @@ impl ContentsReader {
     }
 
     /// Without `read_wal`, the log seems to end where its write-ahead log begins.
-    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, StartObstacle> {
+    pub(super) fn read(&self, read_wal: Option<ReadWal>) -> Result<FileContents, PreflightError> {
         let mut contents = FileContents::default();
         let mut is_state_empty = true;
         if let Some(state) = &self.state {
@@ -149,7 +149,7 @@ impl ContentsReader {
         log: &StoredLog,
         state: &Metadata,
         is_state_empty: bool,
-    ) -> Result<LogFacts, StartObstacle> {
+    ) -> Result<LogFacts, PreflightError> {
         let identity = identity_in(log)?;
         let disorder = log.disorder(state)?;
         let unadopted = match identity {
@@ -185,7 +185,7 @@ impl ContentsReader {
         })
     }
 
-    fn entry(&self, index: u64) -> Result<Option<Entry>, StartObstacle> {
+    fn entry(&self, index: u64) -> Result<Option<Entry>, PreflightError> {
         let mut in_wal = self.in_wal.get().into_iter().flatten();
         if let Some(entry) = in_wal.find(|entry| entry.log_id.index == index) {
             return Ok(Some(entry.clone()));
@@ -202,7 +202,7 @@ impl ContentsReader {
         &mut self,
         contents: &mut FileContents,
         files: &DataFiles,
-    ) -> Result<(), StartObstacle> {
+    ) -> Result<(), PreflightError> {
         let (Some(log), Some(state), Some(facts)) = (&self.log, &self.state, &mut contents.log)
         else {
             return Ok(());
@@ -216,7 +216,7 @@ impl ContentsReader {
         let differs = |key: &str, value: Option<&str>| match state.get(key) {
             Ok(found) => Ok(found.as_deref() != value),
             Err(error) if can_be_repaired && error.exit() == Exit::Data => Ok(true),
-            Err(error) => Err(StartObstacle::from(error)),
+            Err(error) => Err(PreflightError::from(error)),
         };
         let differing = last_writes::first_differing(
             &facts.with_state,
@@ -236,7 +236,7 @@ impl ContentsReader {
     }
 
     /// Fails if a record of the state machine is corrupt: see [`corrupt_records`].
-    fn check_records(&mut self, contents: &FileContents) -> Result<(), StartObstacle> {
+    fn check_records(&mut self, contents: &FileContents) -> Result<(), PreflightError> {
         let Some(state) = &self.state else {
             return Ok(());
         };
@@ -269,13 +269,13 @@ fn is_corrupt(state: &mut Source) -> Result<bool, SourceError> {
 }
 
 /// The identity that Aspen has recorded in `log`.
-pub(super) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, StartObstacle> {
+pub(super) fn identity_in(log: &StoredLog) -> Result<Option<NodeIdentity>, PreflightError> {
     let Some(bytes) = log.records.get(IDENTITY) else {
         return Ok(None);
     };
     serde_json::from_slice(bytes)
         .map(Some)
-        .map_err(|error| StartObstacle::LogFailed {
+        .map_err(|error| PreflightError::LogFailed {
             exit: Exit::Data,
             text: format!("{}: {error}", log_records::identity_corrupt(log.path())),
         })

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::decide::inspect::{self, Inventory, Places};
 use super::decide::plan::{Decision, StartRefusal, decide};
-use super::obstacle::StartObstacle;
+use super::preflight_error::PreflightError;
 use super::stored_log::StoredLog;
 use crate::config::settings::Backend;
 use crate::format::Kind;
@@ -33,13 +33,15 @@ pub(super) struct DataFiles {
 
 impl DataFiles {
     /// Fails if a file cannot be inspected, or a person has to choose between files.
-    pub(super) fn find(dir: &DataDir, backend: Backend) -> Result<Self, StartObstacle> {
+    pub(super) fn find(dir: &DataDir, backend: Backend) -> Result<Self, PreflightError> {
         let retired = durable::metadata(&names::retired(&dir.redb()));
         let has_retired_source = backend != Backend::Memory && retired.is_ok_and(|it| it.is_file());
         let (places, mut inventory) = find_state_machines(dir, backend, has_retired_source)?;
         let decision = decide(backend, &inventory);
         let state = match decision {
-            Decision::Refuse(reason) => return Err(StartObstacle::Files(reason, inventory.into())),
+            Decision::Refuse(reason) => {
+                return Err(PreflightError::Files(reason, inventory.into()));
+            }
             Decision::Memory => Some(dir.memory_snapshot()).filter(|it| durable::exists(it)),
             Decision::FreshSqlite | Decision::FreshRedb => None,
             Decision::Migrate | Decision::UpgradeRedb | Decision::OpenRedb { .. } => places.redb,
@@ -97,7 +99,7 @@ fn find_state_machines(
     dir: &DataDir,
     backend: Backend,
     has_retired_source: bool,
-) -> Result<(Places, Inventory), StartObstacle> {
+) -> Result<(Places, Inventory), PreflightError> {
     let redb = dir.redb();
     let sqlite = dir.sqlite();
     let mut places = Places::usual(dir);
@@ -115,7 +117,7 @@ fn find_state_machines(
             (!in_the_way.is_empty()).then_some(StartRefusal::OrphanedCompanions)
         };
         if let Some(refusal) = refusal {
-            return Err(StartObstacle::MisnamedDatabase(refusal, in_the_way));
+            return Err(PreflightError::MisnamedDatabase(refusal, in_the_way));
         }
         places.redb = None;
         places.sqlite = redb;

@@ -10,7 +10,7 @@ use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
 use super::machine_signs::MachineSigns;
-use super::obstacle::StartObstacle;
+use super::preflight_error::PreflightError;
 use super::request::{PlanCaller, StartRequest};
 use super::signs_of_data::{Signs, is_legacy_node};
 use crate::config::LoadedConfig;
@@ -25,7 +25,7 @@ use crate::statefile::reader::{identify, legacy_node_ids};
 pub(super) struct StartFacts {
     pub(super) directory: DirectoryFacts,
     /// `None` if only a start may look at the files, because SQLite must first roll one back.
-    pub(super) data: Option<Result<DataFacts, StartObstacle>>,
+    pub(super) data: Option<Result<DataFacts, PreflightError>>,
 }
 
 /// What the names in and around the data directory show.
@@ -65,7 +65,7 @@ pub(super) struct WithoutState {
 /// The node's two files.
 pub(super) struct DataFacts {
     pub(super) files: DataFiles,
-    pub(super) contents: Result<FileContents, StartObstacle>,
+    pub(super) contents: Result<FileContents, PreflightError>,
     /// Those that storage opens for writing, and the directory, if this user may not write to them.
     pub(super) unwritable: Vec<PathBuf>,
 }

@@ -2,7 +2,7 @@
 //!
 //! Consensus asks the same once it has opened both, since a program that embeds a node makes no plan.
 
-use super::obstacle::Misfit;
+use super::preflight_error::Misfit;
 use super::stored_log::after;
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;

@@ -5,19 +5,19 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::obstacle::{NodeFiles, StartObstacle};
+use super::preflight_error::{NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use crate::format::limits::MAX_VOTERS;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
 
 /// Checks the initial members of the cluster that `node` is to form. Without any, it forms one alone.
-pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), StartObstacle> {
+pub(crate) fn check_initial(node: &ConfiguredNode) -> Result<(), PreflightError> {
     if node.members.len() > MAX_VOTERS {
-        return Err(StartObstacle::TooManyInitial);
+        return Err(PreflightError::TooManyInitial);
     }
     if !node.members.is_empty() && !node.members.contains_key(&node.id) {
-        return Err(StartObstacle::NotInitial);
+        return Err(PreflightError::NotInitial);
     }
     Ok(())
 }
@@ -28,16 +28,16 @@ pub(crate) fn check_owner(
     membership: &Membership,
     id: u64,
     log: &Path,
-) -> Result<(), StartObstacle> {
+) -> Result<(), PreflightError> {
     match recorded {
         Some(identity) if identity.node_id == id => Ok(()),
-        Some(identity) => Err(StartObstacle::OtherNode {
+        Some(identity) => Err(PreflightError::OtherNode {
             recorded: identity.node_id,
             cluster_id: identity.cluster_id.clone(),
             log: log.to_owned(),
         }),
         None if membership.nodes.is_empty() || membership.nodes.contains_key(&id) => Ok(()),
-        None => Err(StartObstacle::NoMember {
+        None => Err(PreflightError::NoMember {
             members: membership.nodes.keys().copied().collect(),
             log: log.to_owned(),
         }),
@@ -51,13 +51,13 @@ pub(crate) fn without_log(
     membership: &Membership,
     node: &ConfiguredNode,
     files: &NodeFiles,
-) -> Option<StartObstacle> {
+) -> Option<PreflightError> {
     let members = membership.nodes.keys().chain(node.members.keys());
     let members: BTreeSet<_> = members.copied().collect();
     if !node.join && members.len() <= 1 {
         return None;
     }
-    Some(StartObstacle::LogMissing {
+    Some(PreflightError::LogMissing {
         members: members.into_iter().collect(),
         files: files.clone(),
     })

@@ -5,9 +5,9 @@
 //!   a few records of each, `corrupt_records` checks those, and `signs_of_data` and `machine_signs`
 //!   look around if there are no files.
 //! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
-//!   obstacles (`obstacle`) come from the table of state machines in `decide`, from `torn_commits`,
-//!   and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
-//! - `wording` turns obstacles, warnings and steps into text for the operator.
+//!   preflight errors (`preflight_error`) come from the table of state machines in `decide`, from
+//!   `torn_commits`, and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
+//! - `wording` turns preflight errors, warnings and steps into text for the operator.
 //!
 //! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
 //! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
@@ -27,9 +27,9 @@ pub(crate) mod lone_file;
 pub(crate) mod machine_signs;
 pub(crate) mod members;
 mod node_checks;
-pub(crate) mod obstacle;
 mod peer_addresses;
 pub(crate) mod plan;
+pub(crate) mod preflight_error;
 pub(crate) mod request;
 mod rules;
 pub(crate) mod signs_of_data;
@@ -43,8 +43,8 @@ pub(crate) mod wording;
 
 use self::data_files::DataFiles;
 use self::facts::StartFacts;
-use self::obstacle::StartObstacle;
 use self::plan::{StartPlan, StartStep};
+use self::preflight_error::PreflightError;
 use self::request::StartRequest;
 use crate::config::settings::Backend;
 use crate::fs::names::DataDir;
@@ -59,7 +59,7 @@ pub(crate) fn plan_start(request: &StartRequest<'_>) -> StartPlan {
 pub(crate) fn plan_retry(
     dir: &DataDir,
     commit: CommitChoice,
-) -> Result<Vec<StartStep>, StartObstacle> {
+) -> Result<Vec<StartStep>, PreflightError> {
     let files = DataFiles::find(dir, Backend::Sqlite)?;
     Ok(steps::of_retry(dir, files, commit))
 }

@@ -22,9 +22,9 @@ use super::data_files::DataFiles;
 use super::decide::plan::Decision;
 use super::facts::{DirectoryFacts, WithoutState};
 use super::members;
-use super::obstacle::{NodeFiles, StartObstacle};
 use super::peer_addresses::{self, PeerAddresses};
 use super::plan::{Beginning, StartPlan, StartWarning};
+use super::preflight_error::{NodeFiles, PreflightError};
 use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::config::LoadedConfig;
 use crate::config::settings::Backend;
@@ -44,7 +44,7 @@ pub(super) struct NodeChecks<'a> {
 
 impl NodeChecks<'_> {
     /// How a node without a state machine begins: the table above.
-    pub(super) fn beginning(&self, around: WithoutState) -> Result<Beginning, StartObstacle> {
+    pub(super) fn beginning(&self, around: WithoutState) -> Result<Beginning, PreflightError> {
         let backend = self.request.backend;
         let state = match backend {
             Backend::Redb => around.dir.redb(),
@@ -54,10 +54,10 @@ impl NodeChecks<'_> {
         let is_legacy = self.directory.is_legacy && backend != Backend::Memory;
         if let Some(log) = &self.contents.log {
             if is_legacy && self.files.has_legacy_log() && !self.directory.has_start_empty {
-                return Err(StartObstacle::LegacyFileMissing(around.dir.redb()));
+                return Err(PreflightError::LegacyFileMissing(around.dir.redb()));
             }
             if let Some(purged) = log.with_state.purged {
-                return Err(StartObstacle::StateMissing { state, purged });
+                return Err(PreflightError::StateMissing { state, purged });
             }
             if log.with_state.first.is_some() || around.has_log_wal {
                 return Ok(Beginning::FromLog(state));
@@ -78,25 +78,25 @@ impl NodeChecks<'_> {
             return Ok(Beginning::Empty(seen));
         }
         if is_legacy && seen.len() == 1 && machine.is_empty() {
-            return Err(StartObstacle::LegacyFilesMissing { state });
+            return Err(PreflightError::LegacyFilesMissing { state });
         }
-        Err(StartObstacle::DataElsewhere {
+        Err(PreflightError::DataElsewhere {
             state,
             signs: around.signs,
             machine: machine.clone().into(),
         })
     }
 
-    /// Adds all other obstacles and warnings to `plan`.
+    /// Adds all other preflight errors and warnings to `plan`.
     pub(super) fn run(&self, plan: &mut StartPlan) {
         let mut peer = self.node.members.get(&self.node.id).cloned();
         match (self.check_id(), self.contents.unadopted()) {
             // That explains whatever else is wrong with the log.
-            (Err(obstacle @ StartObstacle::OtherNode { .. }), _) => {
-                plan.obstacles.push(obstacle);
+            (Err(error @ PreflightError::OtherNode { .. }), _) => {
+                plan.errors.push(error);
                 return;
             }
-            (Err(obstacle), _) => plan.obstacles.push(obstacle),
+            (Err(error), _) => plan.errors.push(error),
             (Ok(()), None) => {}
             (Ok(()), Some(stored)) => {
                 match peer_addresses::check(self.config, self.directory.is_legacy, &stored) {
@@ -106,8 +106,8 @@ impl NodeChecks<'_> {
                     }
                     PeerAddresses::Unusable(advice) => {
                         peer = Some(advice.own.clone());
-                        plan.obstacles
-                            .push(StartObstacle::NoPeerAddresses(advice.into()));
+                        plan.errors
+                            .push(PreflightError::NoPeerAddresses(advice.into()));
                     }
                 }
             }
@@ -124,7 +124,7 @@ impl NodeChecks<'_> {
         self.check_log(peer, plan);
     }
 
-    fn check_id(&self) -> Result<(), StartObstacle> {
+    fn check_id(&self) -> Result<(), PreflightError> {
         let id = self.node.id;
         let unadopted = self.contents.unadopted();
         let legacy_ids = &self.directory.legacy_ids;
@@ -134,15 +134,15 @@ impl NodeChecks<'_> {
             && self.files.state.is_some()
         {
             let origin = self.config.origin("node.id");
-            return Err(StartObstacle::OtherLegacyId { own: *own, origin });
+            return Err(PreflightError::OtherLegacyId { own: *own, origin });
         }
         if self.contents.is_new() && !self.node.join && !self.node.members.is_empty() {
             return members::check_initial(self.node);
         }
         let stored = unadopted.unwrap_or_default();
         match members::check_owner(self.contents.identity(), &stored, id, &self.files.log) {
-            Err(StartObstacle::NoMember { members, .. }) if legacy_ids.first() == Some(&id) => {
-                Err(StartObstacle::Removed { members })
+            Err(PreflightError::NoMember { members, .. }) if legacy_ids.first() == Some(&id) => {
+                Err(PreflightError::Removed { members })
             }
             checked => checked,
         }
@@ -155,8 +155,8 @@ impl NodeChecks<'_> {
     fn check_lone_founder(&self, plan: &mut StartPlan) {
         let has_legacy_files = self.directory.is_legacy && self.contents.log.is_some();
         if let Some(setting) = &self.config.legacy().discovery {
-            plan.obstacles
-                .push(StartObstacle::NoDiscovery(setting.clone()));
+            plan.errors
+                .push(PreflightError::NoDiscovery(setting.clone()));
         } else if has_legacy_files && self.node.id != FIRST_ID {
             plan.waits_for_leader = true;
             plan.warnings.push(StartWarning::NeverReached);
@@ -180,7 +180,7 @@ impl NodeChecks<'_> {
         let files = self.node_files();
         let Some(log) = &self.contents.log else {
             match self.missing_log(&files) {
-                Some(obstacle) => plan.obstacles.push(obstacle),
+                Some(error) => plan.errors.push(error),
                 None if self.contents.state.last_applied.is_some() => {
                     plan.warnings.push(StartWarning::LogMissing);
                 }
@@ -190,7 +190,7 @@ impl NodeChecks<'_> {
         };
         if let Some(disorder) = log.disorder {
             if disorder.alone.is_none() {
-                plan.obstacles.push(StartObstacle::SetBack {
+                plan.errors.push(PreflightError::SetBack {
                     disorder,
                     peer,
                     files: files.into(),
@@ -204,20 +204,20 @@ impl NodeChecks<'_> {
         if self.request.caller != PlanCaller::BesideNode
             && let Some(misfit) = log.with_state.misfit(files.backend)
         {
-            plan.obstacles.push(StartObstacle::Misfit(misfit, files));
+            plan.errors.push(PreflightError::Misfit(misfit, files));
         }
     }
 
     /// Legacy data has no cluster id, and may be the operator's only copy. A member starts on such
     /// data without its log, but is fenced.
-    fn missing_log(&self, files: &NodeFiles) -> Option<StartObstacle> {
+    fn missing_log(&self, files: &NodeFiles) -> Option<PreflightError> {
         let state = &self.contents.state;
         if state.cluster.is_some() {
             return members::without_log(&self.contents.applied_members(), self.node, files);
         }
         let is_legacy = self.directory.is_legacy && self.files.inventory.record().is_none();
         if is_legacy && state.last_applied.is_some() {
-            return Some(StartObstacle::LegacyFileMissing(files.log.clone()));
+            return Some(PreflightError::LegacyFileMissing(files.log.clone()));
         }
         None
     }

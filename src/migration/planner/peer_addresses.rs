@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::obstacle::{PeerAdvice, SuggestedAddresses};
+use super::preflight_error::{PeerAdvice, SuggestedAddresses};
 use crate::config::LoadedConfig;
 use crate::format::raft_metadata::Membership;
 use crate::typed::address;

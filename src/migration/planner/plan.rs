@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::decide::plan::Decision;
 use super::machine_signs::MachineSigns;
-use super::obstacle::StartObstacle;
+use super::preflight_error::PreflightError;
 use super::request::PlanCaller;
 use super::stored_log::Disorder;
 use crate::format::Kind;
@@ -13,13 +13,13 @@ use crate::migration::MigrationError;
 use crate::migration::history::Record;
 use crate::statefile::reader::{CommitChoice, FileRole, Metadata};
 
-/// The plan of a start. Its steps may be done only if there is no obstacle.
+/// The plan of a start. Its steps may be done only if there is no preflight error.
 #[derive(Debug, Default)]
 pub(crate) struct StartPlan {
-    /// Empty if an obstacle hides which files hold the data. Otherwise a dry run of the steps may
-    /// find further obstacles.
+    /// Empty if a preflight error hides which files hold the data. Otherwise a dry run of the steps may
+    /// find further preflight errors.
     pub(crate) steps: Vec<StartStep>,
-    pub(crate) obstacles: Vec<StartObstacle>,
+    pub(crate) errors: Vec<PreflightError>,
     pub(crate) warnings: Vec<StartWarning>,
     pub(crate) unchecked: Vec<Unchecked>,
     pub(crate) beginning: Beginning,
@@ -153,12 +153,12 @@ pub(crate) enum Unchecked {
 }
 
 impl StartPlan {
-    /// Adds an obstacle, unless the node that runs beside the `caller` may have caused it.
-    pub(crate) fn refuse(&mut self, obstacle: StartObstacle, caller: PlanCaller) {
-        if caller == PlanCaller::BesideNode && obstacle.may_come_from_a_writer() {
+    /// Adds a preflight error, unless the node that runs beside the `caller` may have caused it.
+    pub(crate) fn refuse(&mut self, error: PreflightError, caller: PlanCaller) {
+        if caller == PlanCaller::BesideNode && error.may_come_from_a_writer() {
             self.note(Unchecked::BeingWritten);
         } else {
-            self.obstacles.push(obstacle);
+            self.errors.push(error);
         }
     }
 

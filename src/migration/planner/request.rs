@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::obstacle::StartObstacle;
+use super::preflight_error::PreflightError;
 use super::stored_log::StoredLog;
 use crate::config::LoadedConfig;
 use crate::config::settings::{Backend, MigrationMode};
@@ -32,7 +32,7 @@ pub(crate) enum PlanCaller {
 }
 
 /// Reads the entries that only the write-ahead log of a Raft log has.
-pub(crate) type ReadWal = fn(&StoredLog) -> Result<Vec<Entry>, StartObstacle>;
+pub(crate) type ReadWal = fn(&StoredLog) -> Result<Vec<Entry>, PreflightError>;
 
 /// The node that is to run on the files.
 pub(crate) struct NodeRequest<'a> {

@@ -1,4 +1,4 @@
-//! The plan of a start: a pure function from the facts to steps and obstacles.
+//! The plan of a start: a pure function from the facts to steps and preflight errors.
 
 use std::path::Path;
 
@@ -6,8 +6,8 @@ use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::facts::{DataFacts, DirectoryFacts, StartFacts};
 use super::node_checks::NodeChecks;
-use super::obstacle::StartObstacle;
 use super::plan::{StartPlan, StartWarning, Unchecked};
+use super::preflight_error::PreflightError;
 use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use super::{steps, torn_commits};
 use crate::statefile::reader::CommitChoice;
@@ -15,23 +15,22 @@ use crate::statefile::reader::CommitChoice;
 /// Decides what the start `request` does about `facts`.
 pub(super) fn plan(request: &StartRequest<'_>, facts: StartFacts) -> StartPlan {
     let mut plan = StartPlan::default();
-    if let Err(obstacle) = plan_all(request, facts, &mut plan) {
-        plan.refuse(obstacle, request.caller);
+    if let Err(error) = plan_all(request, facts, &mut plan) {
+        plan.refuse(error, request.caller);
     }
     plan
 }
 
-/// Fails with an obstacle that hides which files hold the data.
+/// Fails with a preflight error that hides which files hold the data.
 fn plan_all(
     request: &StartRequest<'_>,
     facts: StartFacts,
     plan: &mut StartPlan,
-) -> Result<(), StartObstacle> {
+) -> Result<(), PreflightError> {
     let mut directory = facts.directory;
     if !directory.files_elsewhere.is_empty() {
         let files = directory.files_elsewhere.into_iter();
-        plan.obstacles
-            .extend(files.map(StartObstacle::FileElsewhere));
+        plan.errors.extend(files.map(PreflightError::FileElsewhere));
         return Ok(());
     }
     require_log_of_live_migration(&directory)?;
@@ -48,11 +47,11 @@ fn plan_all(
         Ok(contents) => Some(contents),
         // The step that needs the file reports why it cannot be read.
         Err(_) if request.node.is_none() => None,
-        Err(obstacle) if request.caller == PlanCaller::BesideNode => {
-            plan.refuse(obstacle, request.caller);
+        Err(error) if request.caller == PlanCaller::BesideNode => {
+            plan.refuse(error, request.caller);
             None
         }
-        Err(obstacle) => return Err(obstacle),
+        Err(error) => return Err(error),
     };
     let steps = steps::list(request, &directory, &files, contents.as_ref());
     if let Some(contents) = &contents {
@@ -83,7 +82,7 @@ fn plan_all(
         checks.run(plan);
         if !unwritable.is_empty() {
             let database = files.database().map(Path::to_owned);
-            plan.obstacles.push(StartObstacle::Unwritable {
+            plan.errors.push(PreflightError::Unwritable {
                 paths: unwritable,
                 database,
             });
@@ -95,15 +94,15 @@ fn plan_all(
 
 /// The writes since a live migration began are only in the log that it has made. A legacy log is taken
 /// over before the marker is made.
-fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), StartObstacle> {
+fn require_log_of_live_migration(directory: &DirectoryFacts) -> Result<(), PreflightError> {
     let Some(live) = &directory.live_migration else {
         return Ok(());
     };
     if live.has_legacy_log {
-        return Err(StartObstacle::LiveLogReplaced);
+        return Err(PreflightError::LiveLogReplaced);
     }
     match live.state.clone() {
-        Some(state) if !live.has_log => Err(StartObstacle::LiveLogMissing { state }),
+        Some(state) if !live.has_log => Err(PreflightError::LiveLogMissing { state }),
         _ => Ok(()),
     }
 }
@@ -114,7 +113,7 @@ fn check_torn_commits(
     files: &DataFiles,
     contents: &FileContents,
     plan: &mut StartPlan,
-) -> Result<(), StartObstacle> {
+) -> Result<(), PreflightError> {
     let mut torn = Vec::new();
     if contents.state_commit == CommitChoice::BeforeTorn && files.converts() {
         torn.extend(files.state.clone());
@@ -128,7 +127,7 @@ fn check_torn_commits(
         } else if torn_commits::lose_nothing(files.state.is_some(), contents) {
             plan.warnings.push(StartWarning::TornCommit(path));
         } else {
-            return Err(StartObstacle::LastCommitNeeded(path));
+            return Err(PreflightError::LastCommitNeeded(path));
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::fit::LogAndState;
 use super::members::{check_initial, check_owner};
-use super::obstacle::{Misfit, NodeFiles, StartObstacle};
+use super::preflight_error::{Misfit, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use super::wording::{self, Explained};
 use crate::config::settings::Backend;
@@ -37,8 +37,8 @@ fn files(dir: &Path) -> NodeFiles {
     }
 }
 
-fn explained(obstacle: StartObstacle, node: &ConfiguredNode) -> Explained {
-    wording::explain(obstacle, &DataDir::new("data"), node)
+fn explained(error: PreflightError, node: &ConfiguredNode) -> Explained {
+    wording::explain(error, &DataDir::new("data"), node)
 }
 
 fn checked(
@@ -57,8 +57,8 @@ fn checked(
     let Some(misfit) = compared.misfit(Backend::Sqlite) else {
         return Ok(());
     };
-    let obstacle = StartObstacle::Misfit(misfit, files(Path::new("data")));
-    Err(explained(obstacle, &node(1)))
+    let error = PreflightError::Misfit(misfit, files(Path::new("data")));
+    Err(explained(error, &node(1)))
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn a_cluster_is_formed_by_its_members_and_by_five_at_most() {
             members: ids.map(|id| (id, format!("127.0.0.{id}:7000"))).collect(),
             ..node(id)
         };
-        check_initial(&node).map_err(|obstacle| explained(obstacle, &node))
+        check_initial(&node).map_err(|error| explained(error, &node))
     };
     assert!(check(1..=5, 5).is_ok());
     let missing = check(1..=2, 3).unwrap_err();

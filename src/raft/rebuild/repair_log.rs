@@ -13,7 +13,7 @@ use crate::migration::MigrationError;
 use crate::migration::planner::corrupt_records::require_usable;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
-use crate::migration::planner::obstacle::Misfit;
+use crate::migration::planner::preflight_error::Misfit;
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;

@@ -10,7 +10,7 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::members;
-use crate::migration::planner::obstacle::{Misfit, NodeFiles, StartObstacle};
+use crate::migration::planner::preflight_error::{Misfit, NodeFiles, PreflightError};
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::wording;
 use crate::raft::options::Options;
@@ -42,7 +42,7 @@ pub(super) fn files(log: &Path, engine: &str) -> NodeFiles {
 
 /// Checks the members of the cluster that this node is to form.
 pub(super) fn check_initial(options: &Options) -> Result<(), StartError> {
-    members::check_initial(&configured(options)).map_err(|obstacle| refusal(obstacle, options))
+    members::check_initial(&configured(options)).map_err(|error| refusal(error, options))
 }
 
 /// Refuses data of another node. `membership` counts only if no identity is recorded.
@@ -53,7 +53,7 @@ pub(super) fn check_owner(
     log: &Path,
 ) -> Result<(), StartError> {
     let checked = members::check_owner(recorded, membership, options.id, log);
-    checked.map_err(|obstacle| refusal(obstacle, options))
+    checked.map_err(|error| refusal(error, options))
 }
 
 /// Checks that log and state machine belong together.
@@ -65,7 +65,7 @@ pub(super) fn check_together(
     match compared.misfit(files.backend) {
         None => Ok(()),
         Some(misfit) => Err(refusal(
-            StartObstacle::Misfit(misfit, files.clone()),
+            PreflightError::Misfit(misfit, files.clone()),
             options,
         )),
     }
@@ -78,16 +78,16 @@ pub(super) fn orphan_reason(
     options: &Options,
 ) -> Option<String> {
     let node = configured(options);
-    let obstacle = members::without_log(membership, &node, files)?;
+    let error = members::without_log(membership, &node, files)?;
     let dir = DataDir::new(durable::parent(&files.log));
-    Some(wording::explain(obstacle, &dir, &node).text)
+    Some(wording::explain(error, &dir, &node).text)
 }
 
-/// The obstacle as the error that releases have offered.
-fn refusal(obstacle: StartObstacle, options: &Options) -> StartError {
+/// Converts to the error type that releases have offered.
+fn refusal(error: PreflightError, options: &Options) -> StartError {
     let node = configured(options);
-    match obstacle {
-        StartObstacle::OtherNode {
+    match error {
+        PreflightError::OtherNode {
             recorded,
             cluster_id,
             log,
@@ -97,19 +97,19 @@ fn refusal(obstacle: StartObstacle, options: &Options) -> StartError {
             cluster_id,
             path: log,
         },
-        StartObstacle::NoMember { members, log } => StartError::NoMember {
+        PreflightError::NoMember { members, log } => StartError::NoMember {
             configured: node.id,
             members: wording::ids(&members),
             path: log,
         },
-        StartObstacle::NotInitial => StartError::NotInitial {
+        PreflightError::NotInitial => StartError::NotInitial {
             configured: node.id,
             members: wording::ids(node.members.keys()),
         },
-        StartObstacle::TooManyInitial => StartError::TooManyInitial {
+        PreflightError::TooManyInitial => StartError::TooManyInitial {
             found: node.members.len(),
         },
-        StartObstacle::Misfit(Misfit::OtherCluster { found, recorded }, files) => {
+        PreflightError::Misfit(Misfit::OtherCluster { found, recorded }, files) => {
             StartError::OtherCluster {
                 found,
                 recorded,
@@ -117,7 +117,7 @@ fn refusal(obstacle: StartObstacle, options: &Options) -> StartError {
                 log: files.log,
             }
         }
-        StartObstacle::Misfit(misfit, files) => {
+        PreflightError::Misfit(misfit, files) => {
             StartError::Inconsistent(wording::misfit::explain(&misfit, &files, &node))
         }
         other => StartError::raft(format!("{other:?}")),

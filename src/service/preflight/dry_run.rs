@@ -20,7 +20,7 @@ use crate::service::migration_options;
 
 /// Prints what a start would do. Fails as that start would.
 pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
-    let (plan, mut obstacles) = check_start(loaded);
+    let (plan, mut errors) = check_start(loaded);
     let node = &loaded.settings.node;
     let dir = DataDir::new(&node.data_dir);
     let mut lines = vec![format!(
@@ -29,7 +29,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         dir.absolute().path().display()
     )];
     let is_held = matches!(
-        obstacles.first(),
+        errors.first(),
         Some(NodeError::Lock(LockError::Held { .. }))
     );
     let is_legacy = durable::exists(&dir.legacy_metadata()) && !durable::exists(&dir.lock());
@@ -40,7 +40,7 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
                 .to_owned(),
         );
     }
-    let heading = match obstacles[..] {
+    let heading = match errors[..] {
         [] => Some("No problem was found. A start would:"),
         [NodeError::Lock(LockError::Held { .. })] => {
             Some("No problem was found. Once the running node has stopped, a start would:")
@@ -70,58 +70,58 @@ pub(in crate::service) fn run(loaded: &LoadedConfig) -> Result<(), NodeError> {
         "{}",
         crate::telemetry::visible_lines(&lines.join("\n"))
     );
-    if let Some(NodeError::Lock(LockError::Held { path, owner })) = obstacles.first() {
+    if let Some(NodeError::Lock(LockError::Held { path, owner })) = errors.first() {
         return Err(NodeError::BesideNode {
             path: path.clone(),
             owner: owner.clone(),
-            problems: obstacles.split_off(1),
+            problems: errors.split_off(1),
         });
     }
-    NodeError::of_all(obstacles).map_or(Ok(()), Err)
+    NodeError::of_all(errors).map_or(Ok(()), Err)
 }
 
-/// Adds all other obstacles of a start to the `conflicts` in its configuration.
-pub(in crate::service) fn with_other_obstacles(
+/// Adds all other preflight errors of a start to the `conflicts` in its configuration.
+pub(in crate::service) fn with_other_errors(
     conflicts: NodeError,
     loaded: &LoadedConfig,
 ) -> NodeError {
-    let (_, mut obstacles) = check_start(loaded);
+    let (_, mut errors) = check_start(loaded);
     // The address that a conflict concerns need not be free.
-    obstacles.retain(|it| {
+    errors.retain(|it| {
         !matches!(
             it,
             NodeError::Listen { .. } | NodeError::Raft(StartError::Listen { .. })
         )
     });
-    if obstacles.is_empty() {
+    if errors.is_empty() {
         return conflicts;
     }
-    obstacles.insert(0, conflicts);
-    NodeError::Obstacles(obstacles)
+    errors.insert(0, conflicts);
+    NodeError::Multiple(errors)
 }
 
-/// The obstacles are in the order in which a start would meet them.
+/// The preflight errors are in the order in which a start would meet them.
 pub(super) fn check_start(loaded: &LoadedConfig) -> (StartPlan, Vec<NodeError>) {
     sqlite_vfs::install();
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
     if let Err(held) = lock::require_unused(&dir) {
-        let (mut plan, mut obstacles) = super::run(loaded, PlanCaller::BesideNode, Arc::default());
-        obstacles.insert(0, held.into());
+        let (mut plan, mut errors) = super::run(loaded, PlanCaller::BesideNode, Arc::default());
+        errors.insert(0, held.into());
         plan.unchecked.push(Unchecked::InUse);
-        return (plan, obstacles);
+        return (plan, errors);
     }
-    let (plan, mut obstacles) = super::run(loaded, PlanCaller::DryRun, Arc::default());
+    let (plan, mut errors) = super::run(loaded, PlanCaller::DryRun, Arc::default());
     let address = settings.http.listen;
     let listen = try_port(address).map(|source| NodeError::Listen { address, source });
-    obstacles.splice(0..0, try_lock(&dir).into_iter().chain(listen));
+    errors.splice(0..0, try_lock(&dir).into_iter().chain(listen));
     let cluster = &settings.cluster;
     if cluster.join || cluster.initial_members.len() > 1 {
         let address = cluster.peer_listen;
         let listen = try_port(address).map(|source| StartError::Listen { address, source });
-        obstacles.extend(listen.map(NodeError::from));
+        errors.extend(listen.map(NodeError::from));
     }
-    (plan, obstacles)
+    (plan, errors)
 }
 
 fn try_port(address: SocketAddr) -> Option<std::io::Error> {

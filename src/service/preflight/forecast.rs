@@ -15,28 +15,28 @@ pub(crate) struct StartForecast {
     pub(crate) steps: Vec<String>,
     pub(crate) warnings: Vec<String>,
     /// The message and the exit code of each.
-    pub(crate) obstacles: Vec<(String, Exit)>,
+    pub(crate) errors: Vec<(String, Exit)>,
     /// The space for taking over a legacy Raft log.
     pub(crate) log_bytes: u64,
 }
 
 impl StartForecast {
-    /// If `replaces_running_node`, the node that uses the data directory now is no obstacle.
+    /// If `replaces_running_node`, the node that uses the data directory now does not count.
     pub(crate) fn of(loaded: &LoadedConfig, replaces_running_node: bool) -> Self {
         let (plan, errors) = check_start(loaded);
         let dir = DataDir::new(&loaded.settings.node.data_dir);
-        let mut obstacles = Vec::new();
+        let mut preflight_errors = Vec::new();
         for error in errors {
             let is_held = matches!(error, NodeError::Lock(LockError::Held { .. }));
             if !(is_held && replaces_running_node) {
-                obstacles.push((Chain(&error).to_string(), error.exit()));
+                preflight_errors.push((Chain(&error).to_string(), error.exit()));
             }
         }
         let warnings = plan.warnings.iter().map(|it| report::warning(it, &dir));
         Self {
             steps: report::steps(&plan, loaded, None),
             warnings: warnings.collect(),
-            obstacles,
+            errors: preflight_errors,
             log_bytes: plan.log_bytes,
         }
     }

@@ -2,7 +2,7 @@
 //! makes a dry run of its steps. `aspen-node --dry-run` runs the same code.
 //!
 //! A start leaves the dry run out, because its steps make the same checks before their own first
-//! change, and the data would be read twice. But once there is an obstacle, it looks for all others.
+//! change, and the data would be read twice. But once there is a preflight error, it looks for all others.
 //!
 //! - `dry_run` prints the result, and `forecast` returns it.
 //! - `check_config` checks and prints only the configuration.
@@ -26,8 +26,8 @@ use crate::fs::names::DataDir;
 use crate::fs::{durable, sqlite_vfs};
 use crate::migration::dry_run::DryRun;
 use crate::migration::planner;
-use crate::migration::planner::obstacle::StartObstacle;
 use crate::migration::planner::plan::StartPlan;
+use crate::migration::planner::preflight_error::PreflightError;
 use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording;
@@ -38,7 +38,7 @@ use crate::raft::{self, StartError};
 use crate::storage::log;
 use crate::telemetry::Chain;
 
-/// Returns the plan, and its obstacles as errors. Those that concern the data come first, then those
+/// Returns the plan, and its errors. Those that concern the data come first, then those
 /// that only a person can remove.
 pub(super) fn run(
     loaded: &LoadedConfig,
@@ -47,11 +47,11 @@ pub(super) fn run(
 ) -> (StartPlan, Vec<NodeError>) {
     let settings = &loaded.settings;
     let dir = DataDir::new(&settings.node.data_dir);
-    let mut obstacles = Vec::new();
+    let mut errors = Vec::new();
     if let Some(protection) = settings.cluster.protection()
         && let Err(error) = raft::check_protection(settings.node.id, &protection)
     {
-        obstacles.push(StartError::from(error).into());
+        errors.push(StartError::from(error).into());
     }
     let mut plan = planner::plan_start(&StartRequest {
         dir: &dir,
@@ -63,7 +63,7 @@ pub(super) fn run(
             read_wal,
         }),
     });
-    let is_refused = !obstacles.is_empty() || !plan.obstacles.is_empty();
+    let is_refused = !errors.is_empty() || !plan.errors.is_empty();
     // In the live mode, clients would wait for what the node is going to find while it serves.
     let changes_files_first = plan.tidies_legacy_files(&dir) && !plan.is_live();
     if caller != PlanCaller::Start || is_refused || changes_files_first {
@@ -80,16 +80,16 @@ pub(super) fn run(
         dry_run.run(&mut plan);
     }
     let node = ConfiguredNode::of(loaded);
-    for obstacle in plan.obstacles.drain(..) {
-        obstacles.push(wording::explain(obstacle, &dir, &node).into());
+    for failed_check in plan.errors.drain(..) {
+        errors.push(wording::explain(failed_check, &dir, &node).into());
     }
-    obstacles.sort_by_key(|error: &NodeError| match error.exit() {
+    errors.sort_by_key(|error: &NodeError| match error.exit() {
         Exit::TemporaryFailure => 0,
         Exit::Data => 1,
         Exit::Io => 3,
         _ => 2,
     });
-    (plan, obstacles)
+    (plan, errors)
 }
 
 /// Adds the refusal of an empty start to the `error` of a data directory that cannot be made or locked.
@@ -112,19 +112,19 @@ pub(super) fn explain_lock_failure(error: NodeError, loaded: &LoadedConfig) -> N
         return error;
     }
     sqlite_vfs::install();
-    let (_, obstacles) = run(loaded, PlanCaller::DryRun, Arc::default());
-    match obstacles
+    let (_, errors) = run(loaded, PlanCaller::DryRun, Arc::default());
+    match errors
         .into_iter()
-        .find(|obstacle| obstacle.exit() == Exit::Data)
+        .find(|failed_check| failed_check.exit() == Exit::Data)
     {
-        Some(refusal) => NodeError::Obstacles(vec![error, refusal]),
+        Some(refusal) => NodeError::Multiple(vec![error, refusal]),
         None => error,
     }
 }
 
-fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, StartObstacle> {
+fn read_wal(stored: &StoredLog) -> Result<Vec<Entry>, PreflightError> {
     let entries = log::entries_in_wal(stored.path(), &stored.records, stored.last);
-    entries.map_err(|error| StartObstacle::LogFailed {
+    entries.map_err(|error| PreflightError::LogFailed {
         exit: error.exit(),
         text: Chain(&error).to_string(),
     })

@@ -58,7 +58,7 @@ impl StartFacts {
         let mut space_for_migration = None;
         if let Some(data) = data
             && data.engine == Kind::Redb
-            && forecast.obstacles.is_empty()
+            && forecast.errors.is_empty()
         {
             let dir = &loaded.settings.node.data_dir;
             space_for_migration =

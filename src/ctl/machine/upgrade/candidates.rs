@@ -167,7 +167,7 @@ pub(super) fn without_candidate(
         .iter()
         .filter(is_meant)
         .filter(|node| node.is_legacy);
-    let obstacle = match (legacy.next(), unit.clone()) {
+    let refusal = match (legacy.next(), unit.clone()) {
         (Some(node), _) => {
             // Its settings may be what hides its data.
             let (translation, _) = legacy_node::translate(node)?;
@@ -187,7 +187,7 @@ pub(super) fn without_candidate(
         },
         (None, None) => Refusal::NoNode,
     };
-    Err(obstacle.into())
+    Err(refusal.into())
 }
 
 /// Like [`without_candidate`], for the node `id`. `other_id` is that of a node which could be upgraded.

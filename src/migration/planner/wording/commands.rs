@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::config;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::obstacle::NodeFiles;
+use crate::migration::planner::preflight_error::NodeFiles;
 use crate::migration::planner::request::ConfiguredNode;
 
 /// The command that begins a new cluster with a node's own state machine.

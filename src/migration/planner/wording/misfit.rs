@@ -9,7 +9,7 @@ use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFi
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::obstacle::{Misfit, NodeFiles};
+use crate::migration::planner::preflight_error::{Misfit, NodeFiles};
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::stored_log::Disorder;
 

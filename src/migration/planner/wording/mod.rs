@@ -1,8 +1,8 @@
-//! The text of all obstacles, warnings and steps of a start. It decides nothing, but looks at the
+//! The text of all preflight errors, warnings and steps of a start. It decides nothing, but looks at the
 //! directory to fit its commands to what is there. How to recover corrupt or missing data is left to
 //! [`advice`](crate::format::advice).
 //!
-//! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of obstacles.
+//! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of preflight errors.
 //! - `corruption`: the state in which a corrupt file leaves its node.
 //! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
@@ -20,7 +20,7 @@ pub(crate) mod settings;
 use std::path::{Path, PathBuf};
 
 use super::decide::plan::StartRefusal;
-use super::obstacle::{Misfit, NodeFiles, StartObstacle};
+use super::preflight_error::{Misfit, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use super::stored_log::StoredLog;
 use crate::format::advice::Members;
@@ -41,7 +41,7 @@ const WAYS_TO_A_CLUSTER: &str = "to form a cluster with others, list them all in
 /// The most paths in a message.
 const MAX_LISTED: usize = 12;
 
-/// An obstacle as the operator gets it.
+/// A preflight error as the operator gets it.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct Explained {
@@ -54,53 +54,53 @@ pub(crate) struct Explained {
 }
 
 /// Explains why `node` does not start in `dir`.
-pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredNode) -> Explained {
-    let exit = obstacle.exit();
-    let event = event_of(&obstacle);
-    let text = match obstacle {
-        StartObstacle::Failed(error) => return explain_failure(&error),
-        StartObstacle::LastCommitNeeded(path) => {
+pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNode) -> Explained {
+    let exit = error.exit();
+    let event = event_of(&error);
+    let text = match error {
+        PreflightError::Failed(error) => return explain_failure(&error),
+        PreflightError::LastCommitNeeded(path) => {
             return explain_failure(&last_commit_corrupt(path));
         }
-        StartObstacle::LogFailed { text, .. } if exit == Exit::Data => {
+        PreflightError::LogFailed { text, .. } if exit == Exit::Data => {
             corruption::with_next_step(&text, &dir.raft_log())
         }
-        StartObstacle::LogFailed { text, .. } => text,
-        StartObstacle::Unwritable { paths, database } => {
+        PreflightError::LogFailed { text, .. } => text,
+        PreflightError::Unwritable { paths, database } => {
             files::unwritable(dir, &paths, database.as_deref())
         }
-        StartObstacle::Files(reason @ StartRefusal::OrphanedCompanions, inventory) => {
+        PreflightError::Files(reason @ StartRefusal::OrphanedCompanions, inventory) => {
             missing_state::removed_database(dir, node)
                 .unwrap_or_else(|| files::explain(reason, dir, &inventory).to_string())
         }
-        StartObstacle::Files(reason, inventory) => {
+        PreflightError::Files(reason, inventory) => {
             files::explain(reason, dir, &inventory).to_string()
         }
-        StartObstacle::MisnamedDatabase(reason, in_the_way) => {
+        PreflightError::MisnamedDatabase(reason, in_the_way) => {
             files::explain_misnamed(reason, dir, in_the_way).to_string()
         }
-        StartObstacle::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
-        StartObstacle::LegacyFileMissing(path) => missing_state::legacy_file(&path),
-        StartObstacle::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
-        StartObstacle::DataElsewhere {
+        PreflightError::FileElsewhere(file) => settings::file_elsewhere(&file, dir),
+        PreflightError::LegacyFileMissing(path) => missing_state::legacy_file(&path),
+        PreflightError::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
+        PreflightError::DataElsewhere {
             state,
             signs,
             machine,
         } => missing_state::data_elsewhere(dir, &state, &signs, &machine, node),
-        StartObstacle::StateMissing { state, purged } => {
+        PreflightError::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)
         }
-        StartObstacle::LiveLogMissing { state } => files::live_log_missing(dir, &state),
-        StartObstacle::LiveLogReplaced => files::live_log_replaced(dir),
-        StartObstacle::Misfit(reason @ Misfit::OtherCluster { .. }, files) => {
+        PreflightError::LiveLogMissing { state } => files::live_log_missing(dir, &state),
+        PreflightError::LiveLogReplaced => files::live_log_replaced(dir),
+        PreflightError::Misfit(reason @ Misfit::OtherCluster { .. }, files) => {
             misfit::explain(&reason, &files, node)
         }
-        StartObstacle::Misfit(reason, files) => {
+        PreflightError::Misfit(reason, files) => {
             format!("{CORRUPTION}: {}", misfit::explain(&reason, &files, node))
         }
-        StartObstacle::LogMissing { members, files } => misfit::log_missing(&members, &files),
-        StartObstacle::SetBack {
+        PreflightError::LogMissing { members, files } => misfit::log_missing(&members, &files),
+        PreflightError::SetBack {
             disorder,
             peer,
             files,
@@ -110,22 +110,22 @@ pub(crate) fn explain(obstacle: StartObstacle, dir: &DataDir, node: &ConfiguredN
             &files,
             node,
         ),
-        StartObstacle::OtherNode {
+        PreflightError::OtherNode {
             recorded,
             cluster_id,
             log,
         } => settings::other_node(node.id, recorded, &cluster_id, &log),
-        StartObstacle::OtherLegacyId { own, origin } => {
+        PreflightError::OtherLegacyId { own, origin } => {
             settings::other_legacy_id(dir, node.id, &origin, own)
         }
-        StartObstacle::NoMember { members, log } => {
+        PreflightError::NoMember { members, log } => {
             settings::no_member(node.id, &ids(&members), &log)
         }
-        StartObstacle::Removed { members } => settings::removed(dir, node.id, &members),
-        StartObstacle::NotInitial => settings::not_initial(node.id, &ids(node.members.keys())),
-        StartObstacle::TooManyInitial => settings::too_many_initial(node.members.len()),
-        StartObstacle::NoDiscovery(setting) => settings::no_discovery(&setting),
-        StartObstacle::NoPeerAddresses(advice) => settings::no_peer_addresses(node.id, &advice),
+        PreflightError::Removed { members } => settings::removed(dir, node.id, &members),
+        PreflightError::NotInitial => settings::not_initial(node.id, &ids(node.members.keys())),
+        PreflightError::TooManyInitial => settings::too_many_initial(node.members.len()),
+        PreflightError::NoDiscovery(setting) => settings::no_discovery(&setting),
+        PreflightError::NoPeerAddresses(advice) => settings::no_peer_addresses(node.id, &advice),
     };
     Explained {
         text,
@@ -145,13 +145,13 @@ pub(crate) fn explain_failure(error: &MigrationError) -> Explained {
     }
 }
 
-/// The obstacle as an error of the library, which plans without a node.
-pub(crate) fn as_migration_error(obstacle: StartObstacle, dir: &DataDir) -> MigrationError {
-    match obstacle {
-        StartObstacle::Failed(error) => error,
-        StartObstacle::LastCommitNeeded(path) => last_commit_corrupt(path),
-        StartObstacle::Files(reason, inventory) => files::explain(reason, dir, &inventory).into(),
-        StartObstacle::MisnamedDatabase(reason, in_the_way) => {
+/// Converts to the error type of the library, which plans without a node.
+pub(crate) fn as_migration_error(error: PreflightError, dir: &DataDir) -> MigrationError {
+    match error {
+        PreflightError::Failed(error) => error,
+        PreflightError::LastCommitNeeded(path) => last_commit_corrupt(path),
+        PreflightError::Files(reason, inventory) => files::explain(reason, dir, &inventory).into(),
+        PreflightError::MisnamedDatabase(reason, in_the_way) => {
             files::explain_misnamed(reason, dir, in_the_way).into()
         }
         of_a_node => {
@@ -189,16 +189,16 @@ fn last_commit_corrupt(path: PathBuf) -> MigrationError {
     SourceError::LastCommitDamaged { path, transaction }.into()
 }
 
-fn event_of(obstacle: &StartObstacle) -> &'static str {
-    match obstacle {
-        StartObstacle::LogFailed { .. }
-        | StartObstacle::Unwritable { .. }
-        | StartObstacle::Misfit(..)
-        | StartObstacle::LogMissing { .. }
-        | StartObstacle::OtherNode { .. }
-        | StartObstacle::NoMember { .. }
-        | StartObstacle::NotInitial
-        | StartObstacle::TooManyInitial => events::NODE_FAILED,
+fn event_of(error: &PreflightError) -> &'static str {
+    match error {
+        PreflightError::LogFailed { .. }
+        | PreflightError::Unwritable { .. }
+        | PreflightError::Misfit(..)
+        | PreflightError::LogMissing { .. }
+        | PreflightError::OtherNode { .. }
+        | PreflightError::NoMember { .. }
+        | PreflightError::NotInitial
+        | PreflightError::TooManyInitial => events::NODE_FAILED,
         _ => events::START_REFUSED,
     }
 }

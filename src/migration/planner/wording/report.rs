@@ -1,4 +1,4 @@
-//! What a plan says besides its obstacles: steps, warnings, and what was not checked.
+//! What a plan says besides its preflight errors: steps, warnings, and what was not checked.
 
 use std::path::Path;
 

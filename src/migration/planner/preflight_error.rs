@@ -17,7 +17,7 @@ use crate::os::exit::Exit;
 
 /// Why a node does not start.
 #[derive(Debug)]
-pub(crate) enum StartObstacle {
+pub(crate) enum PreflightError {
     /// A file is unreadable or corrupt, or a step has failed or would fail.
     Failed(MigrationError),
     /// The same for a part of the Raft log that a later module reads. The text has its advice.
@@ -143,7 +143,7 @@ pub(crate) struct SuggestedAddresses {
     pub(crate) http: String,
 }
 
-impl StartObstacle {
+impl PreflightError {
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Failed(error) => error.exit(),
@@ -185,7 +185,7 @@ impl StartObstacle {
     }
 }
 
-impl<E: Into<MigrationError>> From<E> for StartObstacle {
+impl<E: Into<MigrationError>> From<E> for PreflightError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
