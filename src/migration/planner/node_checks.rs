@@ -23,7 +23,7 @@ use super::decide::plan::Decision;
 use super::facts::{DirectoryFacts, WithoutState};
 use super::members;
 use super::peer_addresses::{self, PeerAddresses};
-use super::plan::{Beginning, StartPlan, StartWarning};
+use super::plan::{InitialState, StartPlan, StartWarning};
 use super::preflight_error::{NodeFiles, PreflightError};
 use super::request::{ConfiguredNode, PlanCaller, StartRequest};
 use crate::config::LoadedConfig;
@@ -44,7 +44,10 @@ pub(super) struct NodeChecks<'a> {
 
 impl NodeChecks<'_> {
     /// How a node without a state machine begins: the table above.
-    pub(super) fn beginning(&self, around: WithoutState) -> Result<Beginning, PreflightError> {
+    pub(super) fn initial_state(
+        &self,
+        around: WithoutState,
+    ) -> Result<InitialState, PreflightError> {
         let backend = self.request.backend;
         let state = match backend {
             Backend::Redb => around.dir.redb(),
@@ -60,7 +63,7 @@ impl NodeChecks<'_> {
                 return Err(PreflightError::StateMissing { state, purged });
             }
             if log.with_state.first.is_some() || around.has_log_wal {
-                return Ok(Beginning::FromLog(state));
+                return Ok(InitialState::ReplayLog(state));
             }
         }
         let mut seen = around.signs.paths();
@@ -71,11 +74,11 @@ impl NodeChecks<'_> {
         let is_beside_legacy =
             is_legacy || around.signs.has_legacy_node() || machine.former_dir_has_data;
         if self.node.join || self.node.members.len() > 1 && !is_beside_legacy {
-            return Ok(Beginning::Empty(seen));
+            return Ok(InitialState::Empty(seen));
         }
         if seen.is_empty() && machine.is_empty() || self.directory.has_start_empty {
             seen.extend(around.namesakes);
-            return Ok(Beginning::Empty(seen));
+            return Ok(InitialState::Empty(seen));
         }
         if is_legacy && seen.len() == 1 && machine.is_empty() {
             return Err(PreflightError::LegacyFilesMissing { state });

@@ -22,7 +22,7 @@ pub(crate) struct StartPlan {
     pub(crate) errors: Vec<PreflightError>,
     pub(crate) warnings: Vec<StartWarning>,
     pub(crate) unchecked: Vec<Unchecked>,
-    pub(crate) beginning: Beginning,
+    pub(crate) initial_state: InitialState,
     /// Whether a node without a cluster waits for a leader, and does not form a cluster.
     pub(crate) waits_for_leader: bool,
     /// The space for taking over a legacy Raft log, once a dry run has measured it.
@@ -102,12 +102,12 @@ pub(crate) struct OwnRedbFile {
 
 /// Where the node's first data comes from.
 #[derive(Debug, Default)]
-pub(crate) enum Beginning {
+pub(crate) enum InitialState {
     /// From its state machine.
     #[default]
-    Usual,
+    Existing,
     /// From its Raft log, which has all entries of this missing state machine.
-    FromLog(PathBuf),
+    ReplayLog(PathBuf),
     /// From nowhere, although these paths may hold some.
     Empty(Vec<PathBuf>),
 }

@@ -77,7 +77,7 @@ fn plan_all(
             contents,
         };
         if let Some(around) = without_state {
-            plan.beginning = checks.beginning(around)?;
+            plan.initial_state = checks.initial_state(around)?;
         }
         checks.run(plan);
         if !unwritable.is_empty() {

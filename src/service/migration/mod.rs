@@ -28,7 +28,7 @@ use crate::http::EmptyStart;
 use crate::migration::MigrationError;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
-use crate::migration::planner::plan::{Beginning, StartPlan};
+use crate::migration::planner::plan::{InitialState, StartPlan};
 use crate::migration::planner::request::PlanCaller;
 use crate::migration::planner::wording;
 use crate::migration::progress::Control;
@@ -83,7 +83,7 @@ impl MigrationTask<'_> {
         executor.execute(plan.before_serving())?;
         let begun = executor.into_begun();
 
-        log_beginning(&plan.beginning, dir.path(), may_start_empty);
+        log_initial_state(&plan.initial_state, dir.path(), may_start_empty);
         let migrates = match &begun {
             Begun::Prepared(prepared) => prepared.migrated_now,
             Begun::Live(_) => true,
@@ -95,11 +95,13 @@ impl MigrationTask<'_> {
             let file = file.display();
             tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
         }
-        let empty_start = match &plan.beginning {
-            Beginning::Empty(signs) if !signs.is_empty() && !may_start_empty => Some(EmptyStart {
-                signs: wording::listed(signs),
-                joins: settings.cluster.join,
-            }),
+        let empty_start = match &plan.initial_state {
+            InitialState::Empty(signs) if !signs.is_empty() && !may_start_empty => {
+                Some(EmptyStart {
+                    signs: wording::listed(signs),
+                    joins: settings.cluster.join,
+                })
+            }
             _ => None,
         };
         Ok(ReadyToOpen {
@@ -185,32 +187,32 @@ impl Lifecycle {
 }
 
 /// A missing state machine is no cause for a warning if it `is_intended`.
-fn log_beginning(beginning: &Beginning, dir: &Path, is_intended: bool) {
+fn log_initial_state(initial_state: &InitialState, dir: &Path, is_intended: bool) {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let dir = dir.display();
-    match beginning {
-        Beginning::Usual => {}
-        Beginning::FromLog(missing) if is_intended => tracing::info!(
+    match initial_state {
+        InitialState::Existing => {}
+        InitialState::ReplayLog(missing) if is_intended => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::STATE_MACHINE_MISSING,
             ASPEN_PATH = %missing.display(),
             "Rebuilding {} from the Raft log",
             missing.display()
         ),
-        Beginning::FromLog(missing) => tracing::warn!(
+        InitialState::ReplayLog(missing) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::STATE_MACHINE_MISSING,
             ASPEN_PATH = %missing.display(),
             "{} is missing, and is made again from the Raft log",
             missing.display()
         ),
-        Beginning::Empty(signs) if signs.is_empty() || is_intended => tracing::info!(
+        InitialState::Empty(signs) if signs.is_empty() || is_intended => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}"
         ),
-        Beginning::Empty(signs) => tracing::warn!(
+        InitialState::Empty(signs) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,

@@ -9,7 +9,9 @@ use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote;
 use crate::migration::planner::decide::plan::Decision;
 use crate::migration::planner::lone_file::SourceView;
-use crate::migration::planner::plan::{Beginning, StartPlan, StartStep, StartWarning, Unchecked};
+use crate::migration::planner::plan::{
+    InitialState, StartPlan, StartStep, StartWarning, Unchecked,
+};
 use crate::statefile::reader::CommitChoice;
 
 /// One line for each step that an operator would notice. A migration is recorded in `config_file`.
@@ -35,7 +37,7 @@ pub(crate) fn steps(
             StartStep::Rename { from, to } => {
                 lines.push(format!("rename {} to {}", name(from), name(to)));
             }
-            StartStep::Announce(decision) => lines.extend(opening(decision, &plan.beginning)),
+            StartStep::Announce(decision) => lines.extend(opening(decision, &plan.initial_state)),
             StartStep::CheckLog(_) => {
                 pending_log = Some("back up the Raft log, and take it over".to_owned());
             }
@@ -80,15 +82,15 @@ pub(crate) fn steps(
 }
 
 /// What becomes the state machine, unless a later step makes it from another.
-fn opening(decision: &Decision, beginning: &Beginning) -> Option<String> {
-    Some(match (decision, beginning) {
+fn opening(decision: &Decision, initial_state: &InitialState) -> Option<String> {
+    Some(match (decision, initial_state) {
         (Decision::Migrate | Decision::UpgradeRedb | Decision::FinishRetiring, _) => return None,
         (Decision::OpenSqlite, _) => "open state-machine.db".to_owned(),
         (Decision::OpenRedb { .. }, _) => "open state-machine.redb".to_owned(),
-        (_, Beginning::FromLog(_)) => {
+        (_, InitialState::ReplayLog(_)) => {
             "make the missing state machine again from the Raft log".to_owned()
         }
-        (_, Beginning::Empty(signs)) if !signs.is_empty() => format!(
+        (_, InitialState::Empty(signs)) if !signs.is_empty() => format!(
             "begin with an empty store, although data was found in {}",
             listed(signs)
         ),
