@@ -29,7 +29,7 @@ const KEY_CHECK_TIME: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(crate) struct EmptyStart {
     /// Their paths, for a message.
-    pub(crate) signs: String,
+    pub(crate) prior_data: String,
     /// Whether the node was told to join a cluster. That cluster's data is then the right data,
     /// even if it has no key.
     pub(crate) joins: bool,
@@ -225,19 +225,19 @@ impl AppState {
     }
 
     /// The signs of data beside which the node has started empty, until it is seen to have data.
-    pub(crate) fn signs_of_data(&self) -> Option<String> {
+    pub(crate) fn prior_data(&self) -> Option<String> {
         let start = self.0.empty_start.read();
-        start.as_ref().map(|start| start.signs.clone())
+        start.as_ref().map(|start| start.prior_data.clone())
     }
 
-    /// Like [`Self::signs_of_data`], but first looks whether `node` has data by now.
-    pub(crate) async fn refresh_signs_of_data(&self, node: &Node) -> Option<String> {
+    /// Like [`Self::prior_data`], but first looks whether `node` has data by now.
+    pub(crate) async fn refresh_prior_data(&self, node: &Node) -> Option<String> {
         let start = self.0.empty_start.read().clone()?;
         let has_joined = start.joins && node.status().leader.is_some();
         if has_joined || timeout(KEY_CHECK_TIME, node.has_keys()).await == Ok(true) {
             *self.0.empty_start.write() = None;
         }
-        self.signs_of_data()
+        self.prior_data()
     }
 
     /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.

@@ -165,8 +165,8 @@ fn status_line(url: &str, node: &Node, app_state: &AppState) -> String {
     let mut notes =
         Vec::from_iter(problem_of(&status).map(|problem| format!("Degraded: {problem}")));
     notes.extend(what_it_waits_for(&status));
-    if let Some(signs) = app_state.signs_of_data() {
-        notes.push(format!("Empty, although data was found in {signs}"));
+    if let Some(prior_data) = app_state.prior_data() {
+        notes.push(format!("Empty, although data was found in {prior_data}"));
     }
     let mut serves = format!("{} on {url}{migration}", status.backend);
     if let Some(repaired) = status.integrity.history.recent_repair() {
@@ -223,7 +223,7 @@ fn what_it_waits_for(status: &RaftStatus) -> Option<String> {
 /// Ends the note of an empty start once the node has data. It is apart from the status checks,
 /// because it reads the disk.
 async fn notice_first_data(app_state: AppState, node: &Node) -> Infallible {
-    while app_state.refresh_signs_of_data(node).await.is_some() {
+    while app_state.refresh_prior_data(node).await.is_some() {
         sleep(STATUS_INTERVAL).await;
     }
     std::future::pending().await

@@ -413,9 +413,9 @@ fn problems_of_node(
         _ if !ready => problems.push(not_ready(client, &node.endpoint)),
         _ => {}
     }
-    if let Some(signs) = &status.signs_of_data {
+    if let Some(prior_data) = &status.signs_of_data {
         problems.push(format!(
-            "has started empty, although data was found in {signs}. If that is its data, \
+            "has started empty, although data was found in {prior_data}. If that is its data, \
              stop it before it takes writes, and check node.data_dir"
         ));
     }

@@ -53,7 +53,7 @@ pub(crate) async fn status(State(app): State<AppState>, uri: Uri) -> Result<Resp
     body.unit = own_unit::own_service().map(str::to_owned);
     body.live_migration = live_migration;
     body.watchers_exhausted = super::watcher_slots::shortage();
-    body.signs_of_data = app.refresh_signs_of_data(&node).await;
+    body.signs_of_data = app.refresh_prior_data(&node).await;
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
     Ok(build_response::json(StatusCode::OK, &body))

@@ -9,10 +9,10 @@ use nix::unistd::{AccessFlags, access};
 use super::contents::FileContents;
 use super::data_files::DataFiles;
 use super::decide::plan::Decision;
-use super::machine_signs::MachineSigns;
+use super::host_evidence::HostEvidence;
 use super::preflight_error::PreflightError;
+use super::prior_data::{PriorData, is_legacy_node};
 use super::request::{PlanCaller, StartRequest};
-use super::signs_of_data::{Signs, is_legacy_node};
 use crate::config::LoadedConfig;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
@@ -42,7 +42,7 @@ pub(super) struct DirectoryFacts {
     /// `None` if there is a state machine, or a part of one.
     pub(super) without_state: Option<WithoutState>,
     /// Empty for a node that has data: its start must not depend on the disk of its backups.
-    pub(super) machine: MachineSigns,
+    pub(super) host: HostEvidence,
 }
 
 /// The files beside the marker of a live migration.
@@ -57,9 +57,9 @@ pub(super) struct WithoutState {
     /// With an absolute path, since messages must be true in any working directory.
     pub(super) dir: DataDir,
     pub(super) has_log_wal: bool,
-    pub(super) signs: Signs,
-    /// See [`Signs::namesakes`].
-    pub(super) namesakes: Vec<PathBuf>,
+    pub(super) prior_data: PriorData,
+    /// See [`PriorData::sibling_dirs`].
+    pub(super) sibling_dirs: Vec<PathBuf>,
 }
 
 /// The node's two files.
@@ -97,7 +97,7 @@ impl StartFacts {
             && (directory.without_state.is_some()
                 || data.contents.as_ref().is_ok_and(FileContents::is_new))
         {
-            directory.machine = MachineSigns::read(node.config);
+            directory.host = HostEvidence::read(node.config);
         }
         Self {
             directory,
@@ -115,7 +115,7 @@ impl DirectoryFacts {
             has_start_empty: durable::exists(&dir.start_empty()),
             live_migration: None,
             without_state: None,
-            machine: MachineSigns::default(),
+            host: HostEvidence::default(),
         };
         if durable::exists(&dir.live_migration_unfinished()) {
             let states = [dir.redb(), dir.sqlite()];
@@ -130,8 +130,8 @@ impl DirectoryFacts {
             let dir = dir.absolute();
             facts.without_state = Some(WithoutState {
                 has_log_wal: durable::exists(&names::raft_log_wal(&dir.raft_log())),
-                signs: Signs::around(&dir, config.settings.node.id, &also_meant),
-                namesakes: Signs::namesakes(dir.path()),
+                prior_data: PriorData::around(&dir, config.settings.node.id, &also_meant),
+                sibling_dirs: PriorData::sibling_dirs(dir.path()),
                 dir,
             });
         }

@@ -2,7 +2,7 @@
 //! in this folder.
 //!
 //! - `facts` reads the directory once, without locks. `data_files` finds the files, `contents` reads
-//!   a few records of each, `corrupt_records` checks those, and `signs_of_data` and `machine_signs`
+//!   a few records of each, `corrupt_records` checks those, and `prior_data` and `host_evidence`
 //!   look around if there are no files.
 //! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!   preflight errors (`preflight_error`) come from the table of state machines in `decide`, from
@@ -22,17 +22,17 @@ mod data_files;
 pub(crate) mod decide;
 mod facts;
 pub(crate) mod fit;
+pub(crate) mod host_evidence;
 pub(crate) mod last_writes;
 pub(crate) mod lone_file;
-pub(crate) mod machine_signs;
 pub(crate) mod members;
 mod node_checks;
 mod peer_addresses;
 pub(crate) mod plan;
 pub(crate) mod preflight_error;
+pub(crate) mod prior_data;
 pub(crate) mod request;
 mod rules;
-pub(crate) mod signs_of_data;
 mod stale_ttls;
 mod steps;
 pub(crate) mod stored_log;

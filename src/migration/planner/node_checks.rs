@@ -13,7 +13,7 @@
 //! does not hold beside the files of a legacy node: all members may have the same wrong directory.
 //! And a legacy node could keep each file elsewhere, so its log alone is no reason to start.
 //!
-//! The signs are files near the directory (`signs_of_data`), and what the machine shows (`machine_signs`).
+//! The signs are files near the directory (`prior_data`), and what the machine shows (`host_evidence`).
 //! With the latter, an empty member only waits for a leader: a majority of members whose disks are not
 //! mounted would otherwise found an empty cluster.
 
@@ -66,27 +66,27 @@ impl NodeChecks<'_> {
                 return Ok(InitialState::ReplayLog(state));
             }
         }
-        let mut seen = around.signs.paths();
+        let mut seen = around.prior_data.paths();
         if backend == Backend::Memory {
             seen.retain(|path| *path != around.dir.legacy_metadata());
         }
-        let machine = &self.directory.machine;
+        let host = &self.directory.host;
         let is_beside_legacy =
-            is_legacy || around.signs.has_legacy_node() || machine.former_dir_has_data;
+            is_legacy || around.prior_data.has_legacy_node() || host.former_dir_has_data;
         if self.node.join || self.node.members.len() > 1 && !is_beside_legacy {
             return Ok(InitialState::Empty(seen));
         }
-        if seen.is_empty() && machine.is_empty() || self.directory.has_start_empty {
-            seen.extend(around.namesakes);
+        if seen.is_empty() && host.is_empty() || self.directory.has_start_empty {
+            seen.extend(around.sibling_dirs);
             return Ok(InitialState::Empty(seen));
         }
-        if is_legacy && seen.len() == 1 && machine.is_empty() {
+        if is_legacy && seen.len() == 1 && host.is_empty() {
             return Err(PreflightError::LegacyFilesMissing { state });
         }
         Err(PreflightError::DataElsewhere {
             state,
-            signs: around.signs,
-            machine: machine.clone().into(),
+            prior_data: around.prior_data,
+            host: host.clone().into(),
         })
     }
 
@@ -171,10 +171,10 @@ impl NodeChecks<'_> {
     /// The files of a legacy node that never had a cluster are empty, although they were upgraded.
     fn check_founding_member(&self, plan: &mut StartPlan) {
         let directory = self.directory;
-        if !directory.machine.is_empty() && !directory.is_legacy && !directory.has_start_empty {
+        if !directory.host.is_empty() && !directory.is_legacy && !directory.has_start_empty {
             plan.waits_for_leader = true;
             plan.warnings
-                .push(StartWarning::HadData(directory.machine.clone().into()));
+                .push(StartWarning::HadData(directory.host.clone().into()));
         }
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::decide::plan::Decision;
-use super::machine_signs::MachineSigns;
+use super::host_evidence::HostEvidence;
 use super::preflight_error::PreflightError;
 use super::request::PlanCaller;
 use super::stored_log::Disorder;
@@ -128,7 +128,7 @@ pub(crate) enum StartWarning {
     /// The legacy node had no cluster, and this node forms one.
     NeverFormed,
     /// An empty member founds no cluster, because its machine shows that it had data.
-    HadData(Box<MachineSigns>),
+    HadData(Box<HostEvidence>),
     /// The legacy node had no cluster, and this node waits for one.
     NeverReached,
     /// These stored members are not in `cluster.initial_members`, and have no usable address.

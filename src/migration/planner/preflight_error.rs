@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use super::decide::inspect::Inventory;
 use super::decide::plan::StartRefusal;
-use super::machine_signs::MachineSigns;
-use super::signs_of_data::Signs;
+use super::host_evidence::HostEvidence;
+use super::prior_data::PriorData;
 use super::stored_log::Disorder;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
@@ -32,7 +32,7 @@ pub(crate) enum PreflightError {
     // Which files hold the data.
     /// A row of the decision table.
     Files(StartRefusal, Box<Inventory>),
-    /// The same for SQLite in `state-machine.redb`. These files have the names that it should get.
+    /// The same for SQLite in `state-host.redb`. These files have the names that it should get.
     MisnamedDatabase(StartRefusal, Vec<PathBuf>),
     /// A legacy setting puts a file outside the data directory.
     FileElsewhere(NamedFile),
@@ -43,8 +43,8 @@ pub(crate) enum PreflightError {
     /// There is no data here, but there are signs of it.
     DataElsewhere {
         state: PathBuf,
-        signs: Signs,
-        machine: Box<MachineSigns>,
+        prior_data: PriorData,
+        host: Box<HostEvidence>,
     },
     /// The state machine is missing, and its log does not begin with the first entry.
     StateMissing { state: PathBuf, purged: LogId },

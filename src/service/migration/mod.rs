@@ -96,9 +96,9 @@ impl MigrationTask<'_> {
             tracing::info!(target: "aspen::migration", "{file} names other data, and stays as it is");
         }
         let empty_start = match &plan.initial_state {
-            InitialState::Empty(signs) if !signs.is_empty() && !may_start_empty => {
+            InitialState::Empty(prior_data) if !prior_data.is_empty() && !may_start_empty => {
                 Some(EmptyStart {
-                    signs: wording::listed(signs),
+                    prior_data: wording::listed(prior_data),
                     joins: settings.cluster.join,
                 })
             }
@@ -206,18 +206,18 @@ fn log_initial_state(initial_state: &InitialState, dir: &Path, is_intended: bool
             "{} is missing, and is made again from the Raft log",
             missing.display()
         ),
-        InitialState::Empty(signs) if signs.is_empty() || is_intended => tracing::info!(
+        InitialState::Empty(prior_data) if prior_data.is_empty() || is_intended => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}"
         ),
-        InitialState::Empty(signs) => tracing::warn!(
+        InitialState::Empty(prior_data) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}, although data was found in {}",
-            wording::listed(signs)
+            wording::listed(prior_data)
         ),
     }
 }

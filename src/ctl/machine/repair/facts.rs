@@ -18,7 +18,7 @@ use crate::fs::{durable, shell_quote};
 use crate::migration::backup::allocated_bytes;
 use crate::migration::convert::preflight::RESERVE_BYTES;
 use crate::migration::history::RunInfo;
-use crate::migration::planner::signs_of_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
+use crate::migration::planner::prior_data::{NIGHTLY_BACKUPS, SET_ASIDE_CORRUPT};
 use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;
 use crate::raft::{Loss, RebuildError, RepairLog, Salvage};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::format::advice::MissingData;
 use crate::migration::planner::contents::identity_in;
-use crate::migration::planner::signs_of_data::StateFile;
+use crate::migration::planner::prior_data::StateFile;
 use crate::migration::planner::stored_log::StoredLog;
 
 /// Whether `file` is known to be of another cluster than `log`.

@@ -18,7 +18,7 @@ use crate::fs::{durable, shell_quote};
 use crate::migration::planner::contents::identity_in;
 use crate::migration::planner::data_files::log_of;
 use crate::migration::planner::decide::inspect::InspectError;
-use crate::migration::planner::signs_of_data::{Signs, is_legacy_node, nightly_backups};
+use crate::migration::planner::prior_data::{PriorData, is_legacy_node, nightly_backups};
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::{MigrationError, history};
 use crate::os::exit::Exit;
@@ -242,7 +242,7 @@ pub(crate) fn after_total_loss(dir: &DataDir, log: &StoredLog) -> NodeState {
         return NodeState::Missing(MissingData::NothingLeft);
     };
     let id = identity.node_id;
-    let mut files = Signs::around(&dir.absolute(), id, &[]).state_files();
+    let mut files = PriorData::around(&dir.absolute(), id, &[]).state_files();
     files.extend(
         nightly_backups().filter(|file| file.cluster.as_ref() == Some(&identity.cluster_id)),
     );

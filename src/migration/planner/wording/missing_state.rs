@@ -11,9 +11,9 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote::{self, COPY};
-use crate::migration::planner::machine_signs::{MachineSigns, NightlyBackup};
+use crate::migration::planner::host_evidence::{HostEvidence, NightlyBackup};
+use crate::migration::planner::prior_data::{PriorData, StateFile, is_legacy_node};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::signs_of_data::{Signs, StateFile, is_legacy_node};
 
 /// A legacy node's directory has only one of its two files.
 pub(super) fn legacy_file(missing: &Path) -> String {
@@ -46,25 +46,25 @@ pub(super) fn legacy_files(dir: &DataDir, state: &Path) -> String {
 pub(super) fn data_elsewhere(
     dir: &DataDir,
     state: &Path,
-    signs: &Signs,
-    machine: &MachineSigns,
+    prior_data: &PriorData,
+    host: &HostEvidence,
     node: &ConfiguredNode,
 ) -> String {
     let dir = dir.absolute();
-    let mut found = described(machine);
-    if !signs.paths().is_empty() {
-        found.push(listed(&signs.paths()));
+    let mut found = described(host);
+    if !prior_data.paths().is_empty() {
+        found.push(listed(&prior_data.paths()));
     }
     let mut advice = Vec::new();
-    if !machine.is_empty() {
-        advice.push(where_to_look(&dir, machine));
+    if !host.is_empty() {
+        advice.push(where_to_look(&dir, host));
     }
-    if machine.former_dir_has_data && machine.upgrade.is_some() && machine.kept_unit.is_none() {
+    if host.former_dir_has_data && host.upgrade.is_some() && host.kept_unit.is_none() {
         advice.push("If the legacy node's file was put back, run: aspenctl upgrade".to_owned());
     }
-    let is_other_dir = machine.unexamined_service.is_some() && !machine.is_empty();
-    if !machine.former_dir_has_data && !is_other_dir {
-        advice.push(next_step(&recovery_step(&dir, signs, machine, node)));
+    let is_other_dir = host.unexamined_service.is_some() && !host.is_empty();
+    if !host.former_dir_has_data && !is_other_dir {
+        advice.push(next_step(&recovery_step(&dir, prior_data, host, node)));
     }
     let advice = advice.join(". ");
     format!(
@@ -77,15 +77,15 @@ pub(super) fn data_elsewhere(
 }
 
 /// The warning of an empty member that only waits for a leader.
-pub(super) fn founds_nothing(dir: &DataDir, machine: &MachineSigns) -> String {
+pub(super) fn founds_nothing(dir: &DataDir, host: &HostEvidence) -> String {
     let dir = dir.absolute();
     format!(
         "This member is empty, but there are signs of data: {}. So it waits for a leader, and forms no \
          new cluster unless you create the file {} and restart it. {}. If no member has its data, \
          restore a backup (`aspenctl restore`)",
-        described(machine).join(", "),
+        described(host).join(", "),
         dir.start_empty().display(),
-        where_to_look(&dir, machine)
+        where_to_look(&dir, host)
     )
 }
 
@@ -95,44 +95,44 @@ pub(crate) fn against_founding(config: &LoadedConfig, unit: &str) -> Option<Stri
     if is_legacy_node(dir.path()) || durable::exists(&dir.start_empty()) {
         return None;
     }
-    let machine = MachineSigns::in_unit(config, Some(unit.trim_end_matches(".service")));
-    if machine.is_empty() {
+    let host = HostEvidence::in_unit(config, Some(unit.trim_end_matches(".service")));
+    if host.is_empty() {
         return None;
     }
     Some(format!(
         "this machine had data: see {}. {}. If the data is lost, restore a backup (`aspenctl restore`). \
          To begin a new cluster without it, create the file {}, and run this command again",
-        described(&machine).join(", "),
-        where_to_look(&dir, &machine),
+        described(&host).join(", "),
+        where_to_look(&dir, &host),
         dir.start_empty().display()
     ))
 }
 
-fn described(machine: &MachineSigns) -> Vec<String> {
+fn described(host: &HostEvidence) -> Vec<String> {
     let mut found = Vec::new();
-    if let Some(file) = &machine.upgrade {
+    if let Some(file) = &host.upgrade {
         found.push(format!("the upgrade that wrote {}", file.display()));
     }
-    if let Some(file) = &machine.migration {
+    if let Some(file) = &host.migration {
         found.push(format!("the migration that {} records", file.display()));
     }
-    if let Some(backup) = machine.backups.first() {
+    if let Some(backup) = host.backups.first() {
         found.push(format!("the nightly backup {}", backup.path.display()));
     }
     found
 }
 
 /// The operator may have moved the data on purpose and left a copy, so the mount is always named.
-fn where_to_look(dir: &DataDir, machine: &MachineSigns) -> String {
-    let former = machine.former_dir.as_ref().map(|former| {
-        let tense = if machine.former_dir_has_data {
+fn where_to_look(dir: &DataDir, host: &HostEvidence) -> String {
+    let former = host.former_dir.as_ref().map(|former| {
+        let tense = if host.former_dir_has_data {
             "is"
         } else {
             "was"
         };
         format!("The data {tense} in {}", former.display())
     });
-    if let Some(unit) = &machine.unexamined_service {
+    if let Some(unit) = &host.unexamined_service {
         return format!(
             "These signs are about the service {unit}, which may have its data elsewhere: this command \
              sees no setting for the data directory, so it has looked only at the default. {}. Name that \
@@ -144,7 +144,7 @@ fn where_to_look(dir: &DataDir, machine: &MachineSigns) -> String {
         "If {} belongs on another disk, check that the disk is mounted",
         dir.path().display()
     );
-    match (former, &machine.kept_unit) {
+    match (former, &host.kept_unit) {
         (Some(former), _) => format!(
             "{mount}. {former}. Unless you have moved it, the configuration has lost that path: set \
              node.data_dir to it, also in the tool that manages the file"
@@ -160,14 +160,14 @@ fn where_to_look(dir: &DataDir, machine: &MachineSigns) -> String {
 /// How `dir`, which has neither a state machine nor a Raft log, gets the latest data that is left.
 fn recovery_step(
     dir: &DataDir,
-    signs: &Signs,
-    machine: &MachineSigns,
+    prior_data: &PriorData,
+    host: &HostEvidence,
     node: &ConfiguredNode,
 ) -> NodeState {
-    let mut files = signs.state_files();
+    let mut files = prior_data.state_files();
     let nearby = files.len();
-    files.extend(machine.backups.iter().filter_map(NightlyBackup::state_file));
-    let restore = |backup: &Path| match &machine.packaged_unit {
+    files.extend(host.backups.iter().filter_map(NightlyBackup::state_file));
+    let restore = |backup: &Path| match &host.packaged_unit {
         // This form also makes a missing directory for the service's user.
         Some(unit) => format!(
             "aspenctl restore --from {} --replace --unit {}",
@@ -187,7 +187,7 @@ fn recovery_step(
         !nearby.any(|file| is_as_recent(file, backup))
     });
     let Some(backup) = backup else {
-        return NodeState::Missing(data_without_log(dir, signs, node));
+        return NodeState::Missing(data_without_log(dir, prior_data, node));
     };
     // A restore would begin a second cluster.
     if backup.has_other_members {
@@ -220,7 +220,7 @@ pub(super) fn purged_log(
     if let Some(repair) = corruption::repair_of(&dir.sqlite()) {
         return format!("{problem}. {repair}");
     }
-    let mut files = Signs::around(dir, node.id, &[]).state_files();
+    let mut files = PriorData::around(dir, node.id, &[]).state_files();
     if let Some(log) = own_log(dir.path()) {
         files.retain(|file| !between_clusters::is_foreign(file, &log));
     }
@@ -276,8 +276,8 @@ fn restore_of(file: &StateFile, dir: &DataDir, node: &ConfiguredNode) -> NewClus
     }
 }
 
-fn data_without_log(dir: &DataDir, signs: &Signs, node: &ConfiguredNode) -> MissingData {
-    let files = signs.state_files();
+fn data_without_log(dir: &DataDir, prior_data: &PriorData, node: &ConfiguredNode) -> MissingData {
+    let files = prior_data.state_files();
     let command = |file: &StateFile| {
         if file.is_backup {
             restore_of(file, dir, node).restore

@@ -84,9 +84,9 @@ pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNod
         PreflightError::LegacyFilesMissing { state } => missing_state::legacy_files(dir, &state),
         PreflightError::DataElsewhere {
             state,
-            signs,
-            machine,
-        } => missing_state::data_elsewhere(dir, &state, &signs, &machine, node),
+            prior_data,
+            host,
+        } => missing_state::data_elsewhere(dir, &state, &prior_data, &host, node),
         PreflightError::StateMissing { state, purged } => {
             let problem = format!("{CORRUPTION}: {} is missing", state.display());
             missing_state::purged_log(dir, &problem, purged, node)

@@ -90,9 +90,9 @@ fn opening(decision: &Decision, initial_state: &InitialState) -> Option<String> 
         (_, InitialState::ReplayLog(_)) => {
             "make the missing state machine again from the Raft log".to_owned()
         }
-        (_, InitialState::Empty(signs)) if !signs.is_empty() => format!(
+        (_, InitialState::Empty(prior_data)) if !prior_data.is_empty() => format!(
             "begin with an empty store, although data was found in {}",
-            listed(signs)
+            listed(prior_data)
         ),
         (Decision::Memory, _) => "keep the state machine in memory".to_owned(),
         _ => "begin with an empty store".to_owned(),
@@ -134,7 +134,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
              the data from them. To run it alone, list only this node in cluster.initial_members",
             dir.path().display()
         ),
-        StartWarning::HadData(machine) => missing_state::founds_nothing(dir, machine),
+        StartWarning::HadData(host) => missing_state::founds_nothing(dir, host),
         StartWarning::UnlistedMembers(members) => format!(
             "The stored members include {}, which cluster.initial_members does not list. That is \
              right if the cluster removed them while this node was down. Otherwise add them: this \

@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-use super::signs_of_data::{NIGHTLY_BACKUPS, StateFile, state_file};
+use super::prior_data::{NIGHTLY_BACKUPS, StateFile, state_file};
 use crate::config::backup_origins::{BackupOrigin, ORIGINS_DIR};
 use crate::config::rewrite::{recorded_backup, records_migration};
 use crate::config::{DEFAULT_FILE, LoadedConfig, Origin};
@@ -34,7 +34,7 @@ const MAX_TEXT_BYTES: u64 = 1 << 20;
 
 /// The evidence that a node had data. Names of units have no `.service`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MachineSigns {
+pub(crate) struct HostEvidence {
     /// The drop-in of an upgrade.
     pub(super) upgrade: Option<PathBuf>,
     /// The unit of that upgrade, if it was made with `--keep-unit`.
@@ -78,7 +78,7 @@ impl NightlyBackup {
     }
 }
 
-impl MachineSigns {
+impl HostEvidence {
     /// For a start by this process. A wrapper script may be its parent, so an enclosing service counts if
     /// that is known to be a node's.
     pub(super) fn read(config: &LoadedConfig) -> Self {
@@ -89,7 +89,7 @@ impl MachineSigns {
     /// For a start with `config` in `unit`, or in a shell.
     pub(super) fn in_unit(config: &LoadedConfig, unit: Option<&str>) -> Self {
         let own = &config.settings.node.data_dir;
-        let mut signs = Self {
+        let mut evidence = Self {
             packaged_unit: unit.filter(|unit| is_packaged(unit)).map(str::to_owned),
             ..Self::default()
         };
@@ -98,17 +98,17 @@ impl MachineSigns {
             _ => service_of_config(config),
         };
         if unit.is_none() && has_default_data_dir(config) {
-            signs.unexamined_service.clone_from(&service);
+            evidence.unexamined_service.clone_from(&service);
         }
         let mut named_dirs = Vec::new();
         if let Some(service) = &service {
             let mut file = drop_in(service, UPGRADE_DROP_IN);
             if is_kept(service) {
                 file = drop_in(service, KEPT_UNIT_DROP_IN);
-                signs.kept_unit = Some(service.clone());
+                evidence.kept_unit = Some(service.clone());
             }
             named_dirs.extend(data_dir_in(&text_of(&file)));
-            signs.upgrade = Some(file).filter(|file| durable::exists(file));
+            evidence.upgrade = Some(file).filter(|file| durable::exists(file));
         }
         if let Some(file) = config.regular_file()
             && records_migration(file)
@@ -118,7 +118,7 @@ impl MachineSigns {
                 .as_ref()
                 .is_some_and(|dir| is_of_other_node(dir, file, config))
             {
-                signs.migration = Some(file.to_owned());
+                evidence.migration = Some(file.to_owned());
                 named_dirs.extend(dir);
             }
         }
@@ -127,24 +127,24 @@ impl MachineSigns {
         let mut unrecorded = service.as_deref().map(backups_of).unwrap_or_default();
         unrecorded.retain(|file| !records.iter().any(|record| record.is_of(file)));
         // A unit whose configuration has lost its data directory is still the same node.
-        let owner = unit.or(signs.unexamined_service.as_deref());
+        let owner = unit.or(evidence.unexamined_service.as_deref());
         records.retain(|record| {
             is_same(&record.data_dir, own) || owner.is_some() && record.unit.as_deref() == owner
         });
-        signs.backups = newest_first(&records, unrecorded);
-        if let Some(newest) = signs.backups.first()
+        evidence.backups = newest_first(&records, unrecorded);
+        if let Some(newest) = evidence.backups.first()
             && let Some(record) = records.iter().find(|record| record.is_of(&newest.path))
         {
             named_dirs.insert(0, record.data_dir.clone());
             if is_same(&record.data_dir, own) {
-                signs.unexamined_service = None;
+                evidence.unexamined_service = None;
             }
         }
         named_dirs.retain(|dir| !is_same(dir, own));
         let with_data = named_dirs.iter().find(|dir| has_node_data(dir));
-        signs.former_dir = with_data.or(named_dirs.first()).cloned();
-        signs.former_dir_has_data = signs.former_dir.as_deref().is_some_and(has_node_data);
-        signs
+        evidence.former_dir = with_data.or(named_dirs.first()).cloned();
+        evidence.former_dir_has_data = evidence.former_dir.as_deref().is_some_and(has_node_data);
+        evidence
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -30,9 +30,9 @@ pub(crate) const NIGHTLY_BACKUPS: &str = "/var/backups/aspen";
 /// How the name of a directory begins in which `aspenctl repair` keeps corrupt files.
 pub(crate) const SET_ASIDE_CORRUPT: &str = "set-aside-damaged";
 
-/// What was found.
+/// Files and directories which show that a node without a state machine has had data.
 #[derive(Debug)]
-pub(crate) struct Signs {
+pub(crate) struct PriorData {
     /// Files in the data directory: backups, the history, data files under other names.
     files: Vec<PathBuf>,
     /// Other directories that hold data, the most likely one first.
@@ -53,14 +53,14 @@ pub(super) struct StateFile {
     pub(super) rank: usize,
 }
 
-impl Signs {
+impl PriorData {
     /// Searches `dir`, two levels below it, the directory above it, and `also_meant`. `dir` must be
     /// absolute.
     pub(super) fn around(dir: &DataDir, node_id: u64, also_meant: &[PathBuf]) -> Self {
         let own = dir.path();
         let mut files = entries(own);
         let in_use = [dir.sqlite(), dir.redb(), dir.raft_log()];
-        files.retain(|path| !in_use.contains(path) && is_sign(path));
+        files.retain(|path| !in_use.contains(path) && is_node_file(path));
 
         let subdirs = |dir: &Path| {
             entries(dir)
@@ -98,7 +98,7 @@ impl Signs {
     /// Directories with data beside `dir` whose names begin with the same word, such as `node-1`
     /// beside `node-2`, or `aspen.old` beside `aspen`. They are no reason to refuse a start: most
     /// belong to other nodes, or were set aside on purpose.
-    pub(super) fn namesakes(dir: &Path) -> Vec<PathBuf> {
+    pub(super) fn sibling_dirs(dir: &Path) -> Vec<PathBuf> {
         let word = |path: &Path| -> String {
             let name = lowercase_name(path);
             name.chars().take_while(|c| c.is_alphabetic()).collect()
@@ -176,7 +176,7 @@ fn lowercase_name(path: &Path) -> String {
 }
 
 /// Whether `path` is a file of a node: by its name, or else by its content.
-fn is_sign(path: &Path) -> bool {
+fn is_node_file(path: &Path) -> bool {
     let name = lowercase_name(path).replace('_', "-");
     let is_named = NAME_PARTS.iter().any(|part| name.contains(part));
     !name.contains(names::TEMPORARY)
