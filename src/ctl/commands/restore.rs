@@ -100,7 +100,7 @@ pub(crate) struct NewClusterOptions {
 
 /// The result of a restore.
 pub(crate) struct Restored {
-    founded: NewCluster,
+    bootstrapped: NewCluster,
     record: Record,
     /// The backup, as the operator has named it.
     name: String,
@@ -146,20 +146,20 @@ pub(crate) fn restore_into(
     let missing = format!("all that was written after {last}, the last one in the backup");
     let recovery = new_recovery_record("restore", &run_info, from, &missing);
     let published = (|| {
-        let founded = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
+        let bootstrapped = raft::found_cluster(&log, applied, node_id, peer, &recovery)?;
         recovery.append_to_history(dir)?;
         let (_, record, _) = converted.publish(&target, false, &control)?;
-        Ok::<_, CtlError>((founded, record))
+        Ok::<_, CtlError>((bootstrapped, record))
     })();
     // `publish` can fail after its rename and leave the state machine, which then needs its log.
     if published.is_err() && !durable::exists(&target) {
         remove_log(&log)?;
     }
-    let (founded, record) = published?;
+    let (bootstrapped, record) = published?;
     drop((marker, locked, steps));
     let name = stream.map_or_else(|| backup.display().to_string(), |stream| stream.name);
     Ok(Restored {
-        founded,
+        bootstrapped,
         record,
         name,
     })
@@ -176,7 +176,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         return Err(CtlError::Usage("--dry-run needs --replace".to_owned()));
     }
     let Restored {
-        founded,
+        bootstrapped,
         record,
         name,
     } = restore_into(
@@ -188,7 +188,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     let applied = record.last_applied;
     if json {
         output::json(&json!({
-            "cluster_id": founded.cluster_id, "node_id": founded.node_id, "keys": record.keys,
+            "cluster_id": bootstrapped.cluster_id, "node_id": bootstrapped.node_id, "keys": record.keys,
             "checksum": record.checksum, "last_applied": applied.map(|id| id.index),
         }))?;
         return Ok(true);
@@ -205,7 +205,7 @@ pub(crate) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         "\nTo test the backup, serve it on another port, and remove the directory afterwards:\n  \
          aspen-node --config /dev/null --data-dir {dir} --node-id {node_id} --http-addr 127.0.0.1:8099\n"
     ))?;
-    print_next_steps(&founded, data_dir, &options.peer, SQLITE_SETTING)
+    print_next_steps(&bootstrapped, data_dir, &options.peer, SQLITE_SETTING)
 }
 
 /// Copies the backup at `source` under a temporary name, and verifies the copy.
@@ -270,12 +270,12 @@ pub(crate) fn join_command(file: &Path, cluster_id: &str) -> String {
 }
 
 fn print_next_steps(
-    founded: &NewCluster,
+    bootstrapped: &NewCluster,
     dir: &Path,
     peer: &str,
     settings: &str,
 ) -> Result<bool, CtlError> {
-    let id = founded.node_id;
+    let id = bootstrapped.node_id;
     let is_local = peer
         .parse()
         .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
@@ -291,7 +291,7 @@ fn print_next_steps(
         replace = format!(
             "Each former member must be replaced. Run this on its machine\n     \
              (without that file, make one on a working member: `aspenctl cluster-file FILE`):\n     {}",
-            join_command(Path::new(MEMBER_FILE), &founded.cluster_id)
+            join_command(Path::new(MEMBER_FILE), &bootstrapped.cluster_id)
         );
     }
     let change_address_first = match is_local {
@@ -310,7 +310,7 @@ fn print_next_steps(
          3. A single node needs nothing more. Only if other nodes are to join:\n     \
             {change_address_first}{replace}\n\n\
          Do not run this command for any other node: that would begin another cluster.",
-        founded.cluster_id,
+        bootstrapped.cluster_id,
         dir.display()
     ))?;
     Ok(true)
@@ -428,15 +428,15 @@ pub(crate) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     let from = format!("cluster {cluster_id}");
     let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     recovery.append_to_history(&dir)?;
-    let founded = raft::found_cluster(&log, applied, node_id, &peer, &recovery)?;
+    let bootstrapped = raft::found_cluster(&log, applied, node_id, &peer, &recovery)?;
     drop(locked);
     if json {
-        let (id, at) = (&founded.cluster_id, founded.at.index);
+        let (id, at) = (&bootstrapped.cluster_id, bootstrapped.at.index);
         output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at, "keys": keys }))?;
         return Ok(true);
     }
     output::line(&contents)?;
-    print_next_steps(&founded, &options.data_dir, &peer, "")
+    print_next_steps(&bootstrapped, &options.data_dir, &peer, "")
 }
 
 /// The peer address of member `id`. A corrupt state machine must not keep the log from telling.

@@ -270,7 +270,7 @@ pub(in crate::ctl) enum Refusal {
     #[error(
         "a cluster has at most five voters. Found it with five lines, and let the others join with --learner"
     )]
-    TooManyFounders,
+    TooManyInitialMembers,
     #[error(
         "the legacy node on this machine is node {found}, not {wanted}. Correct the cluster file"
     )]
@@ -444,7 +444,7 @@ impl Refusal {
             | Self::RotationUnfinished { .. }
             | Self::NotRotatable(..)
             | Self::EarlierController
-            | Self::TooManyFounders => Exit::Config,
+            | Self::TooManyInitialMembers => Exit::Config,
         };
         exit.code()
     }

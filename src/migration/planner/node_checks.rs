@@ -116,10 +116,10 @@ impl NodeChecks<'_> {
             }
         }
         if self.contents.is_new() && !self.node.join && self.node.members.is_empty() {
-            self.check_lone_founder(plan);
+            self.check_single_node_bootstrap(plan);
         }
         if self.contents.is_new() && self.node.members.len() > 1 {
-            self.check_founding_member(plan);
+            self.check_initial_member(plan);
         }
         if self.contents.has_corrupt_rows {
             plan.warnings.push(StartWarning::CorruptRows);
@@ -155,7 +155,7 @@ impl NodeChecks<'_> {
     ///
     /// A legacy node without a cluster waited for `/init` or for a leader, and its files cannot tell for
     /// which. Other nodes may count it as a voter, so only the first id begins to take writes alone.
-    fn check_lone_founder(&self, plan: &mut StartPlan) {
+    fn check_single_node_bootstrap(&self, plan: &mut StartPlan) {
         let has_legacy_files = self.directory.is_legacy && self.contents.log.is_some();
         if let Some(setting) = &self.config.legacy().discovery {
             plan.errors
@@ -169,7 +169,7 @@ impl NodeChecks<'_> {
     }
 
     /// The files of a legacy node that never had a cluster are empty, although they were upgraded.
-    fn check_founding_member(&self, plan: &mut StartPlan) {
+    fn check_initial_member(&self, plan: &mut StartPlan) {
         let directory = self.directory;
         if !directory.host.is_empty() && !directory.is_legacy && !directory.has_start_empty {
             plan.waits_for_leader = true;

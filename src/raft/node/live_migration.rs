@@ -48,15 +48,16 @@ impl Node {
             .map_err(failed)?;
         let (raft, log) = (&context.raft, &context.log);
         let purged = log.bounds().last_purged.map(|purged| purged.index);
-        let founded = identity.and_then(|identity| identity.since);
-        let Some(founded) = founded.filter(|founded| Some(*founded) > purged) else {
+        let bootstrapped = identity.and_then(|identity| identity.since);
+        let Some(bootstrapped) = bootstrapped.filter(|bootstrapped| Some(*bootstrapped) > purged)
+        else {
             return Ok(());
         };
         self.require_switched()?;
         if self.0.context.state_machine.relies_on_log() {
             return Ok(());
         }
-        purge_old_cluster_entries(raft, log, &context.floor, founded)
+        purge_old_cluster_entries(raft, log, &context.floor, bootstrapped)
             .await
             .map_err(failed)
     }

@@ -107,8 +107,9 @@ impl Node {
         options: Options,
     ) -> Result<Self, StartError> {
         let opened = open(dir, &state_machine, &options).await?;
-        let is_empty_founder = opened.alone && !opened.has_keys && opened.recovery.is_none();
-        let may_be_member = options.expects_peers && is_empty_founder && !options.names_peers();
+        let is_empty_initial_member = opened.alone && !opened.has_keys && opened.recovery.is_none();
+        let may_be_member =
+            options.expects_peers && is_empty_initial_member && !options.names_peers();
         let node = Self::start_on(opened, dir, state_machine, options).await?;
         if may_be_member {
             accidental_cluster::wait_for_former_peers(&node.0.context).await;

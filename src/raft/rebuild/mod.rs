@@ -82,7 +82,7 @@ impl Rebuild {
                 if let Some(salvage) = &self.salvage {
                     log.close()?;
                     drop(log);
-                    salvage.found_cluster(&self.dir)?;
+                    salvage.bootstrap_cluster(&self.dir)?;
                     log = Log::open(&self.dir.raft_log(), None)?;
                     source = "its readable keys".to_owned();
                 }

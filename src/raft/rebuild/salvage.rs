@@ -278,7 +278,7 @@ impl Salvage {
     }
 
     /// The Raft log must have been closed, so that its file has every entry.
-    pub(super) fn found_cluster(&self, dir: &DataDir) -> Result<(), RebuildError> {
+    pub(super) fn bootstrap_cluster(&self, dir: &DataDir) -> Result<(), RebuildError> {
         let log = dir.raft_log();
         let copy = DataDir::new(dir.path().join(UNFINISHED)).raft_log();
         // The copy of an earlier run is the one from before any new cluster.

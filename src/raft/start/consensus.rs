@@ -326,8 +326,8 @@ impl Startup {
             false => None,
         };
         let mut adapter = self.adapter;
-        let founded = opened.recorded.as_ref().and_then(|it| it.since);
-        replay_and_jump(&mut adapter, founded)
+        let bootstrapped = opened.recorded.as_ref().and_then(|it| it.since);
+        replay_and_jump(&mut adapter, bootstrapped)
             .await
             .map_err(|error| match error.downcast() {
                 Ok(corrupt @ StorageError::Source(_)) => corrupt.into(),
@@ -359,8 +359,9 @@ impl Startup {
         if is_only_voter && opened.is_unwritten {
             cluster_id::write(&raft, forming.peers.local()).await?;
         }
-        if let Some(founded) = founded.filter(|_| is_durable) {
-            log_compaction::purge_old_cluster_entries(&raft, &opened.log, &floor, founded).await?;
+        if let Some(bootstrapped) = bootstrapped.filter(|_| is_durable) {
+            log_compaction::purge_old_cluster_entries(&raft, &opened.log, &floor, bootstrapped)
+                .await?;
         }
         Ok(raft)
     }

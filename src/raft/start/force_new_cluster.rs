@@ -21,10 +21,10 @@ use crate::raft::start_error::StartError;
 use crate::storage::log::{Done, Log, LogError};
 
 /// How many entries [`found_cluster`] appends: the membership and the cluster's id.
-const FOUNDING_ENTRIES: u64 = 2;
+const BOOTSTRAP_ENTRIES: u64 = 2;
 
 /// A key in the log's metadata table. It is present if [`found_cluster`] created the log.
-const FOUNDED: &str = "founded";
+const BOOTSTRAPPED: &str = "founded";
 
 /// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
 const RECOVERY: &str = "recovery";
@@ -151,9 +151,9 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let bounds = opened.bounds();
     let next_index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
     let entries = next_index(bounds.last) - next_index(bounds.last_purged);
-    let is_founding = match opened.meta(FOUNDED)? {
-        Some(_) => entries <= FOUNDING_ENTRIES,
-        // The process that created the log was killed before it wrote `FOUNDED`.
+    let is_bootstrap = match opened.meta(BOOTSTRAPPED)? {
+        Some(_) => entries <= BOOTSTRAP_ENTRIES,
+        // The process that created the log was killed before it wrote `BOOTSTRAPPED`.
         None => entries == 0 && identity.is_none(),
     };
     // `found_cluster` saves an uncommitted vote. A committed vote shows that a node has run since.
@@ -163,7 +163,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     opened.close()?;
     Ok(Owner {
         node: identity.map(|identity| (identity.node_id, identity.cluster_id)),
-        only_founded: is_founding && !has_run,
+        only_founded: is_bootstrap && !has_run,
         installing,
     })
 }
@@ -193,9 +193,9 @@ pub fn found_cluster(
     let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
     if is_new {
-        // Write `FOUNDED` first. It tells a repeated `restore` that no node's data was in this log,
+        // Write `BOOTSTRAPPED` first. It tells a repeated `restore` that no node's data was in this log,
         // so the log may be removed (see `owner`).
-        opened.set_meta(FOUNDED, b"")?;
+        opened.set_meta(BOOTSTRAPPED, b"")?;
     }
     if let Some(applied) = applied.filter(|applied| ends_before(&opened, *applied)) {
         // The node stopped after it installed a snapshot, and before it purged the log. The state

@@ -15,14 +15,14 @@ const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 /// For a machine whose clock is not set: three years of 10,000 writes a second.
 const LEAST_JUMP: u64 = 1_000_000_000_000;
 
-/// Replays the log. Then skips ahead, if the log still ends with the entry `founded`.
+/// Replays the log. Then skips ahead, if the log still ends with the entry `bootstrapped`.
 pub(super) async fn replay_and_jump(
     adapter: &mut RaftAdapter,
-    founded: Option<u64>,
+    bootstrapped: Option<u64>,
 ) -> io::Result<()> {
     let last = adapter.log.bounds().last;
     let Some(last) = last.filter(|last| {
-        Some(last.index) == founded && adapter.log.vote().is_some_and(|it| !it.committed)
+        Some(last.index) == bootstrapped && adapter.log.vote().is_some_and(|it| !it.committed)
     }) else {
         return adapter.replay().await;
     };

@@ -153,7 +153,7 @@ pub(crate) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
     Ok(())
 }
 
-/// Purges the log up to index `founded`, where this cluster was founded on the data of another one.
+/// Purges the log up to index `bootstrapped`, where this cluster was founded on the data of another one.
 /// New members then get a snapshot instead of the old cluster's entries. Those entries contain old
 /// memberships. If one of them names a new member as the only voter, that member would make itself
 /// the leader and accept writes.
@@ -161,16 +161,16 @@ pub(crate) async fn purge_old_cluster_entries(
     raft: &Raft,
     log: &Log,
     floor: &PurgeFloor,
-    founded: u64,
+    bootstrapped: u64,
 ) -> Result<(), StartError> {
     let applied = raft.metrics().borrow_watched().last_applied.index();
     let purged = log.bounds().last_purged.map(|purged| purged.index);
-    // If `new-cluster` was interrupted, the identity may name the index `founded` although the log
+    // If `new-cluster` was interrupted, the identity may name the index `bootstrapped` although the log
     // has no such entry. Then there is nothing to purge.
-    if applied < Some(founded) || purged >= Some(founded) {
+    if applied < Some(bootstrapped) || purged >= Some(bootstrapped) {
         return Ok(());
     }
-    let purged = purge_up_to(raft, floor, founded).await;
+    let purged = purge_up_to(raft, floor, bootstrapped).await;
     purged.map_err(StartError::raft)
 }
 

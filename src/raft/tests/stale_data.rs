@@ -307,12 +307,12 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         missing: String::new(),
     };
     let address = &cluster.addresses[&3];
-    let founded =
+    let bootstrapped =
         in_a_test(|| crate::raft::found_cluster(&log, None, 3, address, &recovery).unwrap());
     cluster.start(3).await;
     cluster.stop(3).await;
     let purged = in_a_test(|| Log::open(&log, None).unwrap().bounds().last_purged);
-    assert!(purged.is_some_and(|purged| purged.index > founded.at.index));
+    assert!(purged.is_some_and(|purged| purged.index > bootstrapped.at.index));
     cluster.start(3).await;
     for id in [1, 2] {
         cluster.dirs[usize::try_from(id).unwrap() - 1] = quick_dir();

@@ -258,7 +258,7 @@ impl JoinFacts {
             return Err(self.no_cluster_reason());
         }
         if self.file.members.len() > MAX_VOTERS {
-            return Err(Refusal::TooManyFounders);
+            return Err(Refusal::TooManyInitialMembers);
         }
         Ok(self.decision(self.line, JoinAction::Found, &self.file))
     }

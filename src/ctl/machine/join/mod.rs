@@ -40,7 +40,7 @@ use crate::ctl::commands::restore::join_command;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::migration::planner::wording::missing_state::against_founding;
+use crate::migration::planner::wording::missing_state::bootstrap_blocker;
 use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
 use crate::typed::words;
 
@@ -116,7 +116,7 @@ pub(crate) fn run(options: &JoinOptions, json: bool) -> Result<bool, CtlError> {
     let begins_cluster = decision.action == JoinAction::Found && facts.own.peers.is_empty();
     if begins_cluster
         && let Some(loaded) = &own.loaded
-        && let Some(reason) = against_founding(loaded, &own.service.unit())
+        && let Some(reason) = bootstrap_blocker(loaded, &own.service.unit())
     {
         return Err(CtlError::Data(reason));
     }

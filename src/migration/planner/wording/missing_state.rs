@@ -77,7 +77,7 @@ pub(super) fn data_elsewhere(
 }
 
 /// The warning of an empty member that only waits for a leader.
-pub(super) fn founds_nothing(dir: &DataDir, host: &HostEvidence) -> String {
+pub(super) fn bootstrap_warning(dir: &DataDir, host: &HostEvidence) -> String {
     let dir = dir.absolute();
     format!(
         "This member is empty, but there are signs of data: {}. So it waits for a leader, and forms no \
@@ -90,7 +90,7 @@ pub(super) fn founds_nothing(dir: &DataDir, host: &HostEvidence) -> String {
 }
 
 /// Why the service `unit`, which has `config` and no cluster, would form none. `None` if it would.
-pub(crate) fn against_founding(config: &LoadedConfig, unit: &str) -> Option<String> {
+pub(crate) fn bootstrap_blocker(config: &LoadedConfig, unit: &str) -> Option<String> {
     let dir = DataDir::new(&config.settings.node.data_dir);
     if is_legacy_node(dir.path()) || durable::exists(&dir.start_empty()) {
         return None;

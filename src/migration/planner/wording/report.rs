@@ -134,7 +134,7 @@ pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
              the data from them. To run it alone, list only this node in cluster.initial_members",
             dir.path().display()
         ),
-        StartWarning::HadData(host) => missing_state::founds_nothing(dir, host),
+        StartWarning::HadData(host) => missing_state::bootstrap_warning(dir, host),
         StartWarning::UnlistedMembers(members) => format!(
             "The stored members include {}, which cluster.initial_members does not list. That is \
              right if the cluster removed them while this node was down. Otherwise add them: this \
