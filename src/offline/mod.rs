@@ -186,12 +186,12 @@ fn check_view(
     is_for_its_node: bool,
     output: &Output<'_>,
 ) -> Result<(), MigrationError> {
-    if let Some((disorder, log)) = &view.disorder {
-        if is_for_its_node && disorder.alone.is_none() {
-            return Err(disorder.refusal(log));
+    if let Some((invalid_state, log)) = &view.invalid_state {
+        if is_for_its_node && invalid_state.alone.is_none() {
+            return Err(invalid_state.refusal(log));
         }
-        if disorder.shifted.is_some() {
-            output.warn(&disorder.cause());
+        if invalid_state.shifted.is_some() {
+            output.warn(&invalid_state.cause());
         }
     }
     for warning in report::of_view(source, view) {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::format::log_records::identity_corrupt;
 use crate::format::raft_metadata::RecordError;
-use crate::migration::planner::wording::{CORRUPTION, misfit, settings};
+use crate::migration::planner::wording::{CORRUPTION, log_mismatch, settings};
 use crate::net::certificate::TlsError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;
@@ -77,7 +77,7 @@ pub enum StartError {
     #[error("{0}")]
     NoLog(String),
     /// The state machine and the log belong to different clusters.
-    #[error("{}", misfit::other_cluster(found, recorded, log, restore))]
+    #[error("{}", log_mismatch::other_cluster(found, recorded, log, restore))]
     OtherCluster {
         /// The state machine's cluster.
         found: String,

@@ -126,7 +126,7 @@ fn the_migration_plan_does_no_input_or_output() {
         "rules",
         "steps",
         "node_checks",
-        "fit",
+        "log_consistency",
         "members",
         "torn_commits",
     ];

@@ -137,7 +137,7 @@ fn so_does_each_state_of_missing_data() {
         data: "it".to_owned(),
         restore: "aspenctl restore --from it".to_owned(),
     };
-    let misfit = |wrong_file, members, new_cluster| FilesDoNotFit {
+    let mismatch = |wrong_file, members, new_cluster| FilesDoNotFit {
         wrong_file,
         members,
         new_cluster,
@@ -156,17 +156,17 @@ fn so_does_each_state_of_missing_data() {
             "members add 3 c:7000",
         ),
         (
-            misfit(WrongFile::OlderLog, Members::Aspen, Some(backup())),
+            mismatch(WrongFile::OlderLog, Members::Aspen, Some(backup())),
             "join cluster-file",
             "the newer log back",
         ),
         (
-            misfit(WrongFile::Unknown, Members::Legacy, Some(backup())),
+            mismatch(WrongFile::Unknown, Members::Legacy, Some(backup())),
             "restore",
             "as a new member",
         ),
         (
-            misfit(WrongFile::OlderMemorySnapshot, Members::Alone, None),
+            mismatch(WrongFile::OlderMemorySnapshot, Members::Alone, None),
             "restore",
             "cluster.storage_backend",
         ),

@@ -197,7 +197,7 @@ impl LegacyLog {
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
         let stored = StoredLog::peek(self.path())?;
-        let Some(disorder) = stored.disorder(state)? else {
+        let Some(invalid_state) = stored.invalid_state(state)? else {
             let applied = state.last_applied.filter(|id| id.index >= self.tail.first);
             let reaches = |id| has_entry(&self.source, id);
             if self.tail.first > 0 && !applied.map_or(Ok(false), reaches)? {
@@ -205,18 +205,18 @@ impl LegacyLog {
             }
             return Ok(self);
         };
-        let member = disorder
+        let member = invalid_state
             .alone
-            .ok_or_else(|| disorder.refusal(self.path()))?;
+            .ok_or_else(|| invalid_state.refusal(self.path()))?;
         // If entries are missing before the log, the start must still see that.
         if stored
             .purged
-            .is_some_and(|it| it.index > disorder.applied.index)
+            .is_some_and(|it| it.index > invalid_state.applied.index)
         {
             return Ok(self);
         }
-        if disorder.shifted.is_some() {
-            let cause = &disorder.cause();
+        if invalid_state.shifted.is_some() {
+            let cause = &invalid_state.cause();
             control
                 .observer
                 .event(&MigrationEvent::WritesLost { cause });
@@ -225,7 +225,12 @@ impl LegacyLog {
         let positions = [state.last_applied, stored.purged, stored.last, members];
         let terms = positions.into_iter().flatten().map(|id| id.term);
         let highest = terms.fold(stored.vote.map_or(0, |vote| vote.term), u64::max);
-        self.tail = read_in_order(&self.source, disorder.applied, (member, highest), control)?;
+        self.tail = read_in_order(
+            &self.source,
+            invalid_state.applied,
+            (member, highest),
+            control,
+        )?;
         Ok(self)
     }
 

@@ -6,12 +6,12 @@ use std::path::Path;
 
 use super::corrupt_records;
 use super::data_files::DataFiles;
-use super::fit::LogAndState;
 use super::last_writes;
+use super::log_consistency::LogAndState;
 use super::preflight_error::PreflightError;
 use super::request::{PlanCaller, ReadWal, StartRequest};
 use super::stale_ttls;
-use super::stored_log::{Disorder, StoredLog};
+use super::stored_log::{InvalidLogState, StoredLog};
 use crate::format::Kind;
 use crate::format::entry::Entry;
 use crate::format::log_records::{self, ACCEPTED, CORRUPTION, IDENTITY, INSTALLING, NodeIdentity};
@@ -42,7 +42,7 @@ pub(super) struct LogFacts {
     pub(super) has_history: bool,
     /// Whether it is in Aspen's format and out of order, as release 0.3.0 may have left it.
     pub(super) needs_order: bool,
-    pub(super) disorder: Option<Disorder>,
+    pub(super) invalid_state: Option<InvalidLogState>,
     /// The members, as long as no release of Aspen has recorded its identity in the log.
     pub(super) unadopted: Option<Membership>,
     pub(super) with_state: LogAndState,
@@ -151,7 +151,7 @@ impl ContentsReader {
         is_state_empty: bool,
     ) -> Result<LogFacts, PreflightError> {
         let identity = identity_in(log)?;
-        let disorder = log.disorder(state)?;
+        let invalid_state = log.invalid_state(state)?;
         let unadopted = match identity {
             Some(_) => None,
             None => Some(log.membership(state)?),
@@ -161,14 +161,14 @@ impl ContentsReader {
             None => None,
         };
         let last_in_wal = self.in_wal.get().and_then(|entries| entries.last());
-        let shifted = disorder.and_then(|disorder| disorder.shifted);
+        let shifted = invalid_state.and_then(|invalid_state| invalid_state.shifted);
         Ok(LogFacts {
             commit: log.commit(),
             has_history: log.last.is_some() || log.vote.is_some(),
             needs_order: log.is_inverted()
                 && log.wal_mark().is_none()
                 && state.last_applied.is_some(),
-            disorder,
+            invalid_state,
             unadopted,
             with_state: LogAndState {
                 applied: state.last_applied,

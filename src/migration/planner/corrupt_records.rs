@@ -7,7 +7,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use super::fit::LogAndState;
+use super::log_consistency::LogAndState;
 use super::stored_log::StoredLog;
 use crate::format::Kind;
 use crate::format::checksum::{CHECKSUM, Checksum, RowSum};
@@ -86,16 +86,15 @@ pub(super) fn is_contradicted(metadata: &Metadata, log: &StoredLog, fit: &LogAnd
         let is_applied = committed.log_id.is_some_and(|id| id.index <= applied.index);
         is_applied && committed != *membership
     });
-    has_other_members || fit.misfit_of_clusters().is_some()
+    has_other_members || fit.cluster_mismatch().is_some()
 }
 
 /// The entry at which the checksum was stored, if the state machine names another as its last, and
 /// cannot go on from that.
 pub(super) fn disputed_position(metadata: &Metadata, fit: &LogAndState) -> Option<LogId> {
     let position = Checksum::position_in(metadata.records.get(CHECKSUM)?)?;
-    let cannot_go_on = fit.applied.is_none()
-        || fit.misfit_of_positions().is_some()
-        || fit.differing_entry.is_some();
+    let cannot_go_on =
+        fit.applied.is_none() || fit.position_mismatch().is_some() || fit.differing_entry.is_some();
     (cannot_go_on && fit.applied != Some(position)).then_some(position)
 }
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::fit::LogAndState;
+use super::log_consistency::LogAndState;
 use crate::format::entry::{Change, Entry, Payload, Request};
 use crate::format::raft_metadata::LogId;
 

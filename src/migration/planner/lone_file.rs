@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::contents::{ContentsReader, identity_in};
 use super::data_files::{DataFiles, log_of};
-use super::stored_log::{Disorder, StoredLog};
+use super::stored_log::{InvalidLogState, StoredLog};
 use super::torn_commits;
 use crate::config::settings::Backend;
 use crate::fs::durable;
@@ -21,7 +21,7 @@ pub(crate) struct SourceView {
     /// See [`stale_ttls`](super::stale_ttls).
     pub(crate) stale_ttls: Vec<String>,
     /// What is wrong with the order of the log, and the log's path.
-    pub(crate) disorder: Option<(Disorder, PathBuf)>,
+    pub(crate) invalid_state: Option<(InvalidLogState, PathBuf)>,
     /// The ids that members have in a copy, by their ids in the source.
     pub(crate) renamed_members: BTreeMap<u64, u64>,
 }
@@ -50,8 +50,8 @@ impl SourceView {
         }
         // A backup is older than the log beside it.
         if is_among(state, &[dir.redb(), dir.sqlite()]) {
-            let disorder = contents.log.and_then(|log| log.disorder);
-            view.disorder = disorder.map(|disorder| (disorder, log));
+            let invalid_state = contents.log.and_then(|log| log.invalid_state);
+            view.invalid_state = invalid_state.map(|invalid_state| (invalid_state, log));
             view.stale_ttls = contents.stale_ttls;
         }
         view

@@ -6,7 +6,7 @@
 //!   look around if there are no files.
 //! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!   preflight errors (`preflight_error`) come from the table of state machines in `decide`, from
-//!   `torn_commits`, and from `node_checks`, which uses `fit`, `members` and `peer_addresses`.
+//!   `torn_commits`, and from `node_checks`, which uses `log_consistency`, `members` and `peer_addresses`.
 //! - `wording` turns preflight errors, warnings and steps into text for the operator.
 //!
 //! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
@@ -21,9 +21,9 @@ pub(crate) mod corrupt_records;
 mod data_files;
 pub(crate) mod decide;
 mod facts;
-pub(crate) mod fit;
 pub(crate) mod host_evidence;
 pub(crate) mod last_writes;
+pub(crate) mod log_consistency;
 pub(crate) mod lone_file;
 pub(crate) mod members;
 mod node_checks;

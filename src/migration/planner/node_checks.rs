@@ -191,23 +191,24 @@ impl NodeChecks<'_> {
             }
             return;
         };
-        if let Some(disorder) = log.disorder {
-            if disorder.alone.is_none() {
+        if let Some(invalid_state) = log.invalid_state {
+            if invalid_state.alone.is_none() {
                 plan.errors.push(PreflightError::SetBack {
-                    disorder,
+                    invalid_state,
                     peer,
                     files: files.into(),
                 });
                 return;
             }
-            if disorder.shifted.is_some() {
-                plan.warnings.push(StartWarning::WritesLost(disorder));
+            if invalid_state.shifted.is_some() {
+                plan.warnings.push(StartWarning::WritesLost(invalid_state));
             }
         }
         if self.request.caller != PlanCaller::BesideNode
-            && let Some(misfit) = log.with_state.misfit(files.backend)
+            && let Some(mismatch) = log.with_state.mismatch(files.backend)
         {
-            plan.errors.push(PreflightError::Misfit(misfit, files));
+            plan.errors
+                .push(PreflightError::LogMismatch(mismatch, files));
         }
     }
 

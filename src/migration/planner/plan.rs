@@ -6,7 +6,7 @@ use super::decide::plan::Decision;
 use super::host_evidence::HostEvidence;
 use super::preflight_error::PreflightError;
 use super::request::PlanCaller;
-use super::stored_log::Disorder;
+use super::stored_log::InvalidLogState;
 use crate::format::Kind;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
@@ -118,7 +118,7 @@ pub(crate) enum StartWarning {
     /// The commit before the torn last commit of this file is taken.
     TornCommit(PathBuf),
     /// The legacy release has lost writes.
-    WritesLost(Disorder),
+    WritesLost(InvalidLogState),
     /// The state machine has applied entries, and a new log begins after them.
     LogMissing,
     /// The rows do not match their checksum. The node starts, to be repaired.

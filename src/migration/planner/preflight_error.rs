@@ -8,7 +8,7 @@ use super::decide::inspect::Inventory;
 use super::decide::plan::StartRefusal;
 use super::host_evidence::HostEvidence;
 use super::prior_data::PriorData;
-use super::stored_log::Disorder;
+use super::stored_log::InvalidLogState;
 use crate::config::legacy::NamedFile;
 use crate::config::settings::Backend;
 use crate::format::raft_metadata::LogId;
@@ -55,14 +55,14 @@ pub(crate) enum PreflightError {
 
     // Whether the log belongs to the state machine.
     /// The two do not fit.
-    Misfit(Misfit, NodeFiles),
+    LogMismatch(LogMismatch, NodeFiles),
     /// The last commit of this file is torn or corrupt, and the commit before it may lack a write.
     LastCommitNeeded(PathBuf),
     /// A member has lost its log, and with it its votes.
     LogMissing { members: Vec<u64>, files: NodeFiles },
     /// The legacy release has lost writes or the vote of a member. Peers are to reach it at `peer`.
     SetBack {
-        disorder: Disorder,
+        invalid_state: InvalidLogState,
         peer: Option<String>,
         files: Box<NodeFiles>,
     },
@@ -92,7 +92,7 @@ pub(crate) enum PreflightError {
 
 /// How a log and a state machine differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Misfit {
+pub(crate) enum LogMismatch {
     /// The log lacks entries between its purged position and its first entry.
     LogBeginsLate { first: u64, expected: u64 },
     /// The state machine holds nothing, and the log was purged.
@@ -156,7 +156,7 @@ impl PreflightError {
             | Self::StateMissing { .. }
             | Self::LiveLogMissing { .. }
             | Self::LiveLogReplaced
-            | Self::Misfit(..)
+            | Self::LogMismatch(..)
             | Self::LastCommitNeeded(_)
             | Self::LogMissing { .. }
             | Self::SetBack { .. } => Exit::Data,

@@ -38,7 +38,7 @@ pub(crate) struct StoredLog {
 
 /// Why Raft cannot run on a log and its state machine as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Disorder {
+pub(crate) struct InvalidLogState {
     /// The state machine's last entry. Only that and the entries after it are of use.
     pub(crate) applied: LogId,
     /// The position of the snapshot to which the legacy node returned, if that is the cause.
@@ -175,7 +175,10 @@ impl StoredLog {
     }
 
     /// What is wrong with the order of this log and of `state`, if anything.
-    pub(crate) fn disorder(&self, state: &Metadata) -> Result<Option<Disorder>, MigrationError> {
+    pub(crate) fn invalid_state(
+        &self,
+        state: &Metadata,
+    ) -> Result<Option<InvalidLogState>, MigrationError> {
         let applied = state.membership.iter().map(|it| &it.membership.nodes);
         let mut members: Vec<u64> = applied.flat_map(|nodes| nodes.keys().copied()).collect();
         let is_shifted = |id: &LogId| {
@@ -191,7 +194,7 @@ impl StoredLog {
         };
         members.extend(self.membership(state)?.nodes.keys());
         let member = members.first().copied().unwrap_or(applied.node_id);
-        Ok(Some(Disorder {
+        Ok(Some(InvalidLogState {
             applied,
             shifted,
             alone: members.iter().all(|id| *id == member).then_some(member),
@@ -199,7 +202,7 @@ impl StoredLog {
     }
 }
 
-impl Disorder {
+impl InvalidLogState {
     /// The error for the `log` of a node that is not alone.
     pub(crate) fn refusal(&self, log: &Path) -> MigrationError {
         let (path, cause) = (log.to_owned(), self.cause());

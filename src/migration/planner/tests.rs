@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::fit::LogAndState;
+use super::log_consistency::LogAndState;
 use super::members::{check_initial, check_owner};
-use super::preflight_error::{Misfit, NodeFiles, PreflightError};
+use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use super::wording::{self, Explained};
 use crate::config::settings::Backend;
@@ -54,10 +54,10 @@ fn checked(
         at_applied,
         ..LogAndState::default()
     };
-    let Some(misfit) = compared.misfit(Backend::Sqlite) else {
+    let Some(mismatch) = compared.mismatch(Backend::Sqlite) else {
         return Ok(());
     };
-    let error = PreflightError::Misfit(misfit, files(Path::new("data")));
+    let error = PreflightError::LogMismatch(mismatch, files(Path::new("data")));
     Err(explained(error, &node(1)))
 }
 
@@ -154,7 +154,7 @@ fn a_log_that_ends_before_the_snapshot_that_was_just_installed_fits() {
             installing,
             ..LogAndState::default()
         };
-        compared.misfit(Backend::Sqlite).is_none()
+        compared.mismatch(Backend::Sqlite).is_none()
     };
     assert!(installed(Some(id(2, 9))));
     assert!(!installed(Some(id(2, 8))));
@@ -227,12 +227,12 @@ fn a_state_machine_of_another_cluster_than_the_log_is_refused_unless_a_new_one_b
             identity: Some(identity(since)),
             ..LogAndState::default()
         };
-        compared.misfit(Backend::Sqlite)
+        compared.mismatch(Backend::Sqlite)
     };
     for since in [None, Some(5)] {
         let refused = checked(since, Some("theirs"));
         assert!(
-            matches!(refused, Some(Misfit::OtherCluster { .. })),
+            matches!(refused, Some(LogMismatch::OtherCluster { .. })),
             "{since:?}"
         );
     }

@@ -14,5 +14,5 @@ pub(super) fn lose_nothing(has_state: bool, contents: &FileContents) -> bool {
     };
     // A log that was never used says nothing about rows that came from elsewhere.
     let is_witness = log.has_history || log.with_state.is_state_empty;
-    is_witness && log.with_state.misfit_of_positions().is_none()
+    is_witness && log.with_state.position_mismatch().is_none()
 }

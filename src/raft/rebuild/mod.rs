@@ -63,7 +63,7 @@ impl Rebuild {
         }
         if base.is_none() && !stored.is_whole() {
             let reason = "the Raft log no longer has every entry";
-            return Err(RebuildError::Misfit(reason.to_owned()));
+            return Err(RebuildError::LogMismatch(reason.to_owned()));
         }
         // The copy ends a live migration, which would only copy the rows once more.
         let target = if stored.is_migrating {
@@ -131,7 +131,7 @@ impl Rebuild {
 fn require_entries(log: &Log, mut next: u64) -> Result<(), RebuildError> {
     loop {
         let entries = log.read(next..u64::MAX, READ_BYTES).map_err(|error| {
-            RebuildError::Misfit(format!("the Raft log is corrupt, too: {}", Chain(&error)))
+            RebuildError::LogMismatch(format!("the Raft log is corrupt, too: {}", Chain(&error)))
         })?;
         match entries.last() {
             Some(last) => next = last.log_id.index + 1,

@@ -11,9 +11,9 @@ use crate::fs::lock::LockError;
 use crate::fs::names::DataDir;
 use crate::migration::MigrationError;
 use crate::migration::planner::corrupt_records::require_usable;
-use crate::migration::planner::fit::LogAndState;
 use crate::migration::planner::last_writes;
-use crate::migration::planner::preflight_error::Misfit;
+use crate::migration::planner::log_consistency::LogAndState;
+use crate::migration::planner::preflight_error::LogMismatch;
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::planner::wording::corruption;
 use crate::os::exit::Exit;
@@ -34,7 +34,7 @@ pub(crate) enum RebuildError {
     #[error("{} cannot be repaired from its Raft log: {reason}", dir.display())]
     Unsupported { dir: PathBuf, reason: &'static str },
     #[error("{0}")]
-    Misfit(String),
+    LogMismatch(String),
     #[error(transparent)]
     Migration(#[from] MigrationError),
     #[error(transparent)]
@@ -53,7 +53,7 @@ impl RebuildError {
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Unsupported { .. } => Exit::NoInput,
-            Self::Misfit(_) => Exit::Data,
+            Self::LogMismatch(_) => Exit::Data,
             Self::Migration(error) => error.exit(),
             Self::Log(error) => error.exit(),
             Self::Lock(error) => error.exit(),
@@ -199,7 +199,8 @@ impl RepairLog {
 
     /// The last entry of the state machine `path`, if this log continues it. Reads a few of its records.
     pub(crate) fn continues(&self, path: &Path) -> Result<LogId, RebuildError> {
-        let misfit = |reason: &str| RebuildError::Misfit(format!("{} {reason}", path.display()));
+        let mismatch =
+            |reason: &str| RebuildError::LogMismatch(format!("{} {reason}", path.display()));
         let source = Source::peek(path, FileRole::StateMachine).map_err(MigrationError::from)?;
         let metadata = source
             .metadata_without_ttls()
@@ -207,7 +208,7 @@ impl RepairLog {
         require_usable(&source, &metadata).map_err(MigrationError::from)?;
         let applied = metadata
             .last_applied
-            .ok_or_else(|| misfit("has no entry"))?;
+            .ok_or_else(|| mismatch("has no entry"))?;
         let purged = self.stored.purged;
         let at_purged = purged.filter(|it| it.index == applied.index);
         let mut compared = LogAndState {
@@ -226,19 +227,19 @@ impl RepairLog {
             &|key, value| Ok(source.get(key)?.as_deref() != value),
         )?;
         let index = applied.index;
-        match compared.misfit(Backend::Sqlite) {
-            Some(Misfit::StateTooOld { purged, .. }) => Err(misfit(&format!(
+        match compared.mismatch(Backend::Sqlite) {
+            Some(LogMismatch::StateTooOld { purged, .. }) => Err(mismatch(&format!(
                 "ends with entry {index}, and the Raft log begins after entry {}",
                 purged.index
             ))),
-            Some(Misfit::LogEndsEarly { .. }) => Err(misfit(&format!(
+            Some(LogMismatch::LogEndsEarly { .. }) => Err(mismatch(&format!(
                 "ends with entry {index}, which the Raft log does not have"
             ))),
-            Some(_) => Err(misfit(
+            Some(_) => Err(mismatch(
                 "does not fit the Raft log: it names another cluster, or another history of this one",
             )),
             None if self.accepted() >= Some(index) && metadata.accepted_at() < self.accepted() => {
-                Err(misfit(
+                Err(mismatch(
                     "is older than the rows that an operator has accepted",
                 ))
             }

@@ -98,18 +98,20 @@ impl Survey {
             .retain(|key, _| expiring.contains(key) && !salvaged.corrupt.contains(key));
         // Intact rows that do not fit the log are a misplaced file, and the right one may still exist.
         if salvaged.matches_checksum == Some(true)
-            && let Err(RebuildError::Misfit(reason)) = log.continues(&log.state)
+            && let Err(RebuildError::LogMismatch(reason)) = log.continues(&log.state)
             && Source::peek(&log.state, FileRole::StateMachine)
                 .and_then(|mut state| state.check_integrity(FileRole::StateMachine))
                 .is_ok()
         {
-            return Err(RebuildError::Misfit(format!(
+            return Err(RebuildError::LogMismatch(format!(
                 "{reason}. The file is not corrupt, so there is nothing to salvage; aspen-node --dry-run says what to do"
             )));
         }
         let applied = last_applied(&salvaged.other.records);
         let Some(position) = log.position_for(applied)? else {
-            return Err(RebuildError::Misfit("the Raft log is empty".to_owned()));
+            return Err(RebuildError::LogMismatch(
+                "the Raft log is empty".to_owned(),
+            ));
         };
         let mut lost = BTreeSet::from_iter(std::mem::take(&mut salvaged.lost_one_by_one));
         lost.extend(salvaged.corrupt.iter().map(|key| LostKeys::one(key)));
@@ -200,7 +202,7 @@ impl Salvage {
         }
         let survey = Survey::of(log)?;
         if let Some(more) = survey.loss.lost.difference(&self.loss.lost).next() {
-            return Err(RebuildError::Misfit(format!(
+            return Err(RebuildError::LogMismatch(format!(
                 "the file has changed since the plan, and has also lost {more}"
             )));
         }
@@ -209,7 +211,7 @@ impl Salvage {
         durable::remove(&rows)?;
         let metadata = self
             .metadata(&survey, log)
-            .map_err(|error| RebuildError::Misfit(error.to_string()))?;
+            .map_err(|error| RebuildError::LogMismatch(error.to_string()))?;
         let temporary = TemporaryFile::create(&rows).map_err(MigrationError::from)?;
         let (state, salvaged) = (&log.state, &survey.salvaged);
         storage::write_snapshot(&temporary.path, &metadata, &Arc::default(), |sender| {

@@ -8,9 +8,9 @@ use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::fit::LogAndState;
+use crate::migration::planner::log_consistency::LogAndState;
 use crate::migration::planner::members;
-use crate::migration::planner::preflight_error::{Misfit, NodeFiles, PreflightError};
+use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use crate::migration::planner::request::ConfiguredNode;
 use crate::migration::planner::wording;
 use crate::raft::options::Options;
@@ -62,10 +62,10 @@ pub(super) fn check_together(
     files: &NodeFiles,
     options: &Options,
 ) -> Result<(), StartError> {
-    match compared.misfit(files.backend) {
+    match compared.mismatch(files.backend) {
         None => Ok(()),
-        Some(misfit) => Err(refusal(
-            PreflightError::Misfit(misfit, files.clone()),
+        Some(mismatch) => Err(refusal(
+            PreflightError::LogMismatch(mismatch, files.clone()),
             options,
         )),
     }
@@ -109,7 +109,7 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
         PreflightError::TooManyInitial => StartError::TooManyInitial {
             found: node.members.len(),
         },
-        PreflightError::Misfit(Misfit::OtherCluster { found, recorded }, files) => {
+        PreflightError::LogMismatch(LogMismatch::OtherCluster { found, recorded }, files) => {
             StartError::OtherCluster {
                 found,
                 recorded,
@@ -117,8 +117,8 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
                 log: files.log,
             }
         }
-        PreflightError::Misfit(misfit, files) => {
-            StartError::Inconsistent(wording::misfit::explain(&misfit, &files, &node))
+        PreflightError::LogMismatch(mismatch, files) => {
+            StartError::Inconsistent(wording::log_mismatch::explain(&mismatch, &files, &node))
         }
         other => StartError::raft(format!("{other:?}")),
     }

@@ -240,7 +240,7 @@ fn choose_backup(
     for path in candidates {
         match log.continues(&path) {
             Ok(applied) => fitting.push((applied.index, path)),
-            Err(error @ RebuildError::Misfit(_)) => rejected.push(error.to_string()),
+            Err(error @ RebuildError::LogMismatch(_)) => rejected.push(error.to_string()),
             Err(RebuildError::Migration(error)) if is_named => {
                 return Err(verify_backup::advise_for_backup(error));
             }

@@ -76,8 +76,8 @@ pub(super) fn note(
         note.listen = listen_address(&with_port(&line.peer, port));
     }
     guess_ports(&mut file, &membership, id, port);
-    let disorder = data.and_then(|it| SourceView::of(&it.state).disorder);
-    let has_lost_writes = disorder.is_some_and(|(it, _)| it.alone.is_none());
+    let invalid_state = data.and_then(|it| SourceView::of(&it.state).invalid_state);
+    let has_lost_writes = invalid_state.is_some_and(|(it, _)| it.alone.is_none());
     let role = if voters_of(&membership).contains(&id) {
         Role::Voter
     } else {

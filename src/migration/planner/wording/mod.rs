@@ -2,7 +2,7 @@
 //! directory to fit its commands to what is there. How to recover corrupt or missing data is left to
 //! [`advice`](crate::format::advice).
 //!
-//! - `files`, `missing_state`, `misfit`, `settings`: one file for each group of preflight errors.
+//! - `files`, `missing_state`, `log_mismatch`, `settings`: one file for each group of preflight errors.
 //! - `corruption`: the state in which a corrupt file leaves its node.
 //! - `commands`: the commands that they share.
 //! - `report`: steps and warnings.
@@ -11,7 +11,7 @@ mod between_clusters;
 pub(crate) mod commands;
 pub(crate) mod corruption;
 mod files;
-pub(crate) mod misfit;
+pub(crate) mod log_mismatch;
 pub(crate) mod missing_state;
 pub(crate) mod report;
 mod restored;
@@ -20,7 +20,7 @@ pub(crate) mod settings;
 use std::path::{Path, PathBuf};
 
 use super::decide::plan::StartRefusal;
-use super::preflight_error::{Misfit, NodeFiles, PreflightError};
+use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
 use super::stored_log::StoredLog;
 use crate::format::advice::Members;
@@ -93,19 +93,24 @@ pub(crate) fn explain(error: PreflightError, dir: &DataDir, node: &ConfiguredNod
         }
         PreflightError::LiveLogMissing { state } => files::live_log_missing(dir, &state),
         PreflightError::LiveLogReplaced => files::live_log_replaced(dir),
-        PreflightError::Misfit(reason @ Misfit::OtherCluster { .. }, files) => {
-            misfit::explain(&reason, &files, node)
+        PreflightError::LogMismatch(reason @ LogMismatch::OtherCluster { .. }, files) => {
+            log_mismatch::explain(&reason, &files, node)
         }
-        PreflightError::Misfit(reason, files) => {
-            format!("{CORRUPTION}: {}", misfit::explain(&reason, &files, node))
+        PreflightError::LogMismatch(reason, files) => {
+            format!(
+                "{CORRUPTION}: {}",
+                log_mismatch::explain(&reason, &files, node)
+            )
         }
-        PreflightError::LogMissing { members, files } => misfit::log_missing(&members, &files),
+        PreflightError::LogMissing { members, files } => {
+            log_mismatch::log_missing(&members, &files)
+        }
         PreflightError::SetBack {
-            disorder,
+            invalid_state,
             peer,
             files,
-        } => misfit::set_back(
-            &disorder,
+        } => log_mismatch::set_back(
+            &invalid_state,
             peer.as_deref().unwrap_or("HOST:PORT"),
             &files,
             node,
@@ -193,7 +198,7 @@ fn event_of(error: &PreflightError) -> &'static str {
     match error {
         PreflightError::LogFailed { .. }
         | PreflightError::Unwritable { .. }
-        | PreflightError::Misfit(..)
+        | PreflightError::LogMismatch(..)
         | PreflightError::LogMissing { .. }
         | PreflightError::OtherNode { .. }
         | PreflightError::NoMember { .. }

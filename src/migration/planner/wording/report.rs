@@ -109,7 +109,7 @@ fn count(keys: usize) -> String {
 pub(crate) fn warning(warning: &StartWarning, dir: &DataDir) -> String {
     match warning {
         StartWarning::TornCommit(path) => torn_commit(path),
-        StartWarning::WritesLost(disorder) => disorder.cause(),
+        StartWarning::WritesLost(invalid_state) => invalid_state.cause(),
         StartWarning::LogMissing => format!(
             "There is no Raft log {}, so a new one begins after the last applied entry",
             dir.raft_log().display()

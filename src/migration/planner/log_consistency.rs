@@ -2,7 +2,7 @@
 //!
 //! Consensus asks the same once it has opened both, since a program that embeds a node makes no plan.
 
-use super::preflight_error::Misfit;
+use super::preflight_error::LogMismatch;
 use super::stored_log::after;
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
@@ -34,59 +34,59 @@ pub(crate) struct LogAndState {
 
 impl LogAndState {
     /// Compares positions, last writes and clusters. `backend` is the state machine's engine.
-    pub(crate) fn misfit(&self, backend: Backend) -> Option<Misfit> {
+    pub(crate) fn mismatch(&self, backend: Backend) -> Option<LogMismatch> {
         let expected = after(self.purged);
         if let Some(first) = self.first.filter(|first| first.index > expected) {
             let first = first.index;
-            return Some(Misfit::LogBeginsLate { first, expected });
+            return Some(LogMismatch::LogBeginsLate { first, expected });
         }
         if let Some(purged) = self.purged
             && self.is_state_empty
             && backend != Backend::Memory
         {
-            return Some(Misfit::StateEmpty { purged });
+            return Some(LogMismatch::StateEmpty { purged });
         }
-        if let Some(misfit) = self.misfit_of_positions() {
-            return Some(misfit);
+        if let Some(mismatch) = self.position_mismatch() {
+            return Some(mismatch);
         }
         if let (Some(applied), Some(entry)) = (self.applied, self.differing_entry) {
-            return Some(Misfit::OtherValues { applied, entry });
+            return Some(LogMismatch::OtherValues { applied, entry });
         }
-        self.misfit_of_clusters()
+        self.cluster_mismatch()
     }
 
     /// Every applied entry must be in the log or purged from it, and no other entry may be purged.
-    pub(super) fn misfit_of_positions(&self) -> Option<Misfit> {
+    pub(super) fn position_mismatch(&self) -> Option<LogMismatch> {
         if let Some(applied) = self.applied {
             // The log may end before the state machine in one case: the node installed a snapshot,
             // and crashed before it purged the log up to that snapshot.
             let is_installed = self.installing == Some(applied);
             if !is_installed && self.last.is_none_or(|last| last.index < applied.index) {
                 let last = self.last;
-                return Some(Misfit::LogEndsEarly { applied, last });
+                return Some(LogMismatch::LogEndsEarly { applied, last });
             }
             if let Some(in_log) = self.at_applied.filter(|in_log| *in_log != applied) {
-                return Some(Misfit::OtherEntry { applied, in_log });
+                return Some(LogMismatch::OtherEntry { applied, in_log });
             }
         }
         let purged = self.purged?;
         let applied = self.applied;
         if applied.is_none_or(|applied| applied.index < purged.index) {
-            return Some(Misfit::StateTooOld { applied, purged });
+            return Some(LogMismatch::StateTooOld { applied, purged });
         }
         None
     }
 
     /// The clusters may differ while either id is unknown, and while the state machine has yet to
     /// apply the entry that renames its cluster (see [`NodeIdentity::since`]).
-    pub(super) fn misfit_of_clusters(&self) -> Option<Misfit> {
+    pub(super) fn cluster_mismatch(&self) -> Option<LogMismatch> {
         let identity = self.identity.as_ref().filter(|it| !it.provisional)?;
         let found = self.cluster.as_ref()?;
         let applied_index = self.applied.map(|last| last.index);
         if *found == identity.cluster_id || applied_index < identity.since {
             return None;
         }
-        Some(Misfit::OtherCluster {
+        Some(LogMismatch::OtherCluster {
             found: found.clone(),
             recorded: identity.cluster_id.clone(),
         })

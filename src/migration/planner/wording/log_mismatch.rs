@@ -9,13 +9,13 @@ use crate::format::advice::{Members, MissingData, NewCluster, NodeState, WrongFi
 use crate::format::raft_metadata::LogId;
 use crate::fs::names::{self, DataDir};
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::preflight_error::{Misfit, NodeFiles};
+use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::stored_log::Disorder;
+use crate::migration::planner::stored_log::InvalidLogState;
 
 /// What is wrong, and the next step. It follows [`CORRUPTION`](super::CORRUPTION), unless the clusters
 /// differ.
-pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode) -> String {
+pub(crate) fn explain(mismatch: &LogMismatch, files: &NodeFiles, node: &ConfiguredNode) -> String {
     let log = files.log.display();
     let describe = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
     let advice = |wrong_file, data: Option<&str>| {
@@ -32,20 +32,20 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
             }),
         })
     };
-    match misfit {
-        Misfit::LogBeginsLate { first, expected } => {
+    match mismatch {
+        LogMismatch::LogBeginsLate { first, expected } => {
             let finding = format!(
                 "the Raft log {log} is corrupt: it begins with entry {first}, but should begin with \
                  entry {expected}"
             );
             corruption::with_next_step(&finding, &files.log)
         }
-        Misfit::StateEmpty { purged } => {
+        LogMismatch::StateEmpty { purged } => {
             let dir = DataDir::new(durable::parent(&files.log));
             let problem = "the state machine is empty and has applied up to nothing";
             missing_state::purged_log(&dir, problem, *purged, node)
         }
-        Misfit::LogEndsEarly { applied, last } => format!(
+        LogMismatch::LogEndsEarly { applied, last } => format!(
             "the state machine has applied up to {applied}, but the log {log} ends at {}: the log \
              is an older copy, or belongs to another node. {}",
             describe(*last),
@@ -54,12 +54,12 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
                 Some("this state machine, which has more entries")
             )
         ),
-        Misfit::OtherEntry { applied, in_log } => format!(
+        LogMismatch::OtherEntry { applied, in_log } => format!(
             "the state machine has applied {applied}, but the log {log} holds {in_log} at that \
              index; the two come from different nodes or times. {}",
             advice(WrongFile::Unknown, Some(THIS_STATE_MACHINE))
         ),
-        Misfit::StateTooOld { applied, purged } => {
+        LogMismatch::StateTooOld { applied, purged } => {
             let has_file = applied.is_some() || files.backend != Backend::Memory;
             // An older redb file is usually a rollback, whose newer data is still there.
             let repair = match files.backend {
@@ -74,13 +74,13 @@ pub(crate) fn explain(misfit: &Misfit, files: &NodeFiles, node: &ConfiguredNode)
                 repair.unwrap_or_else(|| advice(older_state(files), has_file.then_some(data)))
             )
         }
-        Misfit::OtherValues { applied, entry } => format!(
+        LogMismatch::OtherValues { applied, entry } => format!(
             "the state machine has applied up to {applied}, but does not hold what entry {entry} of \
              the log {log} wrote: they come from two copies of this node that ran separately, or \
              somebody changed the database. {}",
             advice(WrongFile::Unknown, Some(THIS_STATE_MACHINE))
         ),
-        Misfit::OtherCluster { found, recorded } => {
+        LogMismatch::OtherCluster { found, recorded } => {
             other_cluster(found, recorded, &files.log, &restore(files, node))
         }
     }
@@ -143,7 +143,7 @@ pub(super) fn log_missing(members: &[u64], files: &NodeFiles) -> String {
 
 /// A member whose log is out of order. Its peers are to reach it at `peer`.
 pub(super) fn set_back(
-    disorder: &Disorder,
+    invalid_state: &InvalidLogState,
     peer: &str,
     files: &NodeFiles,
     node: &ConfiguredNode,
@@ -153,11 +153,11 @@ pub(super) fn set_back(
     node.members.insert(id, peer.to_owned());
     format!(
         "node {id} must neither serve nor vote with its data, because {}.\n{}",
-        disorder.cause(),
+        invalid_state.cause(),
         advice_for(MissingData::LegacyLogOutOfOrder {
             id,
             peer: peer.to_owned(),
-            applied: disorder.applied.index,
+            applied: invalid_state.applied.index,
             set_aside: set_node_aside(durable::parent(&files.log)),
             restore: restore(files, &node),
         })
