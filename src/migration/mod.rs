@@ -50,9 +50,9 @@ use std::path::{Path, PathBuf};
 use self::executor::Executor;
 use self::history::Record;
 use self::planner::lone_file::SourceView;
+use self::planner::messages;
 use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
 use self::planner::request::{PlanCaller, StartRequest};
-use self::planner::wording;
 use self::progress::{Control, MigrationEvent};
 use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::fs::durable;
@@ -178,7 +178,7 @@ fn plan_without_node(
         node: None,
     });
     if let Some(error) = plan.errors.pop() {
-        return Err(wording::as_migration_error(error, dir));
+        return Err(messages::as_migration_error(error, dir));
     }
     for warning in &plan.warnings {
         let event = match warning {

@@ -30,7 +30,7 @@ use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
 use crate::migration::planner::lone_file::SourceView;
-use crate::migration::planner::wording::report;
+use crate::migration::planner::messages::report;
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, live, survey_log};
 use crate::os::exit::Exit;

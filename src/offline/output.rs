@@ -15,7 +15,7 @@ use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
 use crate::migration::legacy::limits::LegacyLimit;
 use crate::migration::legacy::rollback_to_legacy;
-use crate::migration::planner::wording::corruption;
+use crate::migration::planner::messages::corruption;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::os::exit::Exit;
 use crate::statefile::progress_and_cancel::VerifiedPart;

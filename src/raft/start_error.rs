@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::format::log_records::identity_corrupt;
 use crate::format::raft_metadata::RecordError;
-use crate::migration::planner::wording::{CORRUPTION, log_mismatch, settings};
+use crate::migration::planner::messages::{CORRUPTION, log_mismatch, settings};
 use crate::net::certificate::TlsError;
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::threads::NoThread;

@@ -9,7 +9,7 @@ use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::http::TlsError;
 use crate::migration::MigrationError;
-use crate::migration::planner::wording::{self, Explained};
+use crate::migration::planner::messages::{self, Explained};
 use crate::os::exit::{Exit, cannot_listen};
 use crate::os::system_resources::TooFewFiles;
 use crate::os::threads::NoThread;
@@ -184,7 +184,7 @@ impl NodeError {
             Self::Lock(LockError::Held { .. }) | Self::BesideNode { .. } => events::DATA_DIR_LOCKED,
             Self::Multiple(all) => all.first().map_or(events::NODE_FAILED, Self::message_id),
             Self::Preflight(error) => error.event,
-            Self::Migration(error) => wording::event_of_failure(error),
+            Self::Migration(error) => messages::event_of_failure(error),
             _ => events::NODE_FAILED,
         }
     }

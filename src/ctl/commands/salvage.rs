@@ -13,7 +13,7 @@ use crate::ctl::error::CtlError;
 use crate::ctl::files::output_file;
 use crate::ctl::{output, progress};
 use crate::format::wire::api::responses::KeyValue;
-use crate::migration::planner::wording::corruption;
+use crate::migration::planner::messages::corruption;
 use crate::raft::Salvage;
 use crate::statefile::reader::StopScan;
 use crate::statefile::reader::salvage::{self, Salvaged};

@@ -21,7 +21,7 @@ use crate::fs::sqlite_vfs::arriving_pages::ArrivingPages;
 use crate::fs::{durable, shell_quote};
 use crate::migration::MigrationError;
 use crate::migration::planner::lone_file::SourceView;
-use crate::migration::planner::wording::{corruption, report};
+use crate::migration::planner::messages::{corruption, report};
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, LockedSource, Source, SourceError};
 use crate::storage;

@@ -21,7 +21,7 @@ use crate::format::advice::AFTER_LEGACY_STEP;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::planner::wording::corruption;
+use crate::migration::planner::messages::corruption;
 
 const NEW_CLUSTER: &str = "Any write that this file lacks is lost. The node begins a new \
     cluster, so do not go on while other members serve.";

@@ -7,7 +7,7 @@
 //! - `rules::plan` is a pure function from these facts to a `plan`. `steps` lists its steps. Its
 //!   preflight errors (`preflight_error`) come from the table of state machines in `decide`, from
 //!   `torn_commits`, and from `node_checks`, which uses `log_consistency`, `members` and `peer_addresses`.
-//! - `wording` turns preflight errors, warnings and steps into text for the operator.
+//! - `messages` turns preflight errors, warnings and steps into text for the operator.
 //!
 //! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
 //! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
@@ -26,6 +26,7 @@ pub(crate) mod last_writes;
 pub(crate) mod log_consistency;
 pub(crate) mod lone_file;
 pub(crate) mod members;
+pub(crate) mod messages;
 mod node_checks;
 mod peer_addresses;
 pub(crate) mod plan;
@@ -39,7 +40,6 @@ pub(crate) mod stored_log;
 #[cfg(test)]
 mod tests;
 mod torn_commits;
-pub(crate) mod wording;
 
 use self::data_files::DataFiles;
 use self::facts::StartFacts;

@@ -1,4 +1,4 @@
-//! Every reason for which a start is refused, with its exit code. `wording` has the messages.
+//! Every reason for which a start is refused, with its exit code. `messages` has the messages.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

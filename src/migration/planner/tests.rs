@@ -6,9 +6,9 @@ use std::path::Path;
 
 use super::log_consistency::LogAndState;
 use super::members::{check_initial, check_owner};
+use super::messages::{self, Explained};
 use super::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use super::request::ConfiguredNode;
-use super::wording::{self, Explained};
 use crate::config::settings::Backend;
 use crate::format::log_records::NodeIdentity;
 use crate::format::raft_metadata::{LogId, Membership};
@@ -38,7 +38,7 @@ fn files(dir: &Path) -> NodeFiles {
 }
 
 fn explained(error: PreflightError, node: &ConfiguredNode) -> Explained {
-    wording::explain(error, &DataDir::new("data"), node)
+    messages::explain(error, &DataDir::new("data"), node)
 }
 
 fn checked(
@@ -122,7 +122,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others() {
             peer_listen: listen.parse().unwrap(),
             ..node(2)
         };
-        wording::restore_command(&files(&dir), &node)
+        messages::restore_command(&files(&dir), &node)
     };
     let at = dir.display();
     let expected = |peer: &str| {

@@ -10,9 +10,9 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::planner::log_consistency::LogAndState;
 use crate::migration::planner::members;
+use crate::migration::planner::messages;
 use crate::migration::planner::preflight_error::{LogMismatch, NodeFiles, PreflightError};
 use crate::migration::planner::request::ConfiguredNode;
-use crate::migration::planner::wording;
 use crate::raft::options::Options;
 use crate::raft::start_error::StartError;
 
@@ -80,7 +80,7 @@ pub(super) fn orphan_reason(
     let node = configured(options);
     let error = members::without_log(membership, &node, files)?;
     let dir = DataDir::new(durable::parent(&files.log));
-    Some(wording::explain(error, &dir, &node).text)
+    Some(messages::explain(error, &dir, &node).text)
 }
 
 /// Converts to the error type that releases have offered.
@@ -99,12 +99,12 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
         },
         PreflightError::NoMember { members, log } => StartError::NoMember {
             configured: node.id,
-            members: wording::ids(&members),
+            members: messages::ids(&members),
             path: log,
         },
         PreflightError::NotInitial => StartError::NotInitial {
             configured: node.id,
-            members: wording::ids(node.members.keys()),
+            members: messages::ids(node.members.keys()),
         },
         PreflightError::TooManyInitial => StartError::TooManyInitial {
             found: node.members.len(),
@@ -113,12 +113,12 @@ fn refusal(error: PreflightError, options: &Options) -> StartError {
             StartError::OtherCluster {
                 found,
                 recorded,
-                restore: wording::restore_command(&files, &node),
+                restore: messages::restore_command(&files, &node),
                 log: files.log,
             }
         }
         PreflightError::LogMismatch(mismatch, files) => {
-            StartError::Inconsistent(wording::log_mismatch::explain(&mismatch, &files, &node))
+            StartError::Inconsistent(messages::log_mismatch::explain(&mismatch, &files, &node))
         }
         other => StartError::raft(format!("{other:?}")),
     }

@@ -6,7 +6,7 @@ use crate::config::settings::{Backend, MigrationMode};
 use crate::format::sqlite::OpenError;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::migration::planner::wording::corruption;
+use crate::migration::planner::messages::corruption;
 use crate::os::exit::Exit;
 use crate::raft::StartError;
 use crate::service::error::NodeError;

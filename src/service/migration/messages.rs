@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use crate::config::rewrite::RewriteError;
 use crate::fs::names::DataDir;
+use crate::migration::planner::messages::report;
 use crate::migration::planner::plan::StartWarning;
-use crate::migration::planner::wording::report;
 use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};

@@ -28,9 +28,9 @@ use crate::http::EmptyStart;
 use crate::migration::MigrationError;
 use crate::migration::executor::Executor;
 use crate::migration::live::Begun;
+use crate::migration::planner;
 use crate::migration::planner::plan::{InitialState, StartPlan};
 use crate::migration::planner::request::PlanCaller;
-use crate::migration::planner::wording;
 use crate::migration::progress::Control;
 use crate::os::threads;
 use crate::raft;
@@ -98,7 +98,7 @@ impl MigrationTask<'_> {
         let empty_start = match &plan.initial_state {
             InitialState::Empty(prior_data) if !prior_data.is_empty() && !may_start_empty => {
                 Some(EmptyStart {
-                    prior_data: wording::listed(prior_data),
+                    prior_data: planner::messages::listed(prior_data),
                     joins: settings.cluster.join,
                 })
             }
@@ -217,7 +217,7 @@ fn log_initial_state(initial_state: &InitialState, dir: &Path, is_intended: bool
             MESSAGE_ID = events::EMPTY_START,
             ASPEN_DATA_DIR = %dir,
             "Starting with an empty store in {dir}, although data was found in {}",
-            wording::listed(prior_data)
+            planner::messages::listed(prior_data)
         ),
     }
 }

@@ -26,11 +26,11 @@ use crate::fs::names::DataDir;
 use crate::fs::{durable, sqlite_vfs};
 use crate::migration::dry_run::DryRun;
 use crate::migration::planner;
+use crate::migration::planner::messages;
 use crate::migration::planner::plan::StartPlan;
 use crate::migration::planner::preflight_error::PreflightError;
 use crate::migration::planner::request::{ConfiguredNode, NodeRequest, PlanCaller, StartRequest};
 use crate::migration::planner::stored_log::StoredLog;
-use crate::migration::planner::wording;
 use crate::migration::progress::{Control, NoObserver};
 use crate::os::exit::Exit;
 use crate::os::own_unit;
@@ -81,7 +81,7 @@ pub(super) fn run(
     }
     let node = ConfiguredNode::of(loaded);
     for failed_check in plan.errors.drain(..) {
-        errors.push(wording::explain(failed_check, &dir, &node).into());
+        errors.push(messages::explain(failed_check, &dir, &node).into());
     }
     errors.sort_by_key(|error: &NodeError| match error.exit() {
         Exit::TemporaryFailure => 0,

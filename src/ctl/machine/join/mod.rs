@@ -40,7 +40,7 @@ use crate::ctl::commands::restore::join_command;
 use crate::ctl::consent::ConsentOptions;
 use crate::ctl::error::CtlError;
 use crate::ctl::output;
-use crate::migration::planner::wording::missing_state::bootstrap_blocker;
+use crate::migration::planner::messages::missing_state::bootstrap_blocker;
 use crate::storage::disk_reserve::MIN_FLOOR_BYTES;
 use crate::typed::words;
 

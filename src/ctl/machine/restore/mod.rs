@@ -41,7 +41,7 @@ use crate::format::wire::api::responses::Member;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::migration::convert::preflight::RESERVE_BYTES;
-use crate::migration::planner::wording::commands::restore_in;
+use crate::migration::planner::messages::commands::restore_in;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 use crate::statefile::reader::{FileRole, Source};

@@ -13,7 +13,7 @@ use crate::ctl::machine::refusal::Refusal;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
 use crate::migration::planner::lone_file;
-use crate::migration::planner::wording::corruption;
+use crate::migration::planner::messages::corruption;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 
