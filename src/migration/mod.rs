@@ -49,10 +49,10 @@ use std::path::{Path, PathBuf};
 
 use self::executor::Executor;
 use self::history::Record;
-use self::planner::lone_file::SourceView;
 use self::planner::messages;
 use self::planner::plan::{LogToTakeOver, StartPlan, StartWarning};
 use self::planner::request::{PlanCaller, StartRequest};
+use self::planner::standalone::SourceView;
 use self::progress::{Control, MigrationEvent};
 use crate::config::settings::{Backend, BackupKind, DEFAULT_LOG_KEEP, MigrationMode, Verify};
 use crate::fs::durable;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::MigrationError;
 use super::convert::preflight::{self, PlannedWrites};
-use super::planner::lone_file;
+use super::planner::standalone;
 use super::planner::stored_log::StoredLog;
 use crate::format::Kind;
 use crate::format::log_records::{IDENTITY, NodeIdentity};
@@ -52,7 +52,7 @@ impl DataSummary {
     }
 
     fn read_once(dir: &DataDir) -> Result<Option<Self>, MigrationError> {
-        let Some((state, log)) = lone_file::state_and_log(dir) else {
+        let Some((state, log)) = standalone::state_and_log(dir) else {
             return Ok(None);
         };
         let source = Source::peek(&state, FileRole::StateMachine)?;

@@ -12,7 +12,7 @@ use super::{Lifecycle, NodeArguments};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::fs::names::DataDir;
 use crate::http::ListenerAccess;
-use crate::migration::planner::lone_file;
+use crate::migration::planner::standalone;
 use crate::os::system_resources;
 use crate::os::systemd_notify::Notify;
 use crate::telemetry;
@@ -59,7 +59,7 @@ fn load_config(
     watchdog: &StartWatchdog,
 ) -> Result<LoadedConfig, NodeError> {
     let (loaded, conflicts) =
-        arguments.load_for_start(&|dir| lone_file::legacy_id(&DataDir::new(dir)))?;
+        arguments.load_for_start(&|dir| standalone::legacy_id(&DataDir::new(dir)))?;
     if conflicts.is_empty() {
         return Ok(loaded);
     }

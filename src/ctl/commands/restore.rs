@@ -34,7 +34,7 @@ use crate::fs::{durable, shell_quote};
 use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::live;
-use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::standalone::SourceView;
 use crate::migration::planner::stored_log::StoredLog;
 use crate::migration::progress::Control;
 use crate::migration::summary::DataSummary;

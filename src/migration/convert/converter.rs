@@ -18,7 +18,7 @@ use crate::fs::durable;
 use crate::fs::temporary_file::TemporaryFile;
 use crate::migration::history::{self, Record, Seconds, Verified};
 use crate::migration::original_file::Original;
-use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::standalone::SourceView;
 use crate::migration::progress::{Control, MigrationEvent, Phase};
 use crate::migration::{MigrationError, backup};
 use crate::os::threads::{self, SetOnDrop};

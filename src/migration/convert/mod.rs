@@ -27,7 +27,7 @@ use super::MigrationError;
 use super::backup::Backup;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::original_file::Original;
-use super::planner::lone_file::SourceView;
+use super::planner::standalone::SourceView;
 use super::progress::{Control, MigrationEvent};
 use crate::config::settings::BackupKind;
 use crate::format::{Kind, rfc3339};

@@ -12,7 +12,7 @@
 //! The start and the live start hand the steps to the `executor`, and the dry run to `dry_run`.
 //! Those find what only reading or writing all data shows: a failed checksum, or a lack of space.
 //!
-//! `lone_file` gives the same answers to the tools that read one state machine.
+//! `standalone` gives the same answers to the tools that read one state machine.
 //!
 //! Planning changes nothing, apart from the rollback that [`decide::inspect`] describes.
 
@@ -24,7 +24,6 @@ mod facts;
 pub(crate) mod host_evidence;
 pub(crate) mod last_writes;
 pub(crate) mod log_consistency;
-pub(crate) mod lone_file;
 pub(crate) mod members;
 pub(crate) mod messages;
 mod node_checks;
@@ -35,6 +34,7 @@ pub(crate) mod prior_data;
 pub(crate) mod request;
 mod rules;
 mod stale_ttls;
+pub(crate) mod standalone;
 mod steps;
 pub(crate) mod stored_log;
 #[cfg(test)]

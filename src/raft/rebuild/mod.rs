@@ -20,7 +20,7 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, Converted, convert_view};
 use crate::migration::history::{RunInfo, Verified};
-use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::standalone::SourceView;
 use crate::migration::planner::stored_log::after;
 use crate::migration::progress::Control;
 use crate::raft::corruption::state;

@@ -31,7 +31,7 @@ use crate::ctl::machine::steps::{DataStep, Step};
 use crate::ctl::machine::summary;
 use crate::ctl::machine::systemd::systemctl;
 use crate::fs::names::DataDir;
-use crate::migration::planner::lone_file;
+use crate::migration::planner::standalone;
 
 const NEEDS_OTHERS: &str = "all members go back together. This node stays down until aspenctl rollback \
     runs on each of the others, too. With --via 'ssh {host}', one command does that.";
@@ -85,7 +85,7 @@ pub(super) fn run(options: &RollbackOptions, json: bool, undo: PlanUndo) -> Resu
                 .filter(|node| unit.as_ref().is_none_or(|unit| *unit == node.unit.name));
             // Members may share a host.
             let legacy = named.min_by_key(|node| {
-                lone_file::legacy_id(&DataDir::new(&node.data_dir)) != options.id
+                standalone::legacy_id(&DataDir::new(&node.data_dir)) != options.id
             });
             let legacy = legacy.ok_or(Refusal::NoUpgrade)?;
             let mut plan = Plan::nothing_to_do(&format!("{} is a legacy node", legacy.unit.name));

@@ -36,7 +36,7 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::MigrationError;
 use crate::migration::convert::{Conversion, convert_view};
 use crate::migration::history::{RunInfo, Verified};
-use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::standalone::SourceView;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::rollback_to_legacy::{self, CheckedLog};
 use crate::migration::summary::DataSummary;

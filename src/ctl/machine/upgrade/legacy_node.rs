@@ -16,7 +16,7 @@ use crate::ctl::machine::service::{LOCAL_UNITS, PackagedService, owner};
 use crate::ctl::machine::time_stamp;
 use crate::fs::durable::{self, system_files::FileOwner};
 use crate::fs::names::DataDir;
-use crate::migration::planner::lone_file;
+use crate::migration::planner::standalone;
 
 /// A note, and what only the first look at its legacy node shows.
 pub(super) struct NodeToUpgrade {
@@ -156,7 +156,7 @@ pub(super) fn first_note(
 }
 
 pub(super) fn node_id(node: &FoundNode, translation: &Translation) -> u64 {
-    let stored = || lone_file::legacy_id(&DataDir::new(&node.data_dir));
+    let stored = || standalone::legacy_id(&DataDir::new(&node.data_dir));
     translation.id.or_else(stored).unwrap_or(1)
 }
 

@@ -17,7 +17,7 @@ use crate::ctl::machine::steps::{ClusterStep, DataStep, Step};
 use crate::format::raft_metadata::Membership;
 use crate::format::wire::api::requests::Role;
 use crate::fs::names::DataDir;
-use crate::migration::planner::lone_file::SourceView;
+use crate::migration::planner::standalone::SourceView;
 use crate::migration::summary::DataSummary;
 
 /// What a member reports to `--via`. One that has no legacy node reports at most its port.

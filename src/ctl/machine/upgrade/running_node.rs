@@ -12,8 +12,8 @@ use crate::ctl::machine::facts::processes::NodeProcess;
 use crate::ctl::machine::refusal::Refusal;
 use crate::fs::names::DataDir;
 use crate::fs::{durable, shell_quote};
-use crate::migration::planner::lone_file;
 use crate::migration::planner::messages::corruption;
+use crate::migration::planner::standalone;
 use crate::migration::summary::DataSummary;
 use crate::os::exit::Exit;
 
@@ -51,7 +51,7 @@ pub(super) fn translate(
     }
     // Without a file, the ID is in the process's own flags or variables.
     if translation.file.is_some()
-        && let Some(stored) = lone_file::legacy_id(&DataDir::new(&node.data_dir))
+        && let Some(stored) = standalone::legacy_id(&DataDir::new(&node.data_dir))
         && let Some(named) = translation.id.replace(stored)
         && named != stored
     {

@@ -8,10 +8,10 @@ use crate::format::Kind;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell_quote;
 use crate::migration::planner::decide::plan::Decision;
-use crate::migration::planner::lone_file::SourceView;
 use crate::migration::planner::plan::{
     InitialState, StartPlan, StartStep, StartWarning, Unchecked,
 };
+use crate::migration::planner::standalone::SourceView;
 use crate::statefile::reader::CommitChoice;
 
 /// One line for each step that an operator would notice. A migration is recorded in `config_file`.
